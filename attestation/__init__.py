@@ -1,4 +1,5 @@
-"""Verifies records, and judges whether they permit a step.
+"""Verifies records, and evaluates whether they permit a step.
 
-The code uses no clock, socket, disk or random source. So two honest peers with the same inputs agree to the byte.
+This package uses no clock, socket, disk, or source of randomness, so two honest peers with the same inputs produce
+byte-identical results.
 """

@@ -1,10 +1,12 @@
-"""The Dagster bridge: one line in `definitions.py` puts a node's decision before every step.
+"""The Dagster integration, which makes every step get a decision from the node before it runs.
 
-from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets
+Enable it with one call in `definitions.py`:
 
-defs = govern(dg.Definitions(assets=[*my_assets, *partner_assets()], resources={...}))
+    from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets
 
-Each name is imported when it is first used, so that a process loads only the parts that it needs.
+    defs = govern(dg.Definitions(assets=[*my_assets, *partner_assets()], resources={...}))
+
+Each name is imported on first use, so that a process loads only the modules that it needs.
 """
 
 from __future__ import annotations
@@ -82,11 +84,11 @@ _MODULES: Final = {
 
 
 def __getattr__(name: str) -> object:
-    """A name of this package, from the module that has it.
+    """Import a public name of this package from its defining module on first access.
 
     Raises:
-        ModuleNotFoundError: Dagster is not installed; the message says what to install.
-        ConfigError: Dagster has changed a name that the module imports.
+        ModuleNotFoundError: if Dagster is not installed. The message explains what to install.
+        `ConfigError`: if Dagster has changed a name that the module imports.
     """
     module = _MODULES.get(name)
     if module is None:
@@ -97,7 +99,7 @@ def __getattr__(name: str) -> object:
         from comity.dagster_bridge.introspection.internals import is_step_process
 
         if is_step_process() and not gc.get_freeze_count():
-            # Otherwise our imports make Python search all of Dagster's objects for garbage, in each step.
+            # Otherwise, in every step, Comity's imports make the garbage collector scan all of Dagster's objects.
             gc.freeze()
             atexit.register(gc.unfreeze)
         value = getattr(importlib.import_module(f"comity.{module}"), name)

@@ -1,7 +1,7 @@
-"""`comity adopt`: bring data that exist already into lineage, by one statement that the coalition decides on.
+"""Implements `comity adopt`, which adds existing data to the lineage through an intent that the coalition votes on.
 
-Nothing is made and nothing is changed. The node records the content that each asset has now, under a permit like any
-other. The records name no inputs, because nobody knows how the data came about.
+No data is written or changed. The node records each asset's current content under an ordinary permit. The records list
+no inputs, because the origin of the data is unknown.
 """
 
 from __future__ import annotations
@@ -58,13 +58,13 @@ from comity.steps.storage.interfaces import UNBOUND, AssetPartition, FileError, 
 from comity.steps.tables.formats import UnhashableError, UnwritableError, pluralize
 
 REASON_CHARS_MAX: Final = 300
-"""Characters of a reason that the project's own code gives."""
+"""The maximum length of a reason that comes from an error in the project's own code."""
 
 
 class AdoptionOptions(msgspec.Struct, frozen=True):
-    """The request of the command.
+    """The options of the `comity adopt` command.
 
-    `select` is as Dagster takes it, or names of assets. `file` or `module` holds the definitions.
+    `select` is a Dagster asset selection or a list of asset names. `file` or `module` contains the definitions.
     """
 
     home: str
@@ -79,7 +79,7 @@ class AdoptionOptions(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class _ExistingVersion:
-    """One partition of an asset, with the content that it has now."""
+    """An asset partition that is a candidate for adoption, with a measurement of its current content."""
 
     asset: str
     partition: str
@@ -87,10 +87,13 @@ class _ExistingVersion:
     notes: Sequence[ColumnAnnotationSpec] = ()
     lake: LakePartition | None = None
     table: DeclaredTable | None = None
-    """Its table in an engine, which is checked and hashed once there is a permit."""
+    """The version's table in a database or Spark, which is checked and hashed once there is a permit."""
 
     def to_output_spec(self) -> OutputSpec:
-        """The rows of a table that was compacted or changed keep their classes."""
+        """Describe this version as an output of the adoption intent.
+
+        A lake or database table is marked as retaining rows, so that compacted or modified rows keep their classes.
+        """
         return OutputSpec(
             self.asset,
             self.partition,
@@ -102,21 +105,23 @@ class _ExistingVersion:
 def _measure_managed_content(
     manager: dg.IOManager, context: dg.InputContext
 ) -> MeasuredVersion | LakePartition:
-    """The content of an input, instead of its value."""
+    """Measure the content that an IO manager stores for an input, instead of returning the input's value."""
     if (lake := LakePartition.from_io_manager(manager, context)) is not None:
         return lake
     if isinstance(manager, VerifyingIOManager):
         return manager.kept(context)
     content, value = measure_with_manager(manager, context)
-    # The bytes of a file do not say which columns a table has. The permit may withhold some of them.
+    # A file's bytes don't reveal the table's columns, which are needed because the permit may withhold some of them.
     return add_table_shape(content, manager.load_input(context) if value is UNREAD else value, None)
 
 
 def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionReport:
-    """Bring the data that selected assets have now into lineage. `values` are the fields of a `AdoptionOptions`.
+    """Create records for the existing data of the selected assets, and return a report.
+
+    `values` contains the fields of `AdoptionOptions`.
 
     Raises:
-        ComityError: there is no such project or asset, or the node gives no answer.
+        `ComityError`: if the project or an asset doesn't exist, or the node doesn't respond.
     """
     adoption = msgspec.convert(values, AdoptionOptions)
     definitions, root = import_definitions(adoption.file, adoption.module, adoption.search)
@@ -173,20 +178,20 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
         try:
             _record_permitted_versions(StepLifecycle(client, request, response), group, report)
         except StepError as exc:
-            # The command has an exit status for each error of the node.
+            # Raise the underlying node error, because the command maps each of those errors to an exit status.
             raise exc.node_error or exc from None
         outcomes.add(response.outcome)
     outcomes.discard("ungoverned")
     if len(outcomes) == 1:
         report["outcome"] = outcomes.pop()
     elif outcomes:
-        # Together they are like one statement of which a part is permitted.
+        # Report mixed outcomes as if they came from a single, partially permitted intent.
         report["outcome"] = "restrict" if outcomes.intersection(PERMITTED_OUTCOMES) else "defer"
     return report
 
 
 def _is_already_recorded(client: NodeClient, version: _ExistingVersion) -> bool:
-    """Whether a version is in lineage already, with the content that it has now."""
+    """Check whether the node already has a valid record of a version with its current content."""
     content = version.content
     response = client.verify_input(
         ReadRequest("", version.asset, content.digest, content.size, version.partition)
@@ -199,7 +204,7 @@ def _is_already_recorded(client: NodeClient, version: _ExistingVersion) -> bool:
 def _group_by_purpose(
     versions: Iterable[_ExistingVersion], adoption: AdoptionOptions, options: GateOptions | None
 ) -> dict[str, list[_ExistingVersion]]:
-    """The versions by the purpose of their assets. A statement has one purpose."""
+    """Group versions by the purpose of their assets, because an intent can have only one purpose."""
     groups: dict[str, list[_ExistingVersion]] = {}
     for version in versions:
         purpose = options.purpose.resolve([version.asset]) if options is not None else ""
@@ -215,10 +220,10 @@ def _iter_candidates(
     client: NodeClient,
     report_progress: Callable[[str], None],
 ) -> Iterator[_ExistingVersion | SkippedAsset]:
-    """Yield each version that a selection names, or why an asset has none."""
+    """Yield each existing version of the selected assets, or a `SkippedAsset` entry that explains why one is skipped."""
     graph = definitions.resolve_asset_graph()
     selected = {key for _, selected_keys in iter_asset_selections(graph, select) for key in selected_keys}
-    # Dagster's selections leave out the external assets that the selected ones read.
+    # Add the external assets that the selected assets read, which Dagster's selections omit.
     external = {
         parent for key in selected for parent in graph.get(key).parent_keys
     } & graph.external_asset_keys
@@ -267,14 +272,14 @@ def _iter_candidates(
 
 
 def _fetch_recorded_media_type(client: NodeClient, asset: str, partition: str) -> str:
-    """The media type of the newest version, if it has a digest."""
+    """Return the media type that the node has recorded for a partition's latest version, if it has a digest."""
     return client.verify_input(ReadRequest("", asset, UNBOUND.digest, 0, partition)).media_type
 
 
 def _list_partitions_to_adopt(
     definition: dg.PartitionsDefinition[Any] | None, key: dg.AssetKey, instance: dg.DagsterInstance
 ) -> Sequence[str]:
-    """The partitions that were made by earlier runs; all of them if the instance knows of none."""
+    """Return the partitions that earlier runs materialized, or all partitions if the Dagster instance has none."""
     if definition is None:
         return ("",)
     materialized = instance.get_materialized_partitions(key)
@@ -289,7 +294,10 @@ def _measure_partition(
     data_location: DataLocation | None,
     partition: str,
 ) -> MeasuredVersion | LakePartition:
-    """The content in the declared place, or else as the IO manager keeps it. `UNBOUND` if there is no value."""
+    """Measure a partition's content at its declared location, or through its IO manager if it has no such location.
+
+    The result is `UNBOUND` (no digest) if the asset has no output value.
+    """
     if data_location is not None:
         return measure_declared_location(data_location, partition)[0]
     if assets.is_materializable:
@@ -307,10 +315,10 @@ def _iter_existing_versions(
     *,
     is_materializable: bool,
 ) -> Iterator[_ExistingVersion | SkippedAsset]:
-    """Yield the version of each partition that has data, then one entry for all that have none.
+    """Yield the version of each partition that has data, followed by one entry for all partitions that have none.
 
-    An error while reading means that there are no data if the project makes the asset. An external asset then gets
-    a version without a digest.
+    If the project materializes the asset, an error while reading is treated as missing data. For an external asset, the
+    error results in a version without a digest.
     """
     missing, reason = 0, ""
     for partition in partitions:
@@ -318,7 +326,7 @@ def _iter_existing_versions(
             content = measure_partition(partition)
         except UnhashableError:
             content = UNBOUND
-        except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
+        except Exception as exc:  # noqa: BLE001  # the project's own code may raise any exception
             if is_materializable:
                 missing, reason = (
                     missing + 1,
@@ -338,7 +346,7 @@ def _iter_existing_versions(
 def _record_permitted_versions(
     lifecycle: StepLifecycle, versions: Sequence[_ExistingVersion], report: AdoptionReport
 ) -> None:
-    """Record what the permit allows, and say in the report what became of each asset."""
+    """Record the versions that the permit allows, and add the result for each asset to `report`."""
     response = lifecycle.response
     report["outcome"], report["intent"] = response.outcome, response.intent
     report["causes"] += msgspec.to_builtins(list(response.causes))
@@ -359,7 +367,8 @@ def _record_permitted_versions(
     if outputs:
         lifecycle.start(outputs, has_read=False)
     for version in versions:
-        # Its rows are compared with keys and lists, which the node gives at the start.
+        # Check lake tables only now, because their rows are compared with keys and filter lists that the node provides
+        # at the start.
         by_partition, slot = (
             contents.get(version.asset, {}),
             AssetPartition((version.asset,), version.partition),
@@ -386,16 +395,19 @@ def _record_permitted_versions(
 
 
 class _NotAdoptableError(Exception):
-    """Says why a version may not enter lineage as it is."""
+    """A version can't be adopted in its current state. The message explains why."""
 
 
 def _require_adoptable(
     lifecycle: StepLifecycle, version: _ExistingVersion
 ) -> tuple[PermittedOutput, MeasuredVersion]:
-    """The permit of a version, and its content with the columns as its record names them.
+    """Check that a version can be adopted, and return its permitted output and the content to record.
 
-    Raises `_NotAdoptableError` if the version is not permitted, is sealed, exceeds its permit, or lacks a digest that
-    the node needs. The caller checks the rows of a lake table later.
+    The content lists the columns as the record will list them. The caller checks the rows of a lake table later.
+
+    Raises:
+        _NotAdoptableError: if the version is not permitted, is sealed, exceeds its permit, or lacks a digest that the
+            node requires.
     """
     response, output = lifecycle.response, lifecycle.find_output(version.asset, version.partition)
     if response.outcome == "ungoverned":
@@ -416,7 +428,7 @@ def _require_adoptable(
         try:
             return output, version.table.check_and_measure(output)
         except UnwritableError as exc:
-            # The error's own advice applies only to a step that writes its table directly.
+            # Omit the error's own advice, which applies only to a step that writes its table directly.
             raise _NotAdoptableError(f"{exc.problem} Materialize the asset again.") from exc
         except (FileError, ConfigError) as exc:
             raise _NotAdoptableError(str(exc)) from exc

@@ -1,11 +1,11 @@
-"""Run governed definitions without a node, in a project's own tests.
+"""Runs governed definitions without a node, for use in a project's own tests.
 
-In `conftest.py`, for all tests of pytest:
+To enable this for all pytest tests, add the following to `conftest.py`:
 
     pytest_plugins = ["comity.dagster_bridge.ungoverned_tests"]
 
-Elsewhere `with ungoverned_tests():` does the same. Nothing is decided then, and no record is made. Each step says so in
-the run's log and in the metadata of what it makes.
+Elsewhere, use `with ungoverned_tests():`. In this mode, no decisions are made and no records are created. Each step
+reports this in the run's log and in the metadata of its outputs.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from comity.dagster_bridge.introspection.internals import StepExecutionContext, 
 from comity.protocol.errors import ConfigError
 
 UNGOVERNED_OUTCOME: Final = "ungoverned test"
-"""The value of `comity/outcome` in the metadata of an asset that a test has made."""
+"""The value of `comity/outcome` in the metadata of an asset that a test materialized."""
 _UNGOVERNED_MESSAGE: Final = "runs UNGOVERNED in test mode. No node is contacted, and nothing is recorded."
 
 _test_folders: list[Path] = []
-"""The folder for the tables of each test that runs, the innermost last."""
+"""The temporary table directory of each active test context, with the innermost last."""
 
 
 @contextlib.contextmanager
@@ -45,13 +45,14 @@ def ungoverned_tests() -> Generator[None]:
 
 
 def is_in_test_mode(context: StepExecutionContext | None = None) -> bool:
-    """Whether this process runs a project's own tests.
+    """Check whether `ungoverned_tests` is active in this process.
 
     Args:
-        context: the step that is to run without a node.
+        context: the step that is about to run without a node.
 
     Raises:
-        ConfigError: Dagster's webserver or daemon has launched the run of that step, so it is no test.
+        `ConfigError`: if test mode is active, but the step's run was launched by the Dagster webserver or daemon and so
+            is not a test.
     """
     if _test_folders and context is not None and get_code_location_name(context.dagster_run):
         raise ConfigError(
@@ -62,7 +63,7 @@ def is_in_test_mode(context: StepExecutionContext | None = None) -> bool:
 
 
 def resolve_storage_path(path: str) -> Path:
-    """The place of an IO manager's files: in a test, the same path within the test's temporary folder."""
+    """Return the path for an IO manager's files. In test mode, `path` is moved under the test's temporary directory."""
     if not _test_folders:
         return Path(path)
     test_path = _test_folders[-1] / Path(path).absolute().resolve().relative_to("/")
@@ -71,7 +72,7 @@ def resolve_storage_path(path: str) -> Path:
 
 
 def log_ungoverned_step(context: StepExecutionContext) -> None:
-    """Say in a run's log, and in the metadata of what the step makes, that nothing was decided."""
+    """Report in the run's log, and in the metadata of the step's assets, that the step ran without a decision."""
     context.log.warning("Comity: Step %s %s", context.step.key, _UNGOVERNED_MESSAGE)
     for output in context.step.step_outputs:
         if output.properties.asset_key is not None:
@@ -79,13 +80,13 @@ def log_ungoverned_step(context: StepExecutionContext) -> None:
             context.add_output_metadata(metadata, output_name=output.name)
 
 
-# As a plugin of pytest
+# Hooks for use as a pytest plugin.
 
 _session: Final = contextlib.ExitStack()
 
 
 def pytest_configure() -> None:
-    """Begin before any test module is imported: definitions may look for partners' assets."""
+    """Enable test mode before any test module is imported, because definitions may look up partners' assets."""
     _session.enter_context(ungoverned_tests())
 
 

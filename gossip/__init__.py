@@ -1,5 +1,6 @@
-"""How bytes get from one node to another.
+"""Peer-to-peer networking, which moves bytes from one node to another.
 
-`transport` is the port, and `libp2p_transport` its adapter; tests have one in memory. The bytes are opaque here:
-a transport identity authorises a connection, never a statement.
+`gossip/transport.py` defines the interface, and `gossip/libp2p_transport.py` implements it. The tests have an in-memory
+implementation. Payloads are opaque at this layer: a transport identity authorizes a connection, but never the
+statements that are sent over it.
 """

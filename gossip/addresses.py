@@ -1,4 +1,4 @@
-"""Parses and checks the address of a peer or a listener, such as `/dns4/HOST/tcp/PORT`."""
+"""Parses and validates peer and listener addresses, such as `/dns4/HOST/tcp/PORT`."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _HOST_NAME: Final = re.compile(
 
 
 def parse_address(address: str) -> tuple[str, str, int]:
-    """The kind of name (`ip4`, `ip6`, `dns`, `dns4`, `dns6`), the host and the port of a TCP multiaddress.
+    """Parse a TCP multiaddress into its host type (`ip4`, `ip6`, `dns`, `dns4`, or `dns6`), host, and port.
 
     Raises:
-        ConfigError: the address has another form.
+        `ConfigError`: if the address is malformed.
     """
     match = _ADDRESS.fullmatch(address)
     if match is None or int(match[3]) > _PORT_MAX:
@@ -31,7 +31,7 @@ def parse_address(address: str) -> tuple[str, str, int]:
         valid = _HOST_NAME.fullmatch(host) is not None
     else:
         try:
-            # A scope ("%eth0") names an interface of one machine and means nothing to another.
+            # An IPv6 scope ("%eth0") identifies an interface on one machine and is meaningless on another.
             valid = f"ip{ipaddress.ip_address(host).version}" == kind and "%" not in host
         except ValueError:
             valid = False

@@ -1,8 +1,10 @@
-"""Frames on a byte stream: a length of four bytes, big-endian, and a canonical MessagePack array.
+"""Encodes and decodes the frames that nodes exchange on a byte stream.
+
+A frame is a four-byte big-endian length, followed by a canonical MessagePack array:
 
     [version, kind, request id, payload]
 
-This module does no input or output. One write may hold several frames, and one frame may arrive in many pieces.
+This module performs no I/O. One write may contain several frames, and one frame may arrive in many chunks.
 
 Spec: docs/spec/peer.md.
 """
@@ -20,31 +22,37 @@ from comity.protocol.serialization.encoding import decode_value, pack
 FRAME_VERSION: Final = 1
 LENGTH_BYTES: Final = 4
 ENVELOPE_BYTES_MAX: Final = 17
-"""Array head, version, kind, an integer of nine bytes, and the five bytes before a long byte string."""
+"""The maximum overhead of a frame body: the array header, the version, the kind, a nine-byte integer, and the five-byte
+header of a long byte string.
+"""
 
 _FIELD_COUNT: Final = 4
 _LONG_BYTES_MIN: Final = 65_536
-"""MessagePack writes a byte string of this length or more as `_BIN32_MARKER`, a length of four bytes, and the bytes.
-Such a payload bypasses the encoder and the decoder, which would copy it several times."""
+"""The length from which MessagePack encodes a byte string as `_BIN32_MARKER`, a four-byte length, and the raw bytes.
+Payloads of at least this length bypass the encoder and decoder, which would copy them several times.
+"""
 _BIN32_MARKER: Final = b"\xc6"
 _PACKED_EMPTY_BYTES: Final = pack(b"")
 _ID_OFFSET: Final = 3
 _ID_BYTES: Final = {0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
-"""The length of a request id by its first byte. Smaller ids take one byte."""
+"""The encoded length of a request ID, keyed by its first byte. Smaller IDs take a single byte."""
 
 
 class FrameKind(IntEnum):
-    """The kind of a frame: a request, its answer, or the failure of a request."""
+    """The type of a frame: a request, a response, or a report that a request failed."""
 
     REQUEST = 1
     RESPONSE = 2
     FAILURE = 3
-    """Its payload is the reason's code in ASCII."""
+    """The payload of a failure frame is the reason code in ASCII."""
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One frame. The id ties an answer to its request and means nothing beyond its stream."""
+    """One message on a stream between two nodes.
+
+    `request_id` matches a response to its request, and is meaningful only within that stream.
+    """
 
     kind: FrameKind
     request_id: int
@@ -55,10 +63,10 @@ _KINDS: Final = {int(kind): kind for kind in FrameKind}
 
 
 def encode_frame(frame: Frame) -> bytes:
-    """Write a frame with its length.
+    """Encode a frame as bytes, including its length prefix.
 
     Raises:
-        LocalProtocolError: the request id or the payload is outside of its bounds.
+        `LocalProtocolError`: if the request ID is out of range or the payload is too large.
     """
     if not 0 <= frame.request_id <= INT_MAX:
         raise LocalProtocolError(f"request ID {frame.request_id} is out of range")
@@ -81,10 +89,12 @@ def _encode_bin32_header(payload_bytes: int) -> bytes:
 
 
 class FrameReader:
-    """Cuts a byte stream into frames. After an error the stream has no next frame: it must be closed.
+    """An incremental parser that splits a byte stream into frames.
+
+    After an error, no more frames can be read, and the caller must close the stream.
 
     Args:
-        payload_bytes_max: longest payload that is accepted; nothing longer is ever buffered.
+        payload_bytes_max: The maximum payload size. Larger payloads are never buffered.
     """
 
     def __init__(self, payload_bytes_max: int = FRAME_BYTES_MAX) -> None:
@@ -94,11 +104,11 @@ class FrameReader:
         self._broken = False
 
     def feed(self, data: bytes) -> list[Frame]:
-        """The frames that these bytes complete, in order.
+        """Consume the next bytes of the stream and return the frames that they complete, in order.
 
         Raises:
-            DecodeError: a length beyond the bound, or a body that is not a canonical frame of this version;
-                and on every later call.
+            `DecodeError`: if a frame exceeds the size limit or is not a canonical frame of the supported version. Every
+                later call raises the error too.
         """
         if self._broken:
             raise DecodeError("the stream is unusable after an earlier error")
@@ -108,7 +118,7 @@ class FrameReader:
         try:
             if self._buffer:
                 self._buffer += data
-                # Most reads end at the end of a frame. Only a frame in pieces is collected here.
+                # Most reads end on a frame boundary, so the buffer is used only for a frame that arrives in chunks.
                 received_bytes = len(self._buffer) - LENGTH_BYTES
                 if received_bytes < 0 or received_bytes < self._read_frame_length(self._buffer, 0):
                     return []
@@ -135,7 +145,11 @@ class FrameReader:
         return length
 
     def _decode_large_frame(self, body: memoryview) -> Frame | None:
-        """The frame, with one copy of its payload. None unless the body ends with a long payload within the bound."""
+        """Decode a frame that has a large payload, copying the payload only once.
+
+        Return `None` unless `body` ends with a payload that is at least `_LONG_BYTES_MIN` long and within the size
+        limit.
+        """
         if len(body) < _LONG_BYTES_MIN:
             return None
         header = _ID_OFFSET + _ID_BYTES.get(body[_ID_OFFSET], 1)

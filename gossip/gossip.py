@@ -1,7 +1,8 @@
-"""Defines the gossip interface, for small hints that peers forward to every node of a coalition, and its rate limits.
+"""Defines the gossip interface and its rate limits.
 
-A message may be lost, arrive twice or arrive late, so nothing may depend on it. The transport key proves who wrote a
-message. Nothing proves that its content is true.
+Gossip carries small hints that peers forward to every node in a coalition. A message may be lost, duplicated, or
+delayed, so nothing may depend on its delivery. The transport key proves who wrote a message, but nothing proves that
+its content is true.
 """
 
 from __future__ import annotations
@@ -16,57 +17,68 @@ from comity.gossip.transport import PeerName
 from comity.protocol.limits import NOTICES_PER_S
 
 UNREAD_MESSAGES_MAX: Final = 64
-"""Messages that wait to be read. Further messages are dropped: they are hints, and the next pull brings the records."""
+"""The maximum number of unread messages. Additional messages are dropped, which is safe because they are only hints and
+the next pull fetches the records anyway.
+"""
 BURST: Final = 8
-"""Messages of one author that are accepted at once after an idle time."""
+"""The number of messages that are accepted from one author in a burst after an idle period."""
 
 
 @dataclass(frozen=True, slots=True)
 class GossipMessage:
-    """One message, of at most `NOTICE_BYTES_MAX` bytes, and the node that wrote it."""
+    """A gossip message of at most `NOTICE_BYTES_MAX` bytes, together with the node that wrote it."""
 
     author: PeerName
     payload: bytes
 
 
 class Gossip(Protocol):
-    """The gossip port: it publishes messages to the coalition and receives those of other nodes."""
+    """The interface for broadcasting messages to a coalition and receiving the messages that other nodes broadcast."""
 
     def publish(self, payload: bytes) -> None:
-        """Send a message to every node that can be reached, directly or through other nodes. Never waits.
+        """Broadcast a message to every node that is reachable directly or through other nodes, without blocking.
 
-        If a node publishes more often than `compute_publish_interval_s` allows, other nodes can drop its messages.
+        If a node publishes more often than `compute_publish_interval_s` allows, other nodes may drop its messages.
 
         Raises:
-            LocalProtocolError: the message is longer than `NOTICE_BYTES_MAX`.
+            `LocalProtocolError`: if the message is longer than `NOTICE_BYTES_MAX`.
         """
         ...
 
     def subscribe_to_messages(self) -> trio.MemoryReceiveChannel[GossipMessage]:
-        """A channel of the messages that other nodes publish from now on.
+        """Return a channel that receives the messages that other nodes publish from now on.
 
-        There is one listener. A new call ends the channel of the previous call.
+        Only one subscriber is supported, so each call closes the channel that the previous call returned.
         """
         ...
 
 
 def build_coalition_topic(coalition: bytes) -> str:
-    """The topic of a coalition, named by its genesis."""
+    """Return the gossip topic name for a coalition, which is identified by the ID of its genesis record."""
     return f"/comity/heads/1.0.0/{coalition.hex()}"
 
 
 def compute_publish_interval_s(nodes: int) -> float:
-    """How long a node waits between two messages, in a coalition of n nodes: each may send 50/n per second."""
+    """Return how many seconds a node must wait between two gossip messages in a coalition of the given size.
+
+    In a coalition of n nodes, each node may send 50/n messages per second.
+    """
     return max(1, nodes) / NOTICES_PER_S
 
 
 def compute_accepted_message_rate(nodes: int) -> float:
-    """Messages accepted from one author per second: twice what it may send, because clocks and delays differ."""
+    """Return how many gossip messages per second are accepted from one author in a coalition of the given size.
+
+    This is twice the rate at which an author may send, to allow for differences in clocks and network delays.
+    """
     return 2 / compute_publish_interval_s(nodes)
 
 
 class RateLimiter:
-    """A token bucket for each author or forwarder. `clock` gives monotonic seconds."""
+    """A rate limiter with one token bucket for each message author or forwarder.
+
+    `clock` returns monotonic time in seconds.
+    """
 
     def __init__(self, clock: Callable[[], float], burst: int = BURST) -> None:
         self._clock = clock
@@ -74,7 +86,7 @@ class RateLimiter:
         self._buckets: dict[str, tuple[float, float]] = {}
 
     def try_acquire(self, author: str, per_s: float) -> bool:
-        """Whether one more message of this author is accepted now. If so, it is counted."""
+        """Take one token from the bucket for `author` if one is available, and return whether that succeeded."""
         now = self._clock()
         tokens, at = self._buckets.get(author, (self._burst, now))
         tokens = min(self._burst, tokens + (now - at) * per_s)
@@ -84,7 +96,7 @@ class RateLimiter:
 
 
 class GossipInbox:
-    """The receiving side of the gossip port, which all adapters share."""
+    """The queue of received gossip messages, which all `Gossip` implementations use."""
 
     def __init__(self) -> None:
         self._send_channel: trio.MemorySendChannel[GossipMessage] | None = None
@@ -97,7 +109,7 @@ class GossipInbox:
         return receive_channel
 
     def deliver_message(self, author: PeerName, payload: bytes) -> None:
-        """Pass a message to the listener. Drop it if there is no listener or too many messages wait."""
+        """Queue a message for the subscriber, or drop it if there is no subscriber or the queue is full."""
         if self._send_channel is None:
             return
         try:

@@ -1,11 +1,11 @@
-"""Decides which incoming connections get a handshake. Anybody can ask for one, and each costs the node milliseconds.
+"""Rate-limits incoming handshakes, because anyone can request one and each costs the node several milliseconds.
 
-Before a handshake only the source address is known. Addresses are of three classes, and each class has its own
-rate, so that a flood uses up only the rate of its own class:
+Before the handshake, only the source address is known. Addresses fall into three categories with separate rate limits,
+so that a flood exhausts only the limit of its own category:
 
-- an address from which a member has proved its key; each of these has a rate of its own;
-- an address that has not tried often, such as that of a guest;
-- all others.
+- Addresses from which a member has authenticated. Each of these addresses has its own limit.
+- Addresses that have made few attempts, such as an invitee's.
+- All other addresses.
 """
 
 from __future__ import annotations
@@ -19,18 +19,25 @@ from comity.gossip.gossip import RateLimiter
 from comity.gossip.transport import PEERS_MAX
 
 HANDSHAKES_PER_S: Final = 2
-"""The rate of one class, or of one member's address: about a hundredth of the event loop's time."""
+"""The handshake rate for one category of addresses, or for one member's address. It costs about 1% of the event loop's
+time.
+"""
 HANDSHAKES_BURST: Final = 32
-"""... and the number at once after an idle time: the members of a coalition, when this node has restarted."""
+"""The number of handshakes allowed in a burst after an idle period, which is enough for a coalition's members to
+reconnect after this node restarts.
+"""
 ATTEMPTS_MAX: Final = 8
 ATTEMPT_WINDOW_S: Final = 300.0
-"""An address that has connected more often within this time is in the last class."""
+"""An address that connects more than `ATTEMPTS_MAX` times within this period shares the limit for all other addresses.
+"""
 SOURCES_MAX: Final = 16_384
-"""Addresses whose tries are counted, in about 2 MB. With more, the counting begins anew."""
+"""The maximum number of addresses whose attempts are counted, which takes about 2 MB. The counts are reset when this
+limit is reached.
+"""
 
 
 class HandshakeRateLimiter:
-    """The rates of one node's handshakes. `clock` gives monotonic seconds."""
+    """The rate limiter for a node's incoming handshakes. `clock` returns monotonic time in seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -40,9 +47,10 @@ class HandshakeRateLimiter:
         self._window_ends_at = 0.0
 
     def try_admit_connection(self, address: str) -> bool:
-        """Whether a connection from this IP address gets a handshake now. If so, it is counted.
+        """Check whether a connection from this IP address may start a handshake now, and count it if so.
 
-        A member's address has its own rate. All others share one rate, and a second one for their first `ATTEMPTS_MAX`.
+        Each member's address has its own rate limit. All other addresses share one limit, plus a second limit that is
+        reserved for each address's first `ATTEMPTS_MAX` attempts.
         """
         source = _normalize_source_address(address)
         if source in self._member_limiters:
@@ -58,7 +66,7 @@ class HandshakeRateLimiter:
         return self._shared_limiter.try_acquire("other", HANDSHAKES_PER_S)
 
     def record_member_address(self, address: str) -> None:
-        """Note that a member has proved its key from this address. The address gets a whole burst again."""
+        """Record that a member has authenticated from this address, and restore the address's full burst allowance."""
         self._member_limiters.pop(_normalize_source_address(address), None)
         self._member_limiters[_normalize_source_address(address)] = RateLimiter(self._clock, HANDSHAKES_BURST)
         if len(self._member_limiters) > PEERS_MAX:
@@ -66,7 +74,10 @@ class HandshakeRateLimiter:
 
 
 def _normalize_source_address(address: str) -> str:
-    """An IPv4 address, or the first 64 bits of an IPv6 address: one machine may have all addresses behind them."""
+    """Return the rate-limiting key for an address: the whole IPv4 address, or the first 64 bits of an IPv6 address.
+
+    A single machine may control every IPv6 address that has the same 64-bit prefix.
+    """
     if ":" not in address or "." in address:
         return address
     return socket.inet_pton(socket.AF_INET6, address.partition("%")[0])[:8].hex()

@@ -1,4 +1,4 @@
-"""Opens the TCP connection to a peer: directly, or through an HTTP proxy with `CONNECT`."""
+"""Opens a TCP connection to a peer, either directly or through an HTTP proxy with `CONNECT`."""
 
 from __future__ import annotations
 
@@ -13,18 +13,22 @@ import trio
 from comity.protocol.errors import TransportError
 
 TcpConnector: TypeAlias = Callable[[str, int], Awaitable[trio.SocketStream]]
-"""Opens a connection to a host and a port. It raises `OSError` or `ProxyError`."""
+"""Opens a TCP connection to a host and port. Raises `OSError` or `ProxyError` on failure."""
 
 PROXY_TIMEOUT_S: Final = 9.0
-"""Time limit for reaching a proxy and reading its answer. The handshake has the rest of a dial's 15 seconds."""
+"""The timeout for reaching a proxy and reading its response. The rest of the 15-second dial timeout is left for the
+handshake.
+"""
 HEAD_START_S: Final = 1.0
-"""The time that a direct connection has before a proxy is tried as well. A firewall may drop it without an answer."""
+"""How long to wait for a direct connection before also trying the proxy. A firewall may silently drop the direct
+attempt.
+"""
 RESPONSE_HEADER_BYTES_MAX: Final = 8_192
-"""The status line and the headers of a proxy's answer: the limit that web servers have for them."""
+"""The maximum size of the status line and headers in a proxy's response, which is the limit that web servers use."""
 
 _STATUS: Final = re.compile(rb"HTTP/1\.\d (\d{3})\b")
 _FIRST_BYTE: Final = b"\x13"
-"""A node that accepts a connection begins with this byte: the length of `/multistream/1.0.0` and a newline."""
+"""The first byte that a node sends after accepting a connection: the length of `/multistream/1.0.0` plus a newline."""
 _CREDENTIALS_HINT: Final = (
     "the proxy username and password are missing or were rejected. Check the credentials"
 )
@@ -43,16 +47,19 @@ _STATUS_HINTS: Final = {
 
 
 class ProxyError(TransportError):
-    """The proxy opened no tunnel. The message says why. It quotes nothing, because a proxy may repeat a password."""
+    """The HTTP proxy did not open a tunnel.
+
+    The message explains why, but never quotes the proxy's response, because a proxy may echo a password.
+    """
 
 
 async def open_proxy_tunnel(
     proxy: tuple[str, int], headers: Mapping[str, str], host: str, port: int
 ) -> trio.SocketStream:
-    """Connect through a proxy, which resolves the name of the host.
+    """Connect to `host` and `port` through an HTTP proxy, which also resolves the hostname.
 
     Raises:
-        ProxyError: there is no tunnel.
+        `ProxyError`: if the tunnel cannot be opened.
     """
     name, destination = f"the proxy {_format_host_and_port(*proxy)}", _format_host_and_port(host, port)
     lines = [
@@ -95,10 +102,10 @@ async def open_proxy_tunnel(
 async def connect_directly_or_via_proxy(
     connect_via_proxy: TcpConnector, host: str, port: int
 ) -> trio.SocketStream:
-    """Connect directly, and also through a proxy if that fails or is slow. The first connection is taken.
+    """Connect directly, also try the proxy if that fails or is slow, and return whichever connection opens first.
 
     Raises:
-        ProxyError: neither way gives a connection.
+        `ProxyError`: if both attempts fail.
     """
     streams: list[trio.SocketStream] = []
     failed, problem = trio.Event(), "the proxy did not respond"
@@ -113,7 +120,7 @@ async def connect_directly_or_via_proxy(
         except ProxyError as exc:
             problem = str(exc)
 
-    # The proxy's own limit ends first, so that its error is known.
+    # Let the proxy's own timeout expire first, so that its error message is available.
     with trio.move_on_after(HEAD_START_S + PROXY_TIMEOUT_S + 0.5):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(try_connect, trio.open_tcp_stream)
@@ -128,7 +135,10 @@ async def connect_directly_or_via_proxy(
 
 
 async def _read_http_status(stream: trio.SocketStream) -> int:
-    """The status of an answer; 0 if it is not HTTP. It reads byte by byte, because the peer's data follow."""
+    """Read a proxy's response headers and return the status code, or 0 if the response is not HTTP.
+
+    The headers are read one byte at a time to avoid consuming the peer's data, which follows them.
+    """
     header = b""
     while not header.endswith((b"\n\r\n", b"\n\n")):
         byte = await stream.receive_some(1)

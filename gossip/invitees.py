@@ -1,7 +1,7 @@
-"""Defines the interface by which an invited newcomer (a guest) asks the inviter's node, before it is a member.
+"""Defines the interface through which an invitee, who is not yet a member, sends requests to the inviter's node.
 
-The guest's transport key derives from the secret of the invitation. The handshake thus proves the secret, and the
-node keeps only the public key. `libp2p_invitees` is the adapter.
+The invitee's transport key is derived from the invitation's secret. The handshake therefore proves that the invitee
+knows the secret, and the node needs to store only the public key. `gossip/libp2p_invitees.py` implements the interface.
 
 Spec: docs/spec/peer.md.
 """
@@ -18,11 +18,16 @@ from comity.gossip.transport import ConnectionFault, PeerName
 from comity.protocol.errors import TransportError
 
 InviteeHandler: TypeAlias = Callable[[bytes], Awaitable[bytes]]
-"""Answers one request of a guest. A request can come twice, if a connection ended before its answer."""
+"""Handles one request from an invitee. The same request can arrive twice if the connection closed before the response
+was delivered.
+"""
 
 
 class InviteeRequestError(TransportError):
-    """A guest got no answer. `fault` is `UNREACHABLE`, `OTHER_KEY` or `TURNED_AWAY`."""
+    """An invitee's request to the inviter's node received no response.
+
+    `fault` is `UNREACHABLE`, `OTHER_KEY`, or `TURNED_AWAY`.
+    """
 
     def __init__(self, fault: ConnectionFault, detail: str) -> None:
         super().__init__(detail)
@@ -30,13 +35,16 @@ class InviteeRequestError(TransportError):
 
 
 class InviteeRequestSender(Protocol):
-    """Sends one request of a guest, and returns the answer. It raises `InviteeRequestError`."""
+    """A callable that sends one request from an invitee to the inviter's node and returns the response.
+
+    It raises `InviteeRequestError` if there is no response.
+    """
 
     async def __call__(self, payload: bytes, *, timeout_s: float) -> bytes: ...
 
 
 class InviteeServer(Protocol):
-    """A transport that can receive guests."""
+    """A transport that can accept connections from invitees, who are not yet members of the coalition."""
 
     async def serve_invitee(
         self,
@@ -46,18 +54,19 @@ class InviteeServer(Protocol):
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Answer one guest until cancelled. The guest is then disconnected, and turned away.
+        """Handle requests from one invitee until canceled, then disconnect the invitee and reject new connections.
 
         Args:
-            via: a peer that is asked to admit the guest and to relay it, again after each reconnect.
-            task_status: gets False if that peer has not agreed at the first attempt, and otherwise True.
+            via: A peer to ask to accept and relay the invitee's connection. The request is repeated after each
+                reconnect.
+            task_status: Receives `False` if `via` did not agree on the first attempt, and `True` otherwise.
 
         Raises:
-            ConfigError: the key is malformed, `via` is not a peer, or this transport has no connections.
+            `ConfigError`: if the key is malformed, `via` is not a peer, or this transport has no networking.
         """
         ...
 
 
 def derive_invitee_key(seed: bytes) -> bytes:
-    """The public transport key of a guest's seed of 32 bytes."""
+    """Derive an invitee's public transport key from its 32-byte seed."""
     return bytes(SigningKey(seed).verify_key)

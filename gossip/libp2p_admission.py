@@ -1,7 +1,8 @@
-"""The checks that a gossip message has to pass before it is accepted, from the cheapest to the most expensive.
+"""The checks that a gossip message must pass before it is accepted, ordered from cheapest to most expensive.
 
-Any connected peer may forward a message that names another node as its author. A message is therefore counted against
-its author only if the author's signature is valid. The check of the signature is counted against the forwarder.
+Any connected peer can forward a message that claims another node as its author. A message therefore counts toward its
+author's rate limit only if the author's signature is valid. Verifying the signature counts toward the forwarder's rate
+limit.
 """
 
 from __future__ import annotations
@@ -19,31 +20,39 @@ from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICES_PER_S
 SIGNATURE_BYTES: Final = 64
 SEQUENCE_BYTES: Final = 8
 ENVELOPE_BYTES_MAX: Final = 512
-"""All of a message except its data: names, a topic, a key and a signature take half of it. The key is not signed, and
-unknown fields are kept, so a forwarder could make a message longer."""
+"""The maximum size of a message, excluding its data. The names, topic, key, and signature take up half of this. The
+limit is needed because the key is not signed and unknown fields are preserved, so a forwarder could pad a message.
+"""
 FORWARDED_PER_S: Final = 2 * NOTICES_PER_S
-"""Messages of one forwarder whose signature is verified per second: twice what all authors together may send, as
-`compute_accepted_message_rate` is for one author. An honest node forwards only messages that it accepted, which are no more."""
+"""The number of signatures verified per second for one forwarder. It is twice what all authors together may send, which
+is the margin that `compute_accepted_message_rate` allows for one author. An honest node stays within it, because it
+forwards only messages that it has accepted.
+"""
 FORWARDED_BURST: Final = 64
-"""... and at once after an idle time: the `IDS_MAX` messages of one answer to us, and as many from the mesh."""
+"""The number of signatures verified for one forwarder in a burst after an idle period: the `IDS_MAX` messages in one
+response to this node, and as many again from the mesh.
+"""
 
 
 SEEN_TTL_NS: Final = 120_000_000_000
-"""How long GossipSub remembers a message, in nanoseconds. The numbers of messages are nanoseconds, too."""
+"""How long GossipSub remembers a message, in nanoseconds. Message sequence numbers are also in nanoseconds."""
 
 
 class PeerDirectory(Protocol):
-    """The names of the peers and the number of nodes, as the transport knows them."""
+    """The transport's view of a coalition's peers: their names and the total number of nodes."""
 
     def get_peer_name(self, peer_id: PeerId) -> PeerName | None: ...
     def count_nodes(self) -> int: ...
 
 
 class MessageAdmission:
-    """The checks of a message, in this order: `is_well_formed`, `is_recent`, `try_acquire_forwarder_quota`, `try_acquire_author_quota`.
+    """The validation and rate limits that are applied to incoming gossip messages.
 
-    After `is_well_formed`, GossipSub drops messages that it has already seen. They are not counted against anybody: in
-    normal work each message comes from several peers. `clock` gives monotonic seconds.
+    The checks run in this order: `is_well_formed`, `is_recent`, `try_acquire_forwarder_quota`, and
+    `try_acquire_author_quota`. After `is_well_formed`, GossipSub drops messages that it has already seen. These
+    duplicates don't count toward any rate limit, because each message normally arrives from several peers.
+
+    `clock` returns monotonic time in seconds.
     """
 
     def __init__(self, topic: str, members: PeerDirectory, clock: Callable[[], float]) -> None:
@@ -54,7 +63,7 @@ class MessageAdmission:
         self._newest_sequence_numbers: dict[bytes, int] = {}
 
     def is_well_formed(self, msg: rpc_pb2.Message) -> bool:
-        """Whether a message names a member as its author, has only our topic, and is within the bounds."""
+        """Check that a message claims a member as its author, has only the expected topic, and meets the size limits."""
         return (
             len(msg.seqno) == SEQUENCE_BYTES
             and len(msg.signature) == SIGNATURE_BYTES
@@ -68,17 +77,20 @@ class MessageAdmission:
         return self._members.get_peer_name(peer_id) is not None
 
     def try_acquire_forwarder_quota(self, forwarder: PeerId) -> bool:
-        """Whether one more signature is verified for this forwarder now."""
+        """Check whether the forwarder's rate limit allows verifying another signature now, and count it if so."""
         return self._forwarder_limiter.try_acquire(str(forwarder), FORWARDED_PER_S)
 
     def is_recent(self, msg: rpc_pb2.Message) -> bool:
-        """Whether a message is recent. An old one may be a repeat that GossipSub no longer remembers."""
+        """Check whether a message is recent. An old message may be a replay that GossipSub no longer remembers."""
         return (
             int.from_bytes(msg.seqno, "big") > self._newest_sequence_numbers.get(msg.from_id, 0) - SEEN_TTL_NS
         )
 
     def try_acquire_author_quota(self, msg: rpc_pb2.Message) -> bool:
-        """Whether one more message of this author is accepted now. Call it only if the signature is valid."""
+        """Check whether the author's rate limit allows another message now, and count the message if so.
+
+        Call this only after the message's signature has been verified.
+        """
         self._newest_sequence_numbers[msg.from_id] = max(
             self._newest_sequence_numbers.get(msg.from_id, 0), int.from_bytes(msg.seqno, "big")
         )

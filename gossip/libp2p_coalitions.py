@@ -1,6 +1,6 @@
-"""Streams that begin with the id of their coalition, so that several coalitions can share a node's connections.
+"""Prefixes streams with a coalition ID, so that several coalitions can share a node's connections.
 
-The id is not a part of a protocol's name, because any peer can list the names that a host knows.
+The ID is not part of the protocol name, because any peer can list the protocol names that a host supports.
 """
 
 from __future__ import annotations
@@ -18,12 +18,15 @@ from comity.gossip.libp2p_relay import get_direct_connection, open_stream
 from comity.protocol.errors import TransportError
 
 COALITION_GOSSIP_PROTOCOL: Final = TProtocol("/comity/gossip/1.0.0")
-"""Streams that carry GossipSub after the id of their coalition."""
+"""The protocol for streams that carry a coalition ID followed by GossipSub traffic."""
 ACCEPTED: Final = b"\x01"
 
 
 async def read_stream_header(pipe: MuxedByteStream, count: int) -> bytes:
-    """The first bytes of a stream, after which its writer waits. There are fewer if the stream ends or stalls."""
+    """Read the first `count` bytes of a stream, whose writer sends nothing more until it gets a reply.
+
+    Fewer bytes are returned if the stream ends or stalls.
+    """
     data = b""
     with trio.move_on_after(HANDSHAKE_TIMEOUT_S):
         while len(data) < count and (chunk := await pipe.read()):
@@ -32,10 +35,10 @@ async def read_stream_header(pipe: MuxedByteStream, count: int) -> bytes:
 
 
 async def send_coalition_id(pipe: MuxedByteStream, coalition: bytes) -> None:
-    """Say which coalition a new stream is for.
+    """Send the coalition ID at the start of a new stream, and wait for the peer to accept it.
 
     Raises:
-        TransportError: the peer does not accept the stream.
+        `TransportError`: if the peer does not accept the stream.
     """
     accepted = False
     try:
@@ -49,15 +52,17 @@ async def send_coalition_id(pipe: MuxedByteStream, coalition: bytes) -> None:
 
 
 class GossipHost:
-    """The host, as the GossipSub of one coalition sees it.
+    """A wrapper that gives one coalition's GossipSub instance its own view of the shared libp2p host.
 
-    Each coalition has its own GossipSub and streams. A shared one would tell each peer of all topics.
+    Each coalition has its own GossipSub instance and streams, because a shared instance would reveal every topic to
+    every peer.
 
     Args:
-        is_first: whether it also has the streams that name no coalition. Nodes of earlier releases know only these.
+        is_first: Whether this coalition also handles streams without a coalition ID, which are the only kind that
+            earlier Comity releases support.
 
     Attributes:
-        handler: takes the streams of peers, while GossipSub runs.
+        handler: The handler for incoming streams while GossipSub is running.
     """
 
     def __init__(
@@ -80,7 +85,11 @@ class GossipHost:
             self._host.remove_stream_handler(protocol)
 
     async def new_stream(self, peer_id: PeerId, protocols: Sequence[TProtocol]) -> INetStream:
-        """Open a stream of GossipSub. Raises: TransportError: the peer has none for this coalition."""
+        """Open a GossipSub stream to a peer for this coalition.
+
+        Raises:
+            `TransportError`: if the peer does not run GossipSub for this coalition.
+        """
         conn = get_direct_connection(self._swarm, peer_id) or next(
             iter(self._swarm.get_connections(peer_id)), None
         )

@@ -1,6 +1,7 @@
-"""The stream for files: opens it on demand, limits its open requests, times out silence, and paces its data.
+"""The file transfer stream, which opens on demand and has a concurrency limit, an idle timeout, and flow control.
 
-Files share a connection with votes. So the stream keeps little data on the way, and its end spares the connection.
+File transfers share a connection with votes. The stream therefore keeps little data in flight, and closing it leaves
+the connection intact.
 
 Spec: docs/spec/peer.md.
 """
@@ -39,31 +40,41 @@ from comity.gossip.transport import (
 from comity.protocol.errors import TransportError
 
 FILES_PROTOCOL: Final = TProtocol("/comity/files/1.0.0")
-"""Streams for files. They begin with the id of their coalition."""
+"""The protocol for file transfer streams, which begin with a coalition ID."""
 RELAY_REFUSES_FILES: Final = b"\x02"
-"""The reply in place of `ACCEPTED` if the stream passes a relay that has not agreed to carry files."""
+"""The reply sent instead of `ACCEPTED` if the stream passes through a relay that has not agreed to relay files."""
 QUEUE_S: Final = 0.5
-"""The window is the data that has arrived in this time. So a vote waits about as long on a slow link."""
+"""The receive window is set to the amount of data that arrived during this period, so a vote on a slow link waits about
+this long behind file data.
+"""
 WINDOW_BYTES_MIN: Final = 131_072
-"""The narrowest window: two pieces, so that one can travel while the other is confirmed."""
+"""The smallest receive window. It fits two chunks, so that one can be in flight while the other is acknowledged."""
 FRAMING_OVERHEAD_BYTES: Final = 30
-"""The bytes that yamux and Noise add to a piece. On a circuit, a shorter piece stays one frame."""
+"""The number of bytes that yamux and Noise add to a chunk. On a relayed connection, chunks are shortened by this amount
+so that each still fits in one frame.
+"""
 ARRIVALS_MAX: Final = 1_024
-"""Reads that are remembered for that time. A few dozen full reads already make the widest window."""
+"""The maximum number of reads that are tracked over the last `QUEUE_S` seconds. A few dozen full reads are enough to
+reach the largest window.
+"""
 HIGH_LATENCY_S: Final = 0.02
-"""From this round trip on, the window may grow twice as wide. On a shorter link, that would only delay votes."""
+"""The round-trip time from which the window may grow twice as large. On a lower-latency link, a larger window would
+only delay votes.
+"""
 POLL_S: Final = 0.002
 POLL_S_MAX: Final = 0.05
-"""yamux has no event for a wider window. A writer pauses for an eighth of the time it has waited, between these two."""
+"""A writer polls for window space because yamux has no event for it. Each pause is one eighth of the time waited so
+far, limited to between `POLL_S` and `POLL_S_MAX`.
+"""
 DEADLINE_EXTENSION_INTERVAL_S: Final = 0.05
-"""Arriving data moves the deadlines of the waiting requests at most so often."""
+"""The minimum interval at which incoming data extends the deadlines of pending requests."""
 
 
 class PacedStream(MuxedByteStream):
-    """A stream whose window follows the speed of the link, and whose cancelled writes leave the connection intact.
+    """A stream whose receive window adapts to the link speed, and whose canceled writes leave the connection intact.
 
     Args:
-        on_data: called when data has arrived, or a piece of a long write has left.
+        on_data: Called whenever data arrives or a chunk of a long write has been sent.
     """
 
     def __init__(self, stream: INetStream, on_data: Callable[[], None] = lambda: None) -> None:
@@ -75,7 +86,10 @@ class PacedStream(MuxedByteStream):
         self._received_bytes = 0
 
     async def exchange_headers(self, data: bytes, count: int) -> bytes:
-        """Begin the stream: write, and read a reply of `count` bytes. The round trip decides on the widest window."""
+        """Send the stream's opening bytes and return the peer's reply of `count` bytes.
+
+        The measured round-trip time determines the maximum receive window.
+        """
         started_at = trio.current_time()
         await self.write(data)
         reply = await read_stream_header(self, count)
@@ -104,7 +118,7 @@ class PacedStream(MuxedByteStream):
             if start:
                 self._on_data()
             chunk = data[start : start + min(self._chunk_bytes, self._muxed.send_window)]
-            # A circuit cannot continue after a message that was encrypted, but not sent whole.
+            # A relayed connection cannot continue after a message was encrypted but only partly sent.
             with trio.move_on_after(SILENCE_TIMEOUT_S, shield=True) as stalled:
                 await super().write(chunk)
             if stalled.cancelled_caught:
@@ -112,7 +126,7 @@ class PacedStream(MuxedByteStream):
             start += len(chunk)
 
     async def _wait_for_window(self) -> None:
-        """yamux itself would give up after five seconds."""
+        """Wait until the send window has room, without the five-second timeout that yamux would apply."""
         await trio.lowlevel.checkpoint_if_cancelled()
         started_at = trio.current_time()
         while self._muxed.send_window <= 0:
@@ -123,7 +137,10 @@ class PacedStream(MuxedByteStream):
 
 @dataclass
 class _FileStreamState:
-    """One stream, from the wish for it to its end. `outcome` holds when `done` is set."""
+    """The state of one file transfer stream, from the time that it is first needed until it closes.
+
+    `outcome` is valid once `done` is set.
+    """
 
     outcome: RequestStream | RequestError
     done: trio.Event = field(default_factory=trio.Event)
@@ -131,11 +148,11 @@ class _FileStreamState:
 
 
 class FileRequestClient:
-    """Our requests for files to one peer in one coalition.
+    """The client that sends this node's file requests to one peer in one coalition.
 
     Args:
-        nursery: runs the streams.
-        route: returns a connection that may carry files, and the name of its relay. It raises `RequestError` otherwise.
+        nursery: The nursery in which the streams run.
+        route: Returns a connection that may be used for files and the name of its relay, or raises `RequestError`.
     """
 
     def __init__(
@@ -154,7 +171,10 @@ class FileRequestClient:
         self._deadlines_extended_at = -math.inf
 
     async def request(self, payload: bytes, timeout_s: float, *, relayed: bool) -> bytes:
-        """Ask once. See `Transport.request_files`. A stream on a circuit stays beside a newer, direct stream."""
+        """Send one file request and return the response, as described in `Transport.request_files`.
+
+        A stream on a relayed connection stays open alongside a newer direct stream.
+        """
         with trio.move_on_after(max(0.0, timeout_s)) as idle_timeout:
             self._timeouts[idle_timeout] = timeout_s
             try:
@@ -189,7 +209,10 @@ class FileRequestClient:
         return outcome
 
     async def _run_stream(self, stream_state: _FileStreamState) -> None:
-        """Open a stream, and carry requests until it ends. No single request can cancel this halfway."""
+        """Open a file transfer stream and send requests over it until it closes.
+
+        This runs in its own task, so that canceling a single request cannot interrupt it.
+        """
         pipe: PacedStream | None = None
         try:
             conn, relay = await self._route()

@@ -1,9 +1,11 @@
-"""The gossip port on libp2p's GossipSub 1.1, over the connections that the transport keeps.
+"""Implements the gossip interface with libp2p's GossipSub 1.1, over the transport's existing connections.
 
-GossipSub provides a mesh that forwards messages. Its defaults are lossy or unsafe, and a defect in it must not end a
-node or its connections. Therefore only the transport tells it of peers, it gets only messages that passed the checks
-of `libp2p_admission`, and it is restarted when it fails. Each departure from libp2p's own way says which defect it
-avoids; `tests/gossip/test_gossipsub_defects.py` tells when the defect is gone.
+GossipSub provides a mesh that forwards messages. Its defaults are lossy or unsafe, and a bug in it must not bring down
+the node or its connections. It therefore learns about peers only from the transport, receives only messages that passed
+the checks in `gossip/libp2p_admission.py`, and is restarted if it fails.
+
+Each override of libp2p's behavior documents the defect that it works around. `tests/gossip/test_gossipsub_defects.py`
+detects when a defect has been fixed upstream.
 """
 
 from __future__ import annotations
@@ -34,44 +36,52 @@ from comity.protocol.errors import LocalProtocolError, TransportError
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICES_PER_S
 
 PROTOCOLS: Final = (TProtocol(str(PROTOCOL_ID_V11)),)
-"""Version 1.2 doubles messages and CPU for a saving that notices do not need. Nobody else speaks 1.4 and 2.0."""
+"""Only version 1.1 is offered. Version 1.2 doubles the message count and CPU use for a saving that small notices don't
+need, and no other implementation supports 1.4 or 2.0.
+"""
 DEGREE, DEGREE_LOW, DEGREE_HIGH = 6, 4, 12
 HEARTBEAT_S: Final = 1
-"""libp2p repairs the mesh every 120 s."""
+"""The interval between mesh repairs. libp2p's default is 120 seconds."""
 RPC_BYTES_MAX: Final = 65_536
-"""The longest message of one peer: a few notices, and the control of one topic."""
+"""The maximum size of one RPC from a peer, which is enough for a few notices and the control messages for one topic."""
 CONTROLS_PER_S: Final = 10
-"""Control messages of one peer that are read per second: a mesh of one topic needs one for each heartbeat."""
+"""The number of control messages read per second from one peer. A single-topic mesh needs one per heartbeat."""
 CONTROL_ENTRIES_MAX: Final = 4
-"""Parts of each sort in one control message that are read: a mesh of one topic needs one, and 64 kB hold thousands."""
+"""The number of entries of each type that are read from one control message. A single-topic mesh needs only one, but 64
+kB could contain thousands.
+"""
 IDS_MAX: Final = 32
-"""Messages that one control message can ask for, or make us ask for: the longest answer is half a megabyte. Further
-messages come with the next heartbeat, or by pull."""
+"""The maximum number of messages that one control message can request, or cause this node to request. This limits a
+response to half a megabyte. Any other messages arrive with the next heartbeat or pull.
+"""
 ADVERTISED_IDS_MAX: Final = 8 * IDS_MAX
-"""Ids that are read to find the messages that we lack. A peer names the messages of its last heartbeats: some 150 if
-all nodes publish as often as they may."""
+"""The maximum number of advertised message IDs that are read to find missing messages. A peer advertises the messages
+from its last few heartbeats, which is about 150 if every node publishes at the maximum rate.
+"""
 SUBSCRIPTIONS_MAX: Final = 4
 PEER_RETRY_INTERVAL_S: Final = 10.0
-"""How often a connected peer without a stream is tried again. libp2p itself gives up for good if a peer does not speak
-GossipSub at that moment."""
+"""How often to retry a connected peer that has no GossipSub stream. libp2p itself gives up permanently if the peer is
+not running GossipSub at the first attempt.
+"""
 RESTART_DELAY_S: Final = 5.0
-"""The pause before GossipSub is restarted after a failure."""
+"""The delay before GossipSub is restarted after a failure."""
 
 _log = logging.getLogger(__name__)
 ControlEntry = TypeVar("ControlEntry", rpc_pb2.ControlIHave, rpc_pb2.ControlGraft, rpc_pb2.ControlPrune)
 
 
 class ConnectedPeerDirectory(PeerDirectory, Protocol):
-    """The connected peers, by their node names and their libp2p names, as the transport knows them."""
+    """The transport's view of a coalition's peers, including the libp2p IDs of the peers that are connected."""
 
     def get_connected_peer_ids(self) -> frozenset[PeerId]: ...
 
 
 @dataclass(frozen=True, slots=True)
 class GossipSettings:
-    """The topic of a coalition, and the lowest number for a message of this process.
+    """A coalition's gossip topic, and the lowest message sequence number that this process may use.
 
-    `first_sequence_number` must be greater than all numbers of this node's earlier processes, as the time in nanoseconds is.
+    `first_sequence_number` must be greater than every sequence number that earlier processes of this node used. The
+    current time in nanoseconds meets this requirement.
     """
 
     topic: str
@@ -79,7 +89,7 @@ class GossipSettings:
 
 
 class OneTopicRouter(GossipSub):
-    """GossipSub for one topic, without the features that peers could misuse."""
+    """A GossipSub router for a single topic, with the features that peers could abuse disabled."""
 
     def __init__(self, topic: str) -> None:
         super().__init__(
@@ -88,11 +98,13 @@ class OneTopicRouter(GossipSub):
             DEGREE_LOW,
             DEGREE_HIGH,
             heartbeat_interval=HEARTBEAT_S,
-            # It makes the heartbeat 60 s as soon as the mesh is small.
+            # Adaptive gossip slows the heartbeat to 60 seconds whenever the mesh is small.
             adaptive_gossip_enabled=False,
-            # It drops messages of many authors that one peer forwards. `MessageAdmission` counts by author instead.
+            # Spam protection drops messages when one peer forwards for many authors. `MessageAdmission` rate-limits by
+            # author instead.
             spam_protection_enabled=False,
-            # It requires three IP addresses in every mesh. Members are known by their keys instead.
+            # Eclipse protection requires three IP addresses in every mesh. Members are identified by their keys
+            # instead.
             eclipse_protection_enabled=False,
         )
         self._topic = topic
@@ -100,9 +112,10 @@ class OneTopicRouter(GossipSub):
         self._response_limiter = RateLimiter(trio.current_time, IDS_MAX)
 
     async def handle_rpc(self, rpc: rpc_pb2.RPC, sender_peer_id: PeerId) -> None:
-        """Handle the control messages for our topic, but only as many as a mesh needs.
+        """Handle a peer's GossipSub control messages for this topic, but only as many as the mesh needs.
 
-        libp2p itself would store something for every topic that a peer names, and answer for every message id.
+        Without this filter, libp2p would store state for every topic that a peer mentions and respond to every message
+        ID.
         """
         if not self._control_limiter.try_acquire(str(sender_peer_id), CONTROLS_PER_S):
             return
@@ -124,7 +137,7 @@ class OneTopicRouter(GossipSub):
                 for msg_id in _decode_distinct_ids(iwant.messageIDs[:IDS_MAX])
                 if msg_id in self.mcache.msgs
             ]
-            # Each id gets an answer that is a hundred times as long as the id.
+            # Rate-limit the requested IDs, because each response is a hundred times larger than the ID.
             ids = [
                 msg_id
                 for msg_id in ids
@@ -133,12 +146,15 @@ class OneTopicRouter(GossipSub):
             filtered.control.iwant.append(rpc_pb2.ControlIWant(messageIDs=_encode_ids_as_hex(ids)))
         filtered.control.graft.extend(self._filter_by_topic(control.graft))
         for prune in self._filter_by_topic(control.prune):
-            # Leave out the peers in it: libp2p dials them, even if `do_px` is off.
+            # Omit the suggested peers, because libp2p dials them even when `do_px` is off.
             filtered.control.prune.append(rpc_pb2.ControlPrune(topicID=self._topic, backoff=prune.backoff))
         await super().handle_rpc(filtered, sender_peer_id)
 
     def _filter_by_topic(self, entries: Sequence[ControlEntry]) -> list[ControlEntry]:
-        """The part about our topic, if it is among the first `CONTROL_ENTRIES_MAX`. Else empty."""
+        """Return a list of the first control entry for this router's topic, or an empty list if there is none.
+
+        Only the first `CONTROL_ENTRIES_MAX` entries are searched.
+        """
         return [entry for entry in entries[:CONTROL_ENTRIES_MAX] if entry.topicID == self._topic][:1]
 
     def _has_seen_message(self, message: bytes) -> bool:
@@ -146,23 +162,26 @@ class OneTopicRouter(GossipSub):
 
     async def publish(self, msg_forwarder: PeerId, pubsub_msg: rpc_pb2.Message) -> None:
         await super().publish(msg_forwarder, pubsub_msg)
-        # libp2p adds to this list with every message, without a limit, and reads it in the adaptive mode only.
+        # libp2p appends to this list for every message without a limit, and reads it only in adaptive mode.
         self.recent_message_deliveries.clear()
 
 
 def _decode_distinct_ids(encoded_ids: Iterable[bytes]) -> list[bytes]:
-    """The ids that a control message names, each once. One id can be written in many ways, of which hex is one."""
+    """Decode the message IDs in a control message and remove duplicates.
+
+    The same ID can be encoded in many ways, of which hex is only one.
+    """
     ids = (safe_bytes_from_hex(encoded_id) for encoded_id in encoded_ids)
     return list(dict.fromkeys(msg_id for msg_id in ids if msg_id is not None))
 
 
 def _encode_ids_as_hex(ids: Iterable[bytes]) -> list[bytes]:
-    """At most `IDS_MAX` of the ids, in hex, which libp2p always reads correctly."""
+    """Encode at most `IDS_MAX` message IDs as hex, which libp2p always decodes correctly."""
     return [msg_id.hex().encode() for msg_id in islice(ids, IDS_MAX)]
 
 
 class OneTopicPubsub(Pubsub):
-    """The service around a router. It checks incoming messages and passes them on to the node."""
+    """The pubsub service that wraps a GossipSub router, validates incoming messages, and delivers them to the node."""
 
     def __init__(
         self,
@@ -184,7 +203,7 @@ class OneTopicPubsub(Pubsub):
             allowed_topics={topic},
         )
         for notifee in tuple(swarm.notifees):
-            # Otherwise every new connection would wait until pubsub handles it, even after pubsub has failed.
+            # Otherwise, every new connection would wait for pubsub to handle it, even after pubsub has failed.
             if notifee not in existing_notifees:
                 swarm.remove_notifee(notifee)
         self._next_sequence_number = next_number
@@ -193,16 +212,16 @@ class OneTopicPubsub(Pubsub):
         self._inbound: set[INetStream] = set()
 
     def open_peer_stream(self, peer_id: PeerId) -> None:
-        """Open a stream to a peer that is now connected."""
+        """Open a GossipSub stream to a newly connected peer, in a background task."""
         self.manager.run_task(self._handle_new_peer_with_retry, peer_id)
 
     def remove_disconnected_peer(self, peer_id: PeerId) -> None:
-        """Forget a peer that is no longer connected."""
+        """Discard the pubsub state for a peer that is no longer connected."""
         self._handle_dead_peer(peer_id)
 
     async def stream_handler(self, stream: INetStream) -> None:
         if not self._admission.is_member(stream.muxed_conn.peer_id):
-            # The peer is connected for another coalition.
+            # The peer's connection belongs to another coalition.
             await stream.reset()
             return
         self._inbound.add(stream)
@@ -212,7 +231,7 @@ class OneTopicPubsub(Pubsub):
             self._inbound.discard(stream)
 
     async def reset_all_streams(self) -> None:
-        """End every stream. Otherwise peers would go on sending on streams that nobody reads."""
+        """Reset every GossipSub stream, so that peers don't keep sending on streams that nobody reads."""
         for stream in (*self._inbound, *self.peers.values()):
             with (
                 trio.move_on_after(RESET_TIMEOUT_S, shield=True),
@@ -222,17 +241,18 @@ class OneTopicPubsub(Pubsub):
                 await stream.reset()
 
     def _next_seqno(self) -> bytes:
-        """The number of the next message.
+        """Return the sequence number for the next outgoing message.
 
-        libp2p itself starts at the time in whole seconds and counts up. After a restart, other nodes would ignore a
-        node that had sent more than one message per second.
+        libp2p's default starts at the current time in whole seconds and counts up. With that scheme, a node that had
+        sent more than one message per second would be ignored by other nodes after a restart.
         """
         return self._next_sequence_number().to_bytes(SEQUENCE_BYTES, "big")
 
     async def push_msg(self, msg_forwarder: PeerId, msg: rpc_pb2.Message) -> None:
-        """Accept a message, or drop it before anything is stored or verified.
+        """Process an incoming message, or drop it before anything is stored or verified if it fails the cheap checks.
 
-        An exception here would end pubsub, and a peer can cause one with an invalid key.
+        Errors are caught and logged, because an exception here would stop pubsub, and a peer can trigger one by sending
+        an invalid key.
         """
         if msg_forwarder != self.my_id and (
             not self._admission.is_well_formed(msg)
@@ -248,27 +268,27 @@ class OneTopicPubsub(Pubsub):
             _log.debug("gossip_failed", extra={"detail": str(exc)})
 
     async def validate_msg(self, msg_forwarder: PeerId, msg: rpc_pb2.Message) -> None:
-        """Accept a message with a valid signature, unless its author sends more messages than it may.
+        """Accept a message whose signature is valid, unless its author has exceeded the rate limit.
 
-        A message that is dropped here counts as seen, so that its copies from other peers cost nothing.
+        A message that is dropped here is marked as seen, so that copies from other peers cost nothing to process.
         """
         if msg_forwarder != self.my_id and not self._admission.try_acquire_author_quota(msg):
             self._mark_msg_seen(msg)
             raise ValidationError("the sender exceeded its message rate limit")
 
     def notify_subscriptions(self, publish_message: rpc_pb2.Message) -> None:
-        """Pass a message on at once. libp2p's own queue of 32 messages drops those that come in a burst."""
+        """Deliver a message to the node immediately, bypassing libp2p's 32-message queue, which drops bursts."""
         author = PeerId(publish_message.from_id)
         if author != self.my_id:
             self._deliver(author, publish_message.data)
 
 
 class Libp2pGossip:
-    """The gossip port over a host. It works while `run` runs.
+    """The libp2p implementation of the `Gossip` interface. It works only while `run` is running.
 
     Attributes:
-        failures: how often GossipSub has failed and was restarted.
-        running: GossipSub, while it runs.
+        failures: The number of times that GossipSub has failed and been restarted.
+        running: The GossipSub service, or `None` while it is not running.
     """
 
     def __init__(
@@ -296,20 +316,23 @@ class Libp2pGossip:
             raise LocalProtocolError(
                 f"the message is {len(payload)} bytes, but the limit is {NOTICE_BYTES_MAX}"
             )
-        # A buffer for one message. If a node publishes no more often than the port allows, the buffer is empty here.
+        # The buffer holds one message. It is empty here as long as the node publishes no faster than the allowed rate.
         self._outgoing = payload
         self._has_outgoing.set()
 
     def notify_peers_changed(self) -> None:
-        """Compare the peers again, because one was connected or has gone."""
+        """Signal that a peer has connected or disconnected, so that GossipSub's list of peers gets updated."""
         self._peers_changed.set()
 
     def build_coalition_settings(self, coalition: bytes) -> GossipSettings:
-        """The settings for a further coalition of the node."""
+        """Build the gossip settings for an additional coalition on the same node."""
         return GossipSettings(build_coalition_topic(coalition), self._allocate_sequence_number())
 
     def _allocate_sequence_number(self) -> int:
-        """Nanoseconds since 1970, and greater than any number before, so that other nodes recognise old messages."""
+        """Return the next message sequence number, which is in nanoseconds since 1970 and strictly increasing.
+
+        Other nodes use the number to recognize old messages.
+        """
         now = trio.current_time()
         self._started_at = now if self._started_at is None else self._started_at
         self._sequence_number = max(
@@ -318,7 +341,7 @@ class Libp2pGossip:
         return self._sequence_number
 
     async def run(self) -> None:
-        """Gossip until cancelled. If GossipSub fails, it is restarted, and nothing else fails with it."""
+        """Run GossipSub until canceled, restarting it after a failure without affecting the rest of the node."""
         while True:
             try:
                 with translate_libp2p_errors("gossip"):
@@ -352,7 +375,7 @@ class Libp2pGossip:
             for protocol in PROTOCOLS:
                 self.host.remove_stream_handler(protocol)
             await pubsub.reset_all_streams()
-            # It has a thread of its own, which nothing else stops.
+            # The cache of seen messages has its own thread, which nothing else stops.
             pubsub.seen_messages.stop()
 
     async def _publish_outgoing_messages(self, pubsub: OneTopicPubsub) -> None:
@@ -364,7 +387,7 @@ class Libp2pGossip:
                 await pubsub.publish(self._topic, payload)
 
     async def _sync_connected_peers(self, pubsub: OneTopicPubsub) -> None:
-        """Tell pubsub which peers are connected, after every change."""
+        """Keep pubsub's list of peers in sync with the transport's connected peers, updating it after every change."""
         while True:
             self._peers_changed = trio.Event()
             connected = self._members.get_connected_peer_ids()

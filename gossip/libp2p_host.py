@@ -1,11 +1,11 @@
-"""Builds a libp2p host for members only: listening ports, handshakes, keepalive, limits of connections and streams.
+"""Builds a members-only libp2p host: listeners, handshakes, keepalive, and limits on connections and streams.
 
-The host offers only the services that a coalition needs.
-libp2p is pinned to 0.8.1, and its defaults are unsafe or lossy for a closed coalition. So this module builds the host
-from its parts, and the host offers only the parts that are named here. Each departure from libp2p's own way says
-which defect it avoids; `tests/gossip/test_libp2p_defects.py` tells when the defect is gone.
+libp2p is pinned to 0.8.1, and its defaults are unsafe or lossy for a private coalition. This module therefore assembles
+the host from individual components, so that it offers only the services that a coalition needs. Each override of
+libp2p's behavior documents the defect that it works around. `tests/gossip/test_libp2p_defects.py` detects when a defect
+has been fixed upstream.
 
-Importing this module imports libp2p, which takes seconds: only the other `libp2p_*` modules do.
+Importing this module imports libp2p, which takes seconds, so only the other `libp2p_*` modules import it.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.network.exceptions import SwarmException
 from libp2p.network.swarm import Swarm
 from libp2p.peer.envelope import Envelope  # pyright: ignore[reportMissingTypeStubs]
-from libp2p.peer.id import ID  # pyright: ignore[reportMissingTypeStubs]  a folder without __init__
+from libp2p.peer.id import ID  # pyright: ignore[reportMissingTypeStubs]  a directory without __init__.py
 from libp2p.peer.peerstore import PeerStore  # pyright: ignore[reportMissingTypeStubs]
 from libp2p.security.noise.exceptions import PeerIDMismatchesPubkey
 from libp2p.security.noise.transport import PROTOCOL_ID as NOISE
@@ -56,7 +56,7 @@ from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID as YAMUX
 from libp2p.transport.exceptions import OpenConnectionError
 from libp2p.transport.tcp.tcp import TCP, TCPListener
 from libp2p.transport.upgrader import TransportUpgrader
-from multiaddr import Multiaddr  # pyright: ignore[reportMissingTypeStubs]  it has types, and does not say so
+from multiaddr import Multiaddr  # pyright: ignore[reportMissingTypeStubs]  typed, but not marked as typed
 
 from comity.gossip.addresses import parse_address
 from comity.gossip.handshake_rates import HandshakeRateLimiter
@@ -65,10 +65,10 @@ from comity.gossip.transport import PEERS_MAX
 from comity.protocol.errors import ConfigError, LocalProtocolError, TransportError
 
 Security: TypeAlias = Literal["noise", "tls"]
-"""The protocol that is proposed first. `tls` works between Python nodes only, so noise is always offered as well."""
+"""The security protocol to propose first. `tls` works only between Python nodes, so Noise is always offered as well."""
 
 PeerId: TypeAlias = ID
-"""The libp2p name of a peer: a digest of its public key, or the key itself if it is as short as ours."""
+"""A peer's libp2p ID: a digest of its public key, or the key itself if it is as short as Comity's keys are."""
 
 _LISTEN_HINTS: Final = {
     errno.EADDRINUSE: (
@@ -80,58 +80,75 @@ _LISTEN_HINTS: Final = {
 }
 SEED_BYTES: Final = 32
 HANDSHAKE_TIMEOUT_S: Final = 5.0
-"""For each step of connecting: reaching the socket, securing it, agreeing on a muxer, opening a stream."""
+"""The timeout for each stage of connecting: opening the socket, securing it, negotiating a multiplexer, and opening a
+stream.
+"""
 DIAL_TIMEOUT_S: Final = 3 * HANDSHAKE_TIMEOUT_S
-"""Time limit for dialling one address, from the socket to the muxer. libp2p limits only parts of it."""
+"""The overall timeout for dialing one address, from opening the socket to negotiating the multiplexer. libp2p has
+timeouts for only some of these stages.
+"""
 HANDSHAKE_BYTES_MAX: Final = {"noise": 1_536, "tls": 8_192}
-"""Bytes that are read of an incoming handshake: over twice what it takes. More could be a huge key, or no end."""
+"""The maximum number of bytes read during an incoming handshake, which is more than twice what a handshake needs. A
+longer handshake could contain a huge key or never finish.
+"""
 READ_COST_BYTES: Final = 16
-"""Each read of a handshake counts as so many further bytes, because one that comes byte by byte costs more."""
+"""The number of extra bytes that each read counts toward the handshake limit, because a handshake that arrives byte by
+byte is more expensive.
+"""
 ACCEPTS_MAX: Final = 40
 ACCEPT_PAUSE_S: Final = 0.04
-"""After accepting so many connections, or after refusing one, the listener pauses. A flood then waits in the kernel."""
+"""The listener pauses for this long after accepting `ACCEPTS_MAX` connections or refusing any, so that a flood queues
+up in the kernel.
+"""
 BACKLOG: Final = 1_024
-"""Connections that wait in the kernel: as many as the listener takes in a second."""
+"""The number of connections that can queue in the kernel, which is about as many as the listener accepts in one second.
+"""
 CONNECTIONS_PER_PEER_MAX: Final = 2
-"""Two nodes that dial each other at once get two connections, and both are good. The newest connections are kept."""
+"""Two nodes that dial each other simultaneously end up with two valid connections. Beyond this limit, the newest
+connections are kept.
+"""
 STREAMS_PER_PEER_MAX: Final = 16
-"""Streams that a peer may have open towards us: one that we answer, some that it is about to replace, and eight for
-guests. Each further coalition of this node adds three: for requests, gossip and files."""
+"""The maximum number of inbound streams from one peer: one for requests, some that the peer is about to replace, and
+eight for invitees. Each additional coalition on this node adds three, for requests, gossip, and files.
+"""
 READ_BYTES: Final = 65_536
 CHUNK_BYTES: Final = 65_507
-"""The longest write whose yamux frame is one Noise message. A cancelled write then cuts no frame in two."""
+"""The largest write whose yamux frame fits in one Noise message, so that canceling the write cannot split a frame."""
 LONG_READ_BYTES: Final = 4 * CHUNK_BYTES
-"""For sockets, circuits and files. Each read costs several turns of the event loop, whatever its length is."""
+"""The read size for sockets, relayed connections, and files. Each read costs several event loop iterations, regardless
+of its size.
+"""
 WINDOW_BYTES: Final = 1_048_576
-"""Bytes that a peer may send on a stream before we read them: enough for an ask with its records."""
+"""The number of unread bytes that a peer may send on a stream, which is enough for a vote request and its records."""
 UNREAD_BYTES_MAX: Final = 2 * WINDOW_BYTES
-"""A peer that sends a longer frame, or more unread bytes on one stream, has ignored the window and is disconnected."""
+"""A peer that sends a larger frame, or more unread bytes on one stream, has ignored flow control and is disconnected.
+"""
 SILENCE_TIMEOUT_S: Final = 20
-"""If the kernel of the other end answers nothing for this long, the connection is broken."""
+"""A connection is considered broken if the remote kernel does not respond for this long."""
 RESET_TIMEOUT_S: Final = 1.0
-"""Time limit for resetting a stream. A peer that does not read could delay it."""
+"""The timeout for resetting a stream, which a peer that does not read could otherwise delay."""
 CLOSE_TIMEOUT_S: Final = 5.0
-"""Time limit for stopping. Connections that are still open then are abandoned."""
+"""The timeout for shutting down the host. Any connections that are still open afterward are abandoned."""
 
 _log = logging.getLogger(__name__)
 RELAYED_CONNECTIONS: Final = WeakSet[IMuxedConn]()
 
 
 def is_relayed(conn: IMuxedConn) -> bool:
-    """Whether a connection runs in a circuit. libp2p's own `get_connection_type` fails with TLS."""
+    """Check whether a connection goes through a relay. libp2p's own `get_connection_type` fails with TLS."""
     return conn in RELAYED_CONNECTIONS
 
 
 class PeerKeyMismatchError(TransportError):
-    """Another node answers at an address than the one that was dialled."""
+    """The node at the dialed address presented a different key than the expected peer's."""
 
 
 class BufferedSocket(TrioTCPStream):
-    """A TCP stream that reads ahead.
+    """A TCP stream with a read-ahead buffer.
 
-    libp2p reads a secured message as two bytes and a body, and a body by its parts; straight from the socket
-    each of these is a system call. After the end of the stream libp2p reads a hundred times more; here the
-    second read fails.
+    libp2p reads each encrypted message as a two-byte length and then a body in several parts. Without a buffer, each of
+    those reads would be a system call. libp2p also retries a hundred times after the end of the stream, so this class
+    raises an error on the second read instead.
     """
 
     def __init__(self, stream: trio.SocketStream) -> None:
@@ -155,7 +172,10 @@ class BufferedSocket(TrioTCPStream):
         return data
 
     async def write(self, data: bytes) -> None:
-        """Write. If this is cancelled, the rest leaves with the next write: Noise has already counted the message."""
+        """Write `data` to the socket. If the write is canceled, the remaining bytes are sent with the next write.
+
+        The remaining bytes cannot be dropped, because the Noise encryption layer has already counted the message.
+        """
         self._unsent += data
         async with self.write_lock:
             try:
@@ -167,12 +187,12 @@ class BufferedSocket(TrioTCPStream):
                     raise ConnectionClosedError(f"the connection is broken: {exc}", transport="tcp") from exc
 
     def force_close(self) -> None:
-        """Close at once, without a closing message: a peer that does not read could delay that."""
+        """Close the socket immediately, without a closing message, which a peer that does not read could delay."""
         self.stream.socket.close()
 
 
 class InboundConnection(RawConnection):
-    """A connection that somebody has opened to us. Its handshake may take only so many bytes and reads."""
+    """An incoming connection that limits the number of bytes and reads that its handshake may use."""
 
     def __init__(self, stream: ReadWriteCloser, security: Security) -> None:
         super().__init__(stream, initiator=False)
@@ -190,7 +210,10 @@ class InboundConnection(RawConnection):
 
 
 class RateLimitedListener(TCPListener):
-    """A listener that closes a connection at once unless the gate admits it. libp2p's own starts a task for each."""
+    """A TCP listener that immediately closes any connection that exceeds the handshake rate limit.
+
+    libp2p's own listener starts a task for every connection.
+    """
 
     def __init__(self, handler: THandler, gate: HandshakeRateLimiter) -> None:
         super().__init__(handler)
@@ -222,7 +245,7 @@ class RateLimitedListener(TCPListener):
                 if not refused:
                     continue
             except OSError:
-                # The process may have no file descriptor left.
+                # The process may have run out of file descriptors.
                 refused += 1
             if refused:
                 _log.debug(
@@ -238,7 +261,7 @@ class RateLimitedListener(TCPListener):
 
 
 class BufferedTcpTransport(TCP):
-    """TCP, with names resolved by the system or by a proxy, and with sockets that read ahead."""
+    """A TCP transport that uses buffered sockets and leaves hostname resolution to the system or a proxy."""
 
     def __init__(self, connect: TcpConnector, gate: HandshakeRateLimiter) -> None:
         super().__init__()
@@ -256,15 +279,18 @@ class BufferedTcpTransport(TCP):
 
 
 class BoundedYamux(Yamux):
-    """yamux with windows that hold. libp2p's own widens them up to 16 MiB, and only logs if a peer exceeds one."""
+    """A yamux multiplexer that enforces fixed flow control windows.
+
+    libp2p's implementation grows windows up to 16 MiB, and only logs a message if a peer exceeds a window.
+    """
 
     def rtt(self) -> float:
-        """A round trip so short that libp2p never widens a window."""
+        """Report a round-trip time so short that libp2p never grows a receive window."""
         return 1e-9
 
     async def open_stream(self) -> YamuxStream:
         stream = await super().open_stream()
-        # Without an earlier time, libp2p doubles the window at the first read, whatever the round trip is.
+        # Without an earlier start time, libp2p doubles the window on the first read, regardless of the round-trip time.
         stream.epoch_start = self.rtt()
         return stream
 
@@ -276,19 +302,22 @@ class BoundedYamux(Yamux):
 
 
 class NoAutoConnector(AutoConnector):
-    """A connector that dials nobody. libp2p's own dials every peer that it hears of, even with a low watermark of 0."""
+    """A libp2p connector that never dials peers automatically.
+
+    libp2p's default connector dials every peer that it learns about, even with a low watermark of 0.
+    """
 
     async def start(self) -> None:
-        """Stay stopped: a stopped connector ignores requests to connect."""
+        """Do nothing, so that the connector stays stopped and ignores requests to connect."""
 
     async def run_background_task(self, nursery: trio.Nursery) -> None:
-        """Do nothing. libp2p's own checks the connections every ten seconds."""
+        """Do nothing, unlike libp2p's default connector, which checks the connections every ten seconds."""
 
 
 class StaticPeerStore(PeerStore):
-    """A store of peers that ignores the addresses that peers report about themselves.
+    """A libp2p peer store that ignores the addresses that peers report for themselves.
 
-    Every GossipSub message carries a signed list of the sender's addresses, which libp2p would dial.
+    Every GossipSub message includes a signed list of the sender's addresses, which libp2p would otherwise dial.
     """
 
     def consume_peer_record(self, envelope: Envelope, ttl: int) -> bool:
@@ -297,14 +326,15 @@ class StaticPeerStore(PeerStore):
 
 
 class MembersSwarm(Swarm):
-    """A swarm in which only members have connections, and no peer can use up what the others need.
+    """A libp2p swarm (connection manager) that accepts only members and stops any peer from exhausting resources.
 
     Attributes:
-        members: the peers that may connect.
-        guests: keys that get no connection of the swarm, each with the function that serves it after the handshake.
-        coalitions: the number of coalitions that share the swarm.
-        on_inbound: called for every connection that a member has opened to us.
-        circuits_with: the further streams that a member may have open, for circuits.
+        members: The peers that may connect.
+        invitees: The handler for each invitee's key. An invitee's connection goes to its handler after the handshake,
+            and is not added to the swarm.
+        coalitions: The number of coalitions that share the swarm.
+        on_inbound: Called for every incoming connection from a member.
+        count_circuit_streams: Returns how many additional streams a member may open for relayed connections.
     """
 
     def __init__(self, seed: bytes, security: Security, proxy: TcpConnector) -> None:
@@ -319,7 +349,7 @@ class MembersSwarm(Swarm):
             store,
             build_upgrader(keys, security),
             [BufferedTcpTransport(proxy, self._handshake_limiter)],
-            # libp2p does not redial: the transport does.
+            # Disable libp2p's retries, because the transport redials peers itself.
             RetryConfig(max_retries=0),
             ConnectionConfig(
                 max_connections=PEERS_MAX * (CONNECTIONS_PER_PEER_MAX + 1),
@@ -343,22 +373,23 @@ class MembersSwarm(Swarm):
         self._streams: dict[PeerId, int] = {}
 
     async def _handle_inbound_connection(self, read_write_closer: ReadWriteCloser, maddr: Multiaddr) -> None:
-        """Secure a connection and keep it until it ends.
+        """Perform the handshake on an incoming connection, and wait until the connection closes.
 
-        libp2p's own method keeps the task, and one of 250 places, until the swarm ends: after 250 connections a node
-        accepts no more. The listener closes the socket when this method returns, and ignores its errors.
+        libp2p's implementation holds on to the task and one of 250 connection slots until the swarm stops, so a node
+        would accept no more connections after the first 250. When this method returns, the listener closes the socket
+        and ignores any errors.
         """
         del maddr
         if not isinstance(read_write_closer, TrioTCPStream):
             raise LocalProtocolError("the listener is not a TCP listener")
-        # The address comes from the socket, because libp2p knows no address of a peer on IPv6.
+        # Read the address from the socket, because libp2p does not know the address of an IPv6 peer.
         host = str(read_write_closer.stream.socket.getpeername()[0])
         raw = InboundConnection(BufferedSocket(read_write_closer.stream), self.security)
         with trio.fail_after(HANDSHAKE_TIMEOUT_S):
             secured = await self.upgrader.upgrade_security(raw, False)
             peer_id = secured.get_remote_peer()
             is_invitee = peer_id in self.invitees and peer_id not in self.members
-            # A stranger gets a muxer and is then refused. That tells it that the node is there.
+            # An unknown peer negotiates a multiplexer and is then refused, which shows it that the node is running.
             muxed = None if is_invitee else await self.upgrader.upgrade_connection(secured, peer_id)
         raw.remove_handshake_limit()
         if isinstance(muxed, Yamux):
@@ -377,11 +408,14 @@ class MembersSwarm(Swarm):
         return conn
 
     async def add_conn(self, muxed_conn: IMuxedConn, direction: str = "unknown") -> SwarmConn:
-        """Take a connection whose other end has proven its key. libp2p has a gate for addresses only."""
+        """Add an authenticated connection to the swarm, or reject it if the peer is not a member.
+
+        libp2p's own connection gate can filter only by address.
+        """
         peer_id = muxed_conn.peer_id
         if peer_id not in self.members:
             raise SwarmException(f"{peer_id} is not a member")
-        # libp2p's upgrader ignores the class that it is given for yamux.
+        # libp2p's upgrader ignores the yamux class that it is given.
         muxed_conn.__class__ = BoundedYamux
         conn = await super().add_conn(muxed_conn, direction)
         if peer_id not in self.members:
@@ -392,10 +426,10 @@ class MembersSwarm(Swarm):
         return conn
 
     def set_stream_handler(self, stream_handler: StreamHandlerFn) -> None:
-        """Set the handler of new streams, and contain its errors.
+        """Set the handler for incoming streams, and wrap it so that its exceptions are caught.
 
-        In libp2p an exception from this handler ends the whole swarm. A peer can cause such an exception with a
-        protocol name that is not UTF-8.
+        In libp2p, an exception from this handler stops the whole swarm. A peer can trigger such an exception by sending
+        a protocol name that is not valid UTF-8.
         """
 
         async def handle_stream_safely(stream: INetStream) -> None:
@@ -421,27 +455,27 @@ class MembersSwarm(Swarm):
         super().set_stream_handler(handle_stream_safely)
 
     async def dial(self, address: str, peer_id: PeerId) -> None:
-        """Connect to one address of a peer.
+        """Connect to a peer at one specific address.
 
-        Dialling by peer has three defects: a peer that was down is not dialled again for 60 s, each dial takes
-        0.25 s, and only one of several addresses is tried.
+        libp2p's method for dialing by peer ID has three defects: it won't redial a peer that was down for 60 seconds,
+        each dial takes 0.25 seconds, and it tries only one of the peer's addresses.
 
         Raises:
-            OtherKeyError: another peer answers there.
-            TransportError: the address is not reached.
+            `PeerKeyMismatchError`: if a different peer responds at the address.
+            `TransportError`: if the address is unreachable.
         """
         with translate_dial_errors(address):
             await self.dial_addr(Multiaddr(address), peer_id)
 
     def force_disconnect_peer(self, peer_id: PeerId) -> None:
-        """Close every connection of one peer, at once. Its streams and tasks then end by themselves."""
+        """Close all connections to one peer immediately. The peer's streams and tasks then stop on their own."""
         for sock in self._sockets.pop(peer_id, ()):
             sock.force_close()
 
     def force_disconnect_all_peers(self) -> None:
-        """Close every connection, at once, and forget it.
+        """Close all connections immediately and remove them from the swarm.
 
-        libp2p closes one after the other, with two pauses of 0.1 s each and a closing message that can block.
+        libp2p would close them one at a time, each with two 0.1-second pauses and a closing message that can block.
         """
         for peer_id in tuple(self._sockets):
             self.force_disconnect_peer(peer_id)
@@ -453,10 +487,11 @@ class MembersSwarm(Swarm):
             self._sockets.setdefault(peer_id, WeakSet()).add(sock)
 
     def _trim_connections(self, peer_id: PeerId) -> None:
-        """Keep the newest connections. Older ones remain from before a peer went away and came back.
+        """Close all but the newest direct connections to a peer, because older ones are left over from a reconnect.
 
-        libp2p spares every connection for 20 s and then closes those with the fewest streams. Circuits have their own
-        bounds, and end by themselves: a direct connection must not cut the requests that are open on them.
+        libp2p's implementation exempts every connection for 20 seconds and then closes those with the fewest streams.
+        Relayed connections are not closed here, because a new direct connection must not interrupt their pending
+        requests. They have their own limits and close on their own.
         """
         direct = [conn for conn in self.connections[peer_id] if not is_relayed(conn.muxed_conn)]
         for conn in direct[:-CONNECTIONS_PER_PEER_MAX]:
@@ -464,10 +499,11 @@ class MembersSwarm(Swarm):
 
 
 class MuxedByteStream:
-    """A stream of a connection, as `streams.ByteStream`.
+    """An adapter that exposes a yamux stream as a `ByteStream`.
 
-    It replaces libp2p's own reading to send fewer window updates. Each update is a frame with its own encryption and
-    system call. libp2p sends one after nearly every read, this class when half of the window is used.
+    It replaces libp2p's read logic to send fewer window updates, each of which is a frame that needs its own encryption
+    and system call. libp2p sends an update after nearly every read, whereas this class waits until half of the window
+    is used.
     """
 
     def __init__(self, stream: INetStream, read_bytes: int = READ_BYTES) -> None:
@@ -479,10 +515,10 @@ class MuxedByteStream:
         self._uncredited_bytes, self._read_bytes = 0, read_bytes
 
     async def widen_receive_window(self) -> None:
-        """Let the peer send `WINDOW_BYTES` ahead. Until then it is yamux's 256 KiB.
+        """Increase the receive window from yamux's default of 256 KiB to `WINDOW_BYTES`.
 
         Raises:
-            TransportError: the stream is broken.
+            `TransportError`: if the stream is broken.
         """
         with translate_libp2p_errors("stream error"):
             await self._send_window_credit(WINDOW_BYTES - DEFAULT_WINDOW_SIZE)
@@ -502,7 +538,8 @@ class MuxedByteStream:
             if not self._fits_one_frame(data):
                 await muxed.write(data)
                 return
-            # yamux's locks for several writers cost more than the encryption. This stream has one writer.
+            # Bypass yamux's locks for concurrent writers, which cost more than the encryption. This stream has one
+            # writer.
             await trio.lowlevel.checkpoint_if_cancelled()
             muxed.send_window -= len(data)
             header = struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, 0, muxed.stream_id, len(data))
@@ -516,7 +553,7 @@ class MuxedByteStream:
         return 0 < len(data) <= min(CHUNK_BYTES, self._muxed.send_window)
 
     async def reset_stream(self) -> None:
-        """End the stream in both directions. Never fails, and takes no longer than `RESET_TIMEOUT_S`."""
+        """Close the stream in both directions. This never fails and takes at most `RESET_TIMEOUT_S` seconds."""
         with trio.move_on_after(RESET_TIMEOUT_S, shield=True):
             await self._stream.reset()
 
@@ -532,7 +569,10 @@ class MuxedByteStream:
 
 
 def build_upgrader(keys: KeyPair, security: Security) -> TransportUpgrader:
-    """The protocols of a handshake. libp2p's defaults also offer plaintext, which accepts any claimed name."""
+    """Build the libp2p upgrader that negotiates encryption (Noise or TLS) and multiplexing for new connections.
+
+    libp2p's defaults also offer plaintext, which accepts any identity that a peer claims.
+    """
     secure = dict[TProtocol, NoiseTransport | TLSTransport]()
     if security == "tls":
         secure[TLS] = TLSTransport(keys)
@@ -543,21 +583,21 @@ def build_upgrader(keys: KeyPair, security: Security) -> TransportUpgrader:
 
 
 def build_host(seed: bytes, security: Security, proxy: TcpConnector = trio.open_tcp_stream) -> BasicHost:
-    """A host that is not yet running.
+    """Build a members-only libp2p host, without starting it.
 
     Args:
-        seed: 32 bytes, the seed of the Ed25519 transport key; never of a key that signs records.
-        proxy: opens the TCP connections to peers.
+        seed: The 32-byte seed of the Ed25519 transport key. Never pass the seed of a key that signs records.
+        proxy: The function that opens TCP connections to peers.
 
     Raises:
-        ConfigError: the seed has another length.
+        `ConfigError`: if the seed has the wrong length.
     """
     if len(seed) != SEED_BYTES:
         raise ConfigError(f"The transport key seed must be {SEED_BYTES} bytes, got {len(seed)}.")
     swarm = MembersSwarm(seed, security, proxy)
     existing_notifees = tuple(swarm.notifees)
     host = BasicHost(swarm, disable_identify_address_discovery=True)
-    # The epoch names the peers. So this host does not use identify, the protocol in which peers describe themselves.
+    # The epoch lists the peers, so this host does not need the identify protocol, in which peers describe themselves.
     for protocol in host.get_mux().get_protocols():
         if protocol is not None:
             host.remove_stream_handler(protocol)
@@ -569,13 +609,13 @@ def build_host(seed: bytes, security: Security, proxy: TcpConnector = trio.open_
 
 @asynccontextmanager
 async def run_host(host: BasicHost, swarm: MembersSwarm, listen: Sequence[str]) -> AsyncGenerator[None, None]:
-    """Run a host that listens on these addresses.
+    """Run a libp2p host that listens on the given addresses for the duration of the `async with` block.
 
-    When libp2p stops by itself, the listeners still accept and their sockets stay open. So the host is closed
-    explicitly, shielded from cancellation.
+    libp2p's own shutdown leaves the listeners accepting connections and their sockets open, so the host is closed
+    explicitly and shielded from cancellation.
 
     Raises:
-        ConfigError: one of the addresses cannot be bound.
+        `ConfigError`: if one of the addresses cannot be bound.
     """
     for address in listen:
         _check_can_bind(address)
@@ -590,7 +630,7 @@ async def run_host(host: BasicHost, swarm: MembersSwarm, listen: Sequence[str]) 
                     swarm.force_disconnect_all_peers()
                     await host.close()
     except BaseExceptionGroup as group:
-        # While libp2p stops, it starts the tasks of new connections in a nursery that is already closed.
+        # During shutdown, libp2p tries to start tasks for new connections in a nursery that is already closed.
         closed_nursery_errors, other_errors = group.split(_is_closed_nursery_error)
         if closed_nursery_errors is None:
             raise
@@ -599,7 +639,7 @@ async def run_host(host: BasicHost, swarm: MembersSwarm, listen: Sequence[str]) 
 
 
 def derive_peer_id(transport_key: bytes) -> PeerId:
-    """The libp2p name of a transport key. Raises `ConfigError` unless it is an Ed25519 public key."""
+    """Return the libp2p peer ID for a transport key, or raise `ConfigError` if it is not an Ed25519 public key."""
     try:
         return PeerId.from_pubkey(Ed25519PublicKey.from_bytes(transport_key))
     except (ValueError, TypeError) as exc:
@@ -608,9 +648,10 @@ def derive_peer_id(transport_key: bytes) -> PeerId:
 
 @contextmanager
 def translate_libp2p_errors(message_prefix: str) -> Generator[None, None, None]:
-    """Translate errors of libp2p into `TransportError`. This is the only place that does so.
+    """Convert any exception that libp2p raises inside the `with` block into a `TransportError`.
 
-    libp2p raises ssl, key, value, runtime and other errors, and groups of them, even if only a peer has gone.
+    This is the only place where libp2p's errors are converted. libp2p raises SSL, key, value, runtime, and other
+    errors, as well as exception groups, even when a peer has merely disconnected.
     """
     try:
         yield
@@ -622,7 +663,12 @@ def translate_libp2p_errors(message_prefix: str) -> Generator[None, None, None]:
 
 @contextmanager
 def translate_dial_errors(address: str) -> Generator[None, None, None]:
-    """As `translate_libp2p_errors`, but a node with another key gives `PeerKeyMismatchError`, and a proxy `ProxyError`."""
+    """Convert exceptions that are raised while dialing `address` into a `TransportError` or a subclass.
+
+    Raises:
+        `PeerKeyMismatchError`: if the remote node presents an unexpected key.
+        `ProxyError`: if the HTTP proxy did not open a tunnel.
+    """
     try:
         with translate_libp2p_errors(address):
             yield
@@ -645,9 +691,9 @@ def _is_closed_nursery_error(error: BaseException) -> bool:
 
 
 def _set_keepalive(sock: trio.socket.SocketType) -> None:
-    """Let the kernel notice that a peer has vanished. Otherwise only the next request would, by its timeout.
+    """Enable TCP keepalive, so that the kernel detects a vanished peer without waiting for a request to time out.
 
-    trio has set TCP_NODELAY already.
+    Trio has already set `TCP_NODELAY`.
     """
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (
@@ -662,7 +708,7 @@ def _set_keepalive(sock: trio.socket.SocketType) -> None:
 
 
 def _check_can_bind(address: str) -> None:
-    """Raise `ConfigError` with the reason if an address cannot be bound. libp2p would drop the reason."""
+    """Raise `ConfigError` with the reason if `address` cannot be bound, because libp2p would discard the reason."""
     kind, host, port = parse_address(address)
     if kind not in ("ip4", "ip6"):
         raise ConfigError(f"The listen address {address!r} must use an IP address, not a hostname.")

@@ -1,7 +1,8 @@
-"""Connects an invited newcomer (a guest) to the inviter over libp2p, directly or through a member, and limits it.
+"""Connects an invitee to the inviter's node over libp2p, directly or through a member, and rate-limits the invitee.
 
-A guest gets no muxer and no place in the swarm, so no protocol of members can reach it. Its requests follow the
-handshake directly, one at a time. libp2p's yamux would also buffer all that a guest sends.
+An invitee gets no stream multiplexer and is not added to the swarm, so it has no access to the protocols that members
+use. Its requests follow the handshake directly, one at a time. Another reason to avoid a multiplexer is that libp2p's
+yamux would buffer everything that an invitee sends.
 
 Spec: docs/spec/peer.md.
 """
@@ -48,25 +49,37 @@ from comity.protocol.errors import ConfigError, TransportError
 from comity.protocol.limits import FRAME_BYTES_MAX
 
 INVITEE_PROTOCOL: Final = TProtocol("/comity/guest/1.0.0")
-"""The stream on which a relay brings a guest."""
+"""The protocol for the stream on which a relay forwards an invitee's connection to the inviter."""
 ADMIT_PROTOCOL: Final = TProtocol("/comity/admit/1.0.0")
-"""The stream on which an inviter names a guest to a relay. The guest is admitted while the stream lasts."""
+"""The protocol for the stream on which an inviter registers an invitee with a relay. The relay accepts the invitee for
+as long as the stream stays open.
+"""
 WELCOME: Final = INVITEE_PROTOCOL.encode() + b"\n"
-"""The first message to a guest, and a relay's consent to admit one."""
+"""The first message sent to an invitee. A relay also sends it to the inviter to confirm that it will accept the
+invitee.
+"""
 INVITEE_MESSAGES_PER_S: Final = 40
-"""Messages of up to 64 KiB to and from one guest, over all its connections: 20 requests, or 2.6 MB, a second."""
+"""The rate limit for messages of up to 64 KiB to and from one invitee, across all of its connections. It allows 20
+requests or 2.6 MB per second.
+"""
 INVITEE_CONNECTIONS_MAX: Final = 2
-"""Connections of one guest, each with one request at a time. The newest are kept, because an older one may be dead."""
+"""The maximum number of connections for one invitee, each with one request at a time. The newest connections are kept,
+because an older one may be dead.
+"""
 INVITEES_PER_PEER_MAX: Final = 4
-"""Guests that a node admits for one peer at once: one for each invitation that the peer has open."""
+"""The maximum number of invitees that a node relays for one peer at a time. The peer needs one for each open
+invitation.
+"""
 ADMIT_RETRY_DELAY_S: Final = 1.0
-"""The pause before a relay is asked again. A guest that comes meanwhile is turned away."""
+"""The delay before an invitee is registered with a relay again. If the invitee connects in the meantime, it is
+rejected.
+"""
 
 _log = logging.getLogger(__name__)
 
 
 class _SecuredConnection:
-    """A secured connection. Each of its messages waits for `turn`, and its end raises `TransportError`."""
+    """An encrypted connection that awaits `throttle` for each message and raises `TransportError` once closed."""
 
     def __init__(
         self, conn: ISecureConn, turn: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
@@ -93,7 +106,10 @@ async def _send_message(pipe: _SecuredConnection, payload: bytes) -> None:
 
 
 async def _read_message(pipe: _SecuredConnection) -> bytes:
-    """Read a request or an answer. Its writer then waits, so further bytes are an error."""
+    """Read one length-prefixed request or response.
+
+    The sender must wait for a reply before it writes again, so any extra bytes are an error.
+    """
     data, end = bytearray(), LENGTH_BYTES
     while len(data) < end:
         data += await pipe.read()
@@ -110,14 +126,14 @@ async def _serve_requests(handler: InviteeHandler, pipe: _SecuredConnection) -> 
         try:
             with trio.fail_after(HANDLER_S_MAX):
                 response = await handler(request)
-        except Exception:  # noqa: BLE001  a handler's fault ends this connection, and no more
+        except Exception:  # noqa: BLE001  a handler error must close only this connection
             _log.exception("handler_failed", extra={"peer": "an invitee"})
             return
         await _send_message(pipe, response)
 
 
 class _InviteeConnections:
-    """The connections of one admitted guest, and their common pace."""
+    """The open connections of one accepted invitee, which share a rate limit."""
 
     def __init__(self, serve: Callable[[_SecuredConnection], Awaitable[None]]) -> None:
         self._serve = serve
@@ -145,7 +161,7 @@ class _InviteeConnections:
 
 
 class Libp2pInviteeServer:
-    """The guests of one host: its own, and those that it relays to its peers."""
+    """The service that handles a host's invitees: both its own, and those that it relays to its peers."""
 
     def __init__(self, host: BasicHost, swarm: MembersSwarm) -> None:
         self._swarm = swarm
@@ -157,7 +173,7 @@ class Libp2pInviteeServer:
     async def serve_invitee(
         self, key: bytes, handler: InviteeHandler, via: PeerId | None, task_status: trio.TaskStatus[bool]
     ) -> None:
-        """See `InviteeServer.serve_invitee`."""
+        """Handle requests from one invitee until canceled, as described in `InviteeServer.serve_invitee`."""
         with self._register_invitee(derive_peer_id(key), partial(_serve_requests, handler)):
             if via is None:
                 task_status.started(True)
@@ -194,7 +210,10 @@ class Libp2pInviteeServer:
                 del invitees[invitee_id]
 
     async def _handle_admit_stream(self, stream: INetStream) -> None:
-        """Admit the guest that a peer names, while the stream lasts. The peer may replace only its own guests."""
+        """Accept and relay the invitee whose key a peer sends on `stream`, for as long as the stream stays open.
+
+        A peer can replace the registration of its own invitees only.
+        """
         inviter = stream.muxed_conn.peer_id
         async with Circuit(stream).run_until_terminated() as pipe:
             with trio.fail_after(HANDSHAKE_TIMEOUT_S):
@@ -226,7 +245,7 @@ class Libp2pInviteeServer:
                 await pipe.write(await invitee.read())
 
     async def _handle_relayed_invitee(self, stream: INetStream) -> None:
-        """Serve a guest that a relay brings. The guest proves its key again, inside of the stream."""
+        """Serve an invitee whose connection a relay forwards. The invitee authenticates again inside the stream."""
         async with Circuit(stream).run_until_terminated() as pipe:
             if pipe.neighbor in self._relays:
                 raw = InboundConnection(pipe, self._swarm.security)
@@ -240,7 +259,7 @@ class Libp2pInviteeServer:
 
 
 async def _wait_for_welcome(pipe: Circuit | ISecureConn) -> None:
-    """Wait for `WELCOME`, and raise `InviteeRequestError` if anything else comes."""
+    """Wait for the `WELCOME` message, and raise `InviteeRequestError` if it does not arrive or anything else does."""
     with (
         trio.move_on_after(HANDSHAKE_TIMEOUT_S),
         suppress(TransportError),
@@ -252,7 +271,10 @@ async def _wait_for_welcome(pipe: Circuit | ISecureConn) -> None:
 
 
 class _InviteeClient:
-    """The guest's end. `keys` are those of the nodes on the way: the relay, if there is one, and the inviter."""
+    """The client with which an invitee sends requests to the inviter's node.
+
+    `keys` are the transport keys of the nodes on the route: the relay, if there is one, and then the inviter.
+    """
 
     def __init__(
         self, seed: bytes, keys: Sequence[bytes], addresses: Sequence[str], connect: TcpConnector
@@ -271,7 +293,7 @@ class _InviteeClient:
         if len(payload) > FRAME_BYTES_MAX:
             raise ConfigError(f"The request is {len(payload)} bytes, but the limit is {FRAME_BYTES_MAX}.")
         async with self._request_lock:
-            # A proxy may have cut the idle connection, so the second attempt has a new one.
+            # A proxy may have closed the idle connection, so the second attempt uses a new connection.
             for _ in range(2):
                 pipe, self._pipe = self._pipe or await self.open_connection(), None
                 with trio.move_on_after(timeout_s) as deadline, suppress(TransportError):
@@ -335,17 +357,20 @@ async def connect_to_inviter(
     via_key: bytes | None = None,
     proxy: TcpConnector = trio.open_tcp_stream,
 ) -> AsyncGenerator[InviteeRequestSender]:
-    """Connect to the node that has invited us. The function that asks it connects again if the connection ends.
+    """Connect to the inviter's node as an invitee, and yield a function that sends requests to it.
+
+    The function reconnects if the connection closes.
 
     Args:
-        seed: 32 bytes that derive from the invitation's secret.
-        host_key: the transport key of the inviter.
-        addresses: those of the inviter; with `via_key`, those of the relay that has this transport key.
-        proxy: opens the TCP connection.
+        seed: 32 bytes derived from the invitation's secret.
+        host_key: The inviter's transport key.
+        addresses: The inviter's addresses or, if `via_key` is given, the addresses of the relay that has that transport
+            key.
+        proxy: The function that opens the TCP connection.
 
     Raises:
-        VisitError: the node is not reached, has another key, or turns us away.
-        ConfigError: a key or an address is malformed.
+        `InviteeRequestError`: if the node is unreachable, presents a different key, or rejects the invitee.
+        `ConfigError`: if a key or an address is malformed.
     """
     client = _InviteeClient(seed, [host_key] if via_key is None else [via_key, host_key], addresses, proxy)
     try:

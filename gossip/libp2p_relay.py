@@ -1,7 +1,8 @@
-"""Relays connections (circuits) between two peers that cannot dial each other, through a peer that both have reached.
+"""Relays connections (circuits) between two peers that cannot dial each other, through a peer that both can reach.
 
-The relay joins two streams. The ends run the usual handshake inside, so a circuit becomes an ordinary connection of
-the swarm. libp2p's own relay ends other circuits of a peer when one ends: see `tests/gossip/test_libp2p_defects.py`.
+The relay joins two streams together. The endpoints run the usual handshake inside the joined streams, so a circuit
+becomes an ordinary connection in the swarm. libp2p's own relay is not used because it closes a peer's other circuits
+when one of them closes (see `tests/gossip/test_libp2p_defects.py`).
 
 Spec: docs/spec/peer.md.
 """
@@ -44,50 +45,62 @@ from comity.gossip.streams import ByteStream
 from comity.protocol.errors import TransportError
 
 RELAY_PROTOCOL: Final = TProtocol("/comity/relay/1.0.0")
-"""Streams to a relay. They begin with the id of the peer that is wanted."""
+"""The protocol for streams to a relay, which begin with the ID of the target peer."""
 RELAYED_PROTOCOL: Final = TProtocol("/comity/relayed/1.0.0")
-"""Streams from a relay. They begin with the id of the peer that has asked."""
+"""The protocol for streams from a relay, which begin with the ID of the peer that requested the circuit."""
 RELAYS_FILES_PROTOCOL: Final = TProtocol("/comity/relays-files/1.0.0")
-"""A node accepts these streams only if it agrees that files pass its circuits. They carry no data."""
+"""The protocol that a node accepts only if it agrees to relay files. Its streams carry no data."""
 ID_BYTES: Final = 38
-"""The libp2p id of an Ed25519 key."""
+"""The length of the libp2p peer ID for an Ed25519 key."""
 CIRCUITS_PER_PEER_MAX: Final = 64
-"""Circuits that a relay carries at the request of one peer. It keeps the newest for each target: two per pair."""
+"""The maximum number of circuits that a relay carries at the request of one peer. The relay keeps the newest circuit
+for each target, so a pair of peers can have two.
+"""
 CIRCUITS_MAX: Final = 512
-"""Circuits that a relay carries in all: one for each pair of 32 nodes. Each direction buffers one window."""
+"""The maximum total number of circuits that a relay carries, which is enough for every pair of 32 nodes. Each direction
+of a circuit buffers up to one flow control window.
+"""
 TICK_S: Final = 1.0
-"""The ends of a circuit count time in beats, so that a pause of their own process does not end the circuit."""
+"""The length of one tick. Endpoints count ticks instead of elapsed time, so that a pause in their own process does not
+terminate the circuit.
+"""
 PING_TICKS: Final = 2
-"""An end that has sent nothing for so many beats sends a ping."""
+"""An endpoint sends a ping after it has sent nothing for this many ticks."""
 SILENT_TICKS: Final = 6
-"""An end that has decrypted nothing for so many beats ends the circuit. TCP does not notice a frozen relay."""
+"""An endpoint terminates the circuit after it has decrypted nothing for this many ticks, because TCP does not detect a
+frozen relay.
+"""
 LINGER_TICKS: Final = 10
-"""How long a circuit lasts beside a direct connection, so that open requests get their answers."""
+"""How many ticks a circuit stays open alongside a direct connection, so that pending requests can get their responses.
+"""
 
 _PING: Final = struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_PING, FLAG_SYN, 0, 0)
 
 
 class UnknownProtocolError(TransportError):
-    """The peer has answered that it knows none of the protocols of a new stream."""
+    """The peer reported that it supports none of the protocols that were proposed for a new stream."""
 
 
 def get_direct_connection(swarm: MembersSwarm, peer_id: PeerId) -> INetConn | None:
-    """The direct connection to a peer. If there are two, it is the one with more streams, as libp2p chooses."""
+    """Return the open, non-relayed connection to a peer, or `None` if there is none.
+
+    If there are two, return the one with more streams, as libp2p does.
+    """
     conns = (c for c in swarm.get_connections(peer_id) if not c.is_closed and not is_relayed(c.muxed_conn))
     return max(conns, key=lambda conn: len(conn.get_streams()), default=None)
 
 
 async def open_stream(conn: INetConn | None, protocols: Sequence[TProtocol]) -> INetStream:
-    """Open a stream on this very connection. libp2p would choose among those of the peer.
+    """Open a stream on a specific connection, instead of letting libp2p choose among the peer's connections.
 
     Raises:
-        TransportError: there is no connection, or it fails.
-        UnknownProtocolError: the peer accepts none of the protocols.
+        `TransportError`: if `conn` is `None` or the connection fails.
+        `UnknownProtocolError`: if the peer accepts none of the protocols.
     """
     if conn is None:
         raise TransportError("cannot open a stream, because there is no connection to the peer")
     with translate_libp2p_errors("cannot open a stream"):
-        # If yamux is cancelled here, it loses one of the connection's 256 places for streams.
+        # If yamux is canceled here, it leaks one of the connection's 256 stream slots.
         with trio.fail_after(HANDSHAKE_TIMEOUT_S, shield=True):
             stream = await conn.new_stream()
         try:
@@ -104,12 +117,18 @@ async def open_stream(conn: INetConn | None, protocols: Sequence[TProtocol]) -> 
 
 
 def _is_unsupported_protocol_error(error: BaseException) -> bool:
-    """Only the text tells a refused protocol from a timeout."""
+    """Check whether `error` means that the peer supports none of the proposed protocols.
+
+    Only the message text distinguishes this case from a timeout.
+    """
     return isinstance(error, MultiselectClientError) and "protocols not supported" in str(error).lower()
 
 
 class FileRelayConsents:
-    """Announces whether this node relays files, and learns it of peers. An answer holds as long as its connection."""
+    """Advertises whether this node agrees to relay files, and finds out whether its peers do.
+
+    A peer's response is cached for the lifetime of the connection.
+    """
 
     def __init__(self, host: BasicHost, swarm: MembersSwarm, *, agrees: bool) -> None:
         self._swarm = swarm
@@ -119,13 +138,13 @@ class FileRelayConsents:
             host.set_stream_handler(RELAYS_FILES_PROTOCOL, self._accept_consent_query)
 
     def has_refused(self, relay: PeerId) -> bool:
-        """Whether a directly connected peer was asked, and does not agree."""
+        """Check whether a directly connected peer has already been queried and has declined to relay files."""
         return any(
             self._consent_by_connection.get(conn) is False for conn in self._swarm.get_connections(relay)
         )
 
     async def query_consent(self, relay: PeerId) -> bool:
-        """Whether a directly connected peer agrees. The peer is asked unless it has answered before."""
+        """Return whether a directly connected peer agrees to relay files, querying it unless its response is cached."""
         conn = get_direct_connection(self._swarm, relay)
         if conn is None:
             return False
@@ -145,18 +164,19 @@ class FileRelayConsents:
 
 
 async def wait_for_reset(pipe: MuxedByteStream) -> None:
-    """Let the peer end a stream. Our own reset would discard the bytes that the peer has not read yet."""
+    """Wait for the peer to close a stream before resetting it, since an early reset discards the peer's unread bytes."""
     with trio.move_on_after(HANDSHAKE_TIMEOUT_S), suppress(TransportError):
         await pipe.read()
     await pipe.reset_stream()
 
 
 class Circuit(ReadWriteCloser):
-    """The stream that carries a circuit between this node and a neighbour.
+    """The stream between this node and a directly connected peer that carries a relayed connection (a circuit).
 
     Attributes:
-        neighbour: the peer at the other end of the stream. For an end of the circuit, this is the relay.
-        conn: the connection inside, after the handshake. A relay has none.
+        neighbor: The peer at the other end of the stream. If this node is an endpoint of the circuit, that peer is the
+            relay.
+        conn: The connection inside the circuit, once the handshake has finished. It is always `None` on the relay.
     """
 
     def __init__(self, stream: INetStream) -> None:
@@ -178,10 +198,11 @@ class Circuit(ReadWriteCloser):
 
     @contextmanager
     def _cancel_on_termination(self) -> Generator[None]:
-        """Cancel the body when the circuit ends, and end the circuit when the body fails.
+        """Cancel the `with` block if the circuit is terminated, and terminate the circuit if the block fails.
 
         Raises:
-            RawConnError: the circuit has ended. After most other errors, yamux reads on.
+            `RawConnError`: if the circuit has been terminated. After most other exception types, yamux would keep
+                reading.
         """
         self._scopes.add(scope := trio.CancelScope())
         if self.is_terminated:
@@ -198,7 +219,7 @@ class Circuit(ReadWriteCloser):
 
     @asynccontextmanager
     async def run_until_terminated(self) -> AsyncGenerator[Circuit]:
-        """Run the body until the circuit ends or fails. Then reset the stream."""
+        """Run the `async with` block until the relayed connection is terminated or fails, then reset its stream."""
         try:
             with suppress(RawConnError), self._cancel_on_termination():
                 yield self
@@ -229,14 +250,20 @@ class Circuit(ReadWriteCloser):
         return None
 
     async def copy_to(self, other: ByteStream) -> None:
-        """Pass bytes on. The next are read when these are written, so a slow reader slows only its own circuit."""
+        """Forward all bytes from this circuit to `other`.
+
+        Each chunk is written before the next is read, so a slow reader slows down only its own circuit.
+        """
         await self._pipe.widen_receive_window()
         with suppress(RawConnError):
             while True:
                 await other.write(await self.read(CHUNK_BYTES))
 
     async def perform_handshake(self, swarm: MembersSwarm, peer_id: PeerId, *, initiator: bool) -> INetConn:
-        """Run the handshake with exactly this peer, and give the connection to the swarm."""
+        """Run the handshake with `peer_id` inside the circuit, and add the resulting connection to the swarm.
+
+        The handshake fails if any other peer responds.
+        """
         with trio.fail_after(HANDSHAKE_TIMEOUT_S):
             await self._pipe.widen_receive_window()
             raw = RawConnection(self, initiator, ConnectionType.RELAYED)
@@ -249,7 +276,8 @@ class Circuit(ReadWriteCloser):
             read_decrypted = secured.read
 
             async def read(n: int | None = None) -> bytes:
-                # yamux itself skips a message that it cannot decrypt, and takes the next bytes for a header.
+                # Without this wrapper, yamux would skip a message that it cannot decrypt and treat the next bytes as a
+                # header.
                 with self._cancel_on_termination():
                     data = await read_decrypted(n)
                 self._ticks_since_read = 0
@@ -262,7 +290,10 @@ class Circuit(ReadWriteCloser):
         return self.conn
 
     async def monitor_liveness(self, conn: INetConn, is_redundant: Callable[[], bool]) -> None:
-        """Send pings. Return when the other end is silent, or the circuit has been spare for `LINGER_TICKS`."""
+        """Send keepalive pings, and terminate the relayed connection once it goes silent or is no longer needed.
+
+        The connection is no longer needed after `is_redundant` has returned true for `LINGER_TICKS` ticks in a row.
+        """
 
         async def send_ping() -> None:
             with suppress(RawConnError):
@@ -283,10 +314,10 @@ class Circuit(ReadWriteCloser):
 
 
 class CircuitManager:
-    """The circuits of one host: those that it relays, and those of which it is an end.
+    """The manager of a host's relayed connections (circuits), whether the host is their relay or an endpoint.
 
     Args:
-        together: whether two peers are both in force in one coalition of this node.
+        share_coalition: Returns whether two peers are both active in one of this node's coalitions.
     """
 
     def __init__(
@@ -300,13 +331,13 @@ class CircuitManager:
             host.set_stream_handler(protocol, self._accept_circuit)
 
     def find_circuit(self, peer_id: PeerId, via: PeerId | None = None) -> Circuit | None:
-        """The newest circuit that connects this node to a peer, through any relay or through `via`."""
+        """Return the newest relayed connection to a peer, or `None`. If `via` is given, consider only that relay."""
         return next(
             (circuit for circuit in self.list_circuits(peer_id) if via in (None, circuit.neighbor)), None
         )
 
     def list_circuits(self, peer_id: PeerId) -> list[Circuit]:
-        """The circuits that connect this node to a peer, the newest first."""
+        """Return the open relayed connections between this node and a peer, newest first."""
         peer_circuits = (
             circuit for (_, _, far), circuit in reversed(self._circuits.items()) if far == peer_id
         )
@@ -315,7 +346,7 @@ class CircuitManager:
         ]
 
     def close_unauthorized_circuits(self) -> None:
-        """End the circuits of peers that no longer share a coalition."""
+        """Terminate the relayed connections between peers that no longer share a coalition."""
         for (_, near, far), circuit in self._circuits.items():
             if not self._share_coalition(near, far):
                 circuit.terminate()
@@ -323,9 +354,10 @@ class CircuitManager:
     async def ensure_circuit(
         self, relay: PeerId, peer_id: PeerId, nursery: trio.Nursery, *, for_files: bool = False
     ) -> None:
-        """Try to get a circuit to a peer, unless another coalition has got one meanwhile. It runs in `nursery`.
+        """Try to open a relayed connection to a peer, unless another coalition has opened one in the meantime.
 
-        For files, a circuit through another relay does not count.
+        The connection runs in `nursery`. If `for_files` is true, an existing connection counts only if it goes through
+        `relay`.
         """
         async with self._open_locks[peer_id]:
             if self.find_circuit(peer_id, relay if for_files else None) is None:
@@ -349,7 +381,10 @@ class CircuitManager:
             raise TransportError("the relay did not connect to the peer")
 
     async def _accept_circuit(self, stream: INetStream) -> None:
-        """Relay a circuit, or be its other end. Every refusal is the same reset, so it tells nothing."""
+        """Handle an incoming circuit stream by acting as either its relay or its far endpoint.
+
+        Every refusal is an identical stream reset, so the peer learns nothing about the reason.
+        """
         async with Circuit(stream).run_until_terminated() as near:
             if is_relayed(stream.muxed_conn):
                 return
@@ -359,7 +394,7 @@ class CircuitManager:
                 if stream.get_protocol() == RELAY_PROTOCOL:
                     await self._relay_circuit(near, far)
                 else:
-                    # Only the initiator knows that a direct connection is newer than the circuit, and so alive.
+                    # Only the initiator knows that a direct connection is newer than the circuit, and therefore alive.
                     await near.monitor_liveness(
                         await near.perform_handshake(self._swarm, far, initiator=False), lambda: False
                     )
@@ -376,7 +411,10 @@ class CircuitManager:
 
     @contextmanager
     def _register_circuit(self, role: TProtocol | None, circuit: Circuit, far: PeerId) -> Generator[None]:
-        """Count a circuit in place of an older one of the same peers. `role` is the protocol of an accepted stream."""
+        """Track a circuit for the duration of the `with` block, replacing any older circuit between the same peers.
+
+        `role` is the protocol of an incoming stream, or `None` if this node initiated the circuit.
+        """
         if circuit.neighbor == far or not self._share_coalition(circuit.neighbor, far):
             raise TransportError("the peers have no coalition in common")
         key = (role, circuit.neighbor, far)

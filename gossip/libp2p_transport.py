@@ -1,14 +1,18 @@
-"""Keeps each peer connected: dials, retries with backoff, chooses a relay, and notices two nodes with one key.
+"""Implements the transport interface on libp2p, using TCP, Noise or TLS, and yamux.
 
-The transport port on libp2p: TCP, noise or TLS, yamux, one long-lived stream per ordered pair of nodes.
-For every peer one task keeps the stream on which we ask. It dials if there is no connection, and opens the stream.
-When the stream breaks, it begins again after a growing pause. The node with the smaller transport key dials first and
-the other a moment later, so two nodes rarely dial each other at once. If they do, both connections are good.
+The transport keeps every peer connected: it dials, retries with backoff, chooses relays, and detects two nodes that use
+the same key. There is one long-lived stream for each ordered pair of nodes.
 
-While there is no direct connection, a second task keeps such a stream on a circuit through a relay (`libp2p_relay`).
-The two streams are independent. So a slow dial delays no circuit, and no request is lost when a dial succeeds.
+For each peer, one task maintains the stream on which this node sends requests. The task dials if there is no
+connection, opens the stream, and starts over with exponential backoff if the stream breaks. The node with the smaller
+transport key dials first and the other dials a moment later, so two nodes rarely dial each other simultaneously. If
+they do, both connections are valid.
 
-A node in several coalitions has a transport for each, with its own peers and streams. They share one host.
+While there is no direct connection, a second task maintains a request stream on a relayed connection, or circuit (see
+`gossip/libp2p_relay.py`). The two streams are independent, so a slow dial never delays a circuit, and no request is
+lost when a dial succeeds.
+
+A node in several coalitions has one transport for each, with its own peers and streams. The transports share one host.
 """
 
 from __future__ import annotations
@@ -80,46 +84,57 @@ from comity.protocol.errors import ConfigError, LocalProtocolError, TransportErr
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
 LEGACY_REQUEST_PROTOCOL: Final = TProtocol("/comity/request/1.0.0")
-"""Streams that name no coalition. Nodes of earlier releases know only these."""
+"""The protocol for request streams without a coalition ID, which are the only kind that earlier Comity releases
+support.
+"""
 COALITION_REQUEST_PROTOCOL: Final = TProtocol("/comity/request/2.0.0")
-"""Streams that begin with the id of their coalition."""
+"""The protocol for request streams that begin with a coalition ID."""
 NO_COALITION: Final = bytes(DIGEST_BYTES)
-"""The id with which a transport without a coalition begins its streams for files."""
+"""The placeholder ID that a transport without a coalition sends at the start of its file streams."""
 DIAL_HEAD_START_S: Final = 0.5
-"""The head start of the node with the smaller key: longer than a handshake takes between continents."""
+"""The head start for the node with the smaller key. It is longer than an intercontinental handshake takes."""
 PAUSE_S_MIN: Final = 0.2
 PAUSE_S_MAX: Final = 30.0
-"""The pause before redialling doubles between these two. A node that restarts is connected again at once, and a node
-that is gone costs two dials a minute."""
+"""The delay before redialing doubles from `PAUSE_S_MIN` up to this limit. A node that restarts is reconnected
+immediately, and a node that stays down costs two dials per minute.
+"""
 STABLE_STREAM_S: Final = 5.0
-"""If a stream lasted this long, the next pause is the shortest one again."""
+"""If a stream stayed open for this long, the backoff is reset to its minimum."""
 _DOUBLINGS_MAX: Final = 10
 ISOLATED_DOUBLINGS_MAX: Final = 4
-"""A node without a direct connection redials at least every 3.2 s: the peer that comes up may be its only relay."""
+"""A node without any direct connection redials at least every 3.2 seconds, because the next peer to come up may be its
+only relay.
+"""
 DIRECT_FIRST_S: Final = 2 * DIAL_HEAD_START_S
-"""The head start of direct dials, those of the peer included, before a relay is asked."""
+"""How long to wait for a direct connection, dialed by either side, before trying a relay."""
 RELAYS_TRIED_MAX: Final = 4
-"""Relays that are asked for one peer between two pauses. A peer that is down must not cost a stream to every node."""
+"""The maximum number of relays to try for one peer in each attempt, so that a peer that is down does not cost a stream
+to every node.
+"""
 TAKEOVERS_MIN: Final = 4
 TAKEOVER_WINDOW_S: Final = 180.0
-"""If so many streams were taken over within this time, two nodes have one key. Their pauses grow to `PAUSE_S_MAX`."""
+"""If `TAKEOVERS_MIN` streams are taken over within this period, two nodes are using the same key. The period allows for
+their backoff growing to `PAUSE_S_MAX`.
+"""
 REJECTIONS_MIN: Final = 2
-"""If a peer ended so many connections in a row right after the handshake, it does not count us among its peers."""
+"""A peer that closes this many consecutive connections right after the handshake does not recognize this node as a
+peer.
+"""
 
 _log = logging.getLogger(__name__)
 
 
 class _DuplicateKeyDetector:
-    """Notices that two nodes have one key: their connections take a stream from each other, again and again.
+    """Detects two nodes that use the same key, from the way that they repeatedly replace each other's streams.
 
-    A single node opens a stream only after it gave up the one before.
+    A single node opens a new stream only after it has given up the previous stream.
     """
 
     def __init__(self) -> None:
         self._times: deque[float] = deque(maxlen=TAKEOVERS_MIN)
 
     def record_takeover(self) -> None:
-        """Note that a stream was ended although its connection lives."""
+        """Record that a stream was closed while its connection stayed open."""
         self._times.append(trio.current_time())
 
     @property
@@ -132,14 +147,16 @@ class _DuplicateKeyDetector:
 
 
 class _PeerState:
-    """The state of our connection to one peer.
+    """The state of this node's connections to one peer.
 
     Attributes:
-        asking: our stream on a direct connection.
-        relayed: our stream on a circuit, and the name of the relay.
-        answering, sending_files: the peer's streams for requests and for files, by whether they are on a circuit.
-        stirred: ends the pause before the next circuit, as `arrived` does before the next dial.
-        tried: when each relay was last asked, or its circuit ended.
+        direct_stream: The outgoing request stream on a direct connection.
+        relayed_stream: The outgoing request stream on a relayed connection, and the name of the relay.
+        request_server_scopes, file_server_scopes: The cancel scopes of the peer's incoming request and file streams,
+            keyed by whether the stream is relayed.
+        direct_wakeup: Interrupts the backoff before the next dial.
+        relay_wakeup: Interrupts the backoff before the next attempt to connect through a relay.
+        relay_tried_at: When each relay was last tried, or when its relayed connection closed.
     """
 
     def __init__(self, peer: Peer, peer_id: PeerId) -> None:
@@ -160,13 +177,13 @@ class _PeerState:
         self.rejections = 0
 
     async def wait_for_connection(self, timeout_s: float) -> None:
-        """Wait for a new connection or a new address of this peer, or for the time to pass."""
+        """Wait until this peer has a new connection or a new address, or until the timeout expires."""
         with trio.move_on_after(timeout_s):
             await self.direct_wakeup.wait()
 
 
 class _SharedHost:
-    """The host of a node, with the transports of its coalitions. It gives each new stream to the one that is meant."""
+    """The libp2p host that all of a node's coalitions share. It routes each incoming stream to the right transport."""
 
     def __init__(self, host: BasicHost, *, relays_files: bool) -> None:
         network = host.get_network()
@@ -180,7 +197,7 @@ class _SharedHost:
         )
         self.consents = FileRelayConsents(host, network, agrees=relays_files)
         network.on_inbound = self._on_inbound_connection
-        # The peer may be the relay for each other node of the coalitions that we share, and we may be its relay.
+        # The peer may relay to every other node in the shared coalitions, and this node may do the same for the peer.
         network.count_circuit_streams = lambda peer_id: sum(
             2 * (t.count_nodes() - 2) for t in self.find_transports_with_peer(peer_id)
         )
@@ -196,7 +213,7 @@ class _SharedHost:
                 self.host.set_stream_handler(COALITION_GOSSIP_PROTOCOL, self._dispatch_stream)
 
     def find_transports_with_peer(self, peer_id: PeerId) -> list[Libp2pTransport]:
-        """The transports that have a peer. Streams that name no coalition belong to the first."""
+        """Return the transports that have `peer_id` as a peer. Streams without a coalition ID belong to the first."""
         return [transport for transport in self.transports if transport.get_peer_name(peer_id) is not None]
 
     def _on_inbound_connection(self, peer_id: PeerId) -> None:
@@ -204,7 +221,10 @@ class _SharedHost:
             transport.interrupt_backoff(peer_id)
 
     async def _dispatch_stream(self, stream: INetStream) -> None:
-        """Answer on a stream. A coalition that the peer is not in gets the same answer as one that is unknown here."""
+        """Pass an incoming request or gossip stream to the transport of the coalition that it is for.
+
+        A peer gets the same response for a coalition that it is not in as for a coalition that this node does not know.
+        """
         peer_id, pipe = stream.muxed_conn.peer_id, MuxedByteStream(stream)
         try:
             target_transports = self.find_transports_with_peer(peer_id)
@@ -234,7 +254,10 @@ class _SharedHost:
             await pipe.reset_stream()
 
     async def _dispatch_file_stream(self, stream: INetStream) -> None:
-        """As `_accept`, for files."""
+        """Pass an incoming file stream to its coalition's transport, or refuse it if its relay does not allow files.
+
+        A peer gets the same response for a coalition that it is not in as for a coalition that this node does not know.
+        """
         conn, pipe = stream.muxed_conn, PacedStream(stream)
         try:
             coalition = await read_stream_header(pipe, DIGEST_BYTES)
@@ -261,21 +284,23 @@ class _SharedHost:
 
 
 class Libp2pTransport:
-    """The transport of one node in one coalition. It works while `run` runs, and `run` may run only once.
+    """The libp2p implementation of `Transport` for one node in one coalition.
+
+    The transport works only while `run` is running, and `run` may be called only once.
 
     Args:
-        seed: 32 bytes, the seed of the Ed25519 transport key; never of a key that signs records. Or the host of
-            another transport, as `with_coalition` passes it.
-        listen: addresses to listen on, e.g. `/ip4/0.0.0.0/tcp/4001`; port 0 takes a free one. May be empty.
-        handler: answers requests; at most `bounds.in_flight` of one peer at once.
-        rng: varies the pauses before redialling. It decides nothing else.
-        gossip: None for a node without gossip.
-        coalition: the id of the coalition. Without it, streams name no coalition.
-        proxy: opens the TCP connections to peers.
-        relays_files: announce that files may pass this node's circuits.
+        seed: The 32-byte seed of the Ed25519 transport key, never of a key that signs records. `with_coalition` passes
+            another transport's host instead.
+        listen: The addresses to listen on, such as `/ip4/0.0.0.0/tcp/4001`. Port 0 picks a free port. May be empty.
+        handler: Handles incoming requests, with at most `limits.in_flight` concurrent requests from each peer.
+        rng: Randomizes the timing of reconnection attempts and the order in which equally suitable relays are tried.
+        gossip: The gossip settings, or `None` to disable gossip.
+        coalition: The coalition ID. If it is `None`, streams have no coalition ID.
+        proxy: The function that opens TCP connections to peers.
+        relays_files: Whether to advertise that this node agrees to relay files.
 
     Raises:
-        ConfigError: the seed or an address is malformed.
+        `ConfigError`: if the seed or an address is malformed.
     """
 
     def __init__(
@@ -313,17 +338,20 @@ class Libp2pTransport:
         self._shared.add_transport(self)
 
     def with_coalition(self, coalition: bytes, handler: RequestHandler) -> Libp2pTransport:
-        """The transport of another coalition over the same connections. Run it while this one runs."""
+        """Create a transport for another coalition that shares this transport's connections.
+
+        Run the new transport only while this transport is running.
+        """
         gossip = None if self.gossip is None else self.gossip.build_coalition_settings(coalition)
         return Libp2pTransport(
             self._shared, (), handler, self._rng, bounds=self._limits, gossip=gossip, coalition=coalition
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Listen, and keep a connection to every peer, until cancelled.
+        """Listen for connections and keep every peer connected until canceled.
 
         Raises:
-            ConfigError: an address cannot be bound.
+            `ConfigError`: if an address cannot be bound.
         """
         is_first = self._shared.transports[0] is self
         host = run_host(self._host, self._swarm, self._listen) if is_first else nullcontext()
@@ -341,23 +369,23 @@ class Libp2pTransport:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """The addresses that the node listens on. Port 0 is replaced by the actual port."""
+        """The addresses that the node is listening on, with port 0 replaced by the actual port."""
         return tuple(str(address) for address in self._host.get_transport_addrs())
 
     def get_connected_peers(self) -> frozenset[PeerName]:
         return self._presence.get_connected_peers()
 
     def get_peer_name(self, peer_id: PeerId) -> PeerName | None:
-        """The peer of this libp2p name, connected or not."""
+        """Return the name of the peer with this libp2p ID, whether or not it is connected, or `None` if it is unknown."""
         peer_state = self._by_id.get(peer_id)
         return None if peer_state is None else peer_state.peer.name
 
     def has_active_peers(self, *peer_ids: PeerId) -> bool:
-        """Whether all of these are peers in force."""
+        """Check whether all of the given IDs belong to peers that are members' nodes with unexpired certificates."""
         return all(peer_id in self._by_id and self._by_id[peer_id].peer.in_force for peer_id in peer_ids)
 
     def get_connected_peer_ids(self) -> frozenset[PeerId]:
-        """The libp2p names of the peers that can be asked at this moment."""
+        """Return the libp2p IDs of the peers that can currently receive requests."""
         return frozenset(
             self._peer_states[name].peer_id
             for name in self.get_connected_peers()
@@ -365,7 +393,7 @@ class Libp2pTransport:
         )
 
     def count_nodes(self) -> int:
-        """How many nodes the coalition has, as far as this node knows: its peers and itself."""
+        """Return the number of nodes in the coalition as far as this node knows: its peers plus itself."""
         return 1 + len(self._peer_states)
 
     def subscribe(self) -> trio.MemoryReceiveChannel[PeerEvent]:
@@ -473,7 +501,7 @@ class Libp2pTransport:
             self.gossip.notify_peers_changed()
 
     def _handle_stream_change(self, peer_state: _PeerState, *, opened: bool) -> None:
-        """Note that one of our streams came or went. End the pauses of the peers for which that may matter."""
+        """Update a peer's status after an outgoing stream opens or closes, and wake any affected reconnection tasks."""
         if self._peer_states.get(peer_state.peer.name) is not peer_state:
             return
         up = peer_state.direct_stream is not None or peer_state.relayed_stream is not None
@@ -486,11 +514,14 @@ class Libp2pTransport:
             if opened and peer_state.direct_stream is not None:
                 other.relay_wakeup.set()
             elif not up and other.fault is not None and other.fault.fault is ConnectionFault.UNREACHABLE:
-                # Another relay may have come up during the pause.
+                # Another relay may have come up during the backoff.
                 other.direct_wakeup.set()
 
     def _query_file_relay_consents(self, peer_state: _PeerState) -> None:
-        """Ask possible relays whether they carry files, for `get_peers_without_file_relay`. Without a circuit, nobody is asked."""
+        """Query potential relays on whether they agree to relay files, for `get_peers_without_file_relay`.
+
+        No queries are sent unless at least one peer is connected through a relay.
+        """
         if self._nursery is None:
             return
         if self.get_relayed_peers():
@@ -511,31 +542,34 @@ class Libp2pTransport:
             self._swarm.force_disconnect_peer(peer_state.peer_id)
 
     def interrupt_backoff(self, peer_id: PeerId) -> None:
-        """End the pause before the next stream to a peer, because the peer has connected or has changed."""
+        """Cut short the delay before the next attempt to reach a peer, because the peer has connected or changed."""
         peer_state = self._by_id.get(peer_id)
         if peer_state is not None:
             peer_state.direct_wakeup.set()
             peer_state.relay_wakeup.set()
             if get_direct_connection(self._swarm, peer_id) is not None:
-                # Our own dial may wait at a firewall. If it is nearly done, it still ends well.
+                # This node's own dial may be stuck at a firewall. Leave it a little time, in case it is nearly done.
                 peer_state.dial_scope.deadline = min(
                     peer_state.dial_scope.deadline, trio.current_time() + DIRECT_FIRST_S
                 )
 
     async def serve_request_stream(self, peer_id: PeerId, pipe: MuxedByteStream, *, relayed: bool) -> None:
-        """Answer on a stream that a peer opened. Only the newest counts, because the peer gave up the older ones."""
+        """Handle requests on a stream that a peer opened, and cancel the stream that it replaces.
+
+        Only the newest stream is served, because a peer opens a new stream only after giving up the previous stream.
+        """
         peer_state = self._by_id.get(peer_id)
         if peer_state is None:
             return
         if relayed in peer_state.request_server_scopes:
             peer_state.request_server_scopes[relayed].cancel()
-            # A relay can make a peer reopen its stream, so streams on circuits prove nothing about the peer.
+            # A relay can force a peer to reopen its stream, so relayed streams are no evidence of a duplicate key.
             if not relayed:
                 peer_state.duplicate_key_detector.record_takeover()
         elif relayed:
             peer_state.relay_wakeup.set()
         elif peer_state.rejections or (peer_state.relayed_stream and peer_state.direct_stream is None):
-            # The peer has joined this coalition meanwhile, or another coalition has dialled it.
+            # The peer has joined this coalition in the meantime, or another coalition's transport has dialed it.
             peer_state.direct_wakeup.set()
         with trio.CancelScope() as scope:
             peer_state.request_server_scopes[relayed] = scope
@@ -545,7 +579,7 @@ class Libp2pTransport:
             del peer_state.request_server_scopes[relayed]
 
     async def serve_file_stream(self, peer_id: PeerId, pipe: PacedStream, *, relayed: bool) -> None:
-        """As `serve_request_stream`, for files."""
+        """Handle file requests on a stream that a peer opened, and cancel the stream that it replaces."""
         peer_state = self._by_id.get(peer_id)
         if peer_state is None:
             return
@@ -562,7 +596,7 @@ class Libp2pTransport:
         return await self._files_handler(peer, payload)
 
     def _list_relay_ids(self, peer_state: _PeerState) -> list[PeerId]:
-        """The relays of the circuits to a peer, and then the other nodes that may be able to relay."""
+        """Return the relays currently used to reach a peer, followed by the other nodes that might be able to relay."""
         active_relays = [
             circuit.neighbor for circuit in self._shared.circuits.list_circuits(peer_state.peer_id)
         ]
@@ -582,7 +616,10 @@ class Libp2pTransport:
     async def _find_file_route(
         self, peer_state: _PeerState, nursery: trio.Nursery
     ) -> tuple[INetConn | None, PeerName]:
-        """The direct connection, or else a circuit through a relay that agrees, with the relay's name."""
+        """Return a connection to a peer that may be used for files, together with the name of its relay, if any.
+
+        The direct connection is preferred. Otherwise, use a connection through a relay that agrees to relay files.
+        """
         circuits, peer_id = self._shared.circuits, peer_state.peer_id
         if peer_state.direct_stream is not None:
             return get_direct_connection(self._swarm, peer_id), ""
@@ -597,7 +634,7 @@ class Libp2pTransport:
                         for transport in self._shared.find_transports_with_peer(relay)
                     )
                     return circuit.conn, next(filter(None, names), "")
-        # The circuit may have ended meanwhile.
+        # The relayed connection may have closed in the meantime.
         name = self.get_relayed_peers().get(peer_state.peer.name, "")
         raise RequestError(
             RequestFailureReason.RELAY_UNWILLING if name else RequestFailureReason.UNREACHABLE,
@@ -606,7 +643,7 @@ class Libp2pTransport:
         )
 
     async def _maintain_streams(self, peer_state: _PeerState) -> None:
-        """Keep a stream open for requests to this peer, until it is no longer a peer."""
+        """Keep a request stream to a peer open until the peer is removed."""
         with peer_state.scope:
             async with trio.open_nursery() as nursery:
                 route = partial(self._find_file_route, peer_state, nursery)
@@ -618,7 +655,7 @@ class Libp2pTransport:
                 try:
                     await self._maintain_direct_stream(peer_state)
                 finally:
-                    # Requests for files see by this that the nursery takes no more streams.
+                    # File requests check for this cancellation to detect that the nursery accepts no more streams.
                     nursery.cancel_scope.cancel()
 
     async def _maintain_direct_stream(self, peer_state: _PeerState) -> None:
@@ -653,7 +690,11 @@ class Libp2pTransport:
                 self._own_key_detector.record_takeover()
 
     async def _open_request_stream(self, peer_state: _PeerState, conn: INetConn | None) -> INetStream:
-        """Raises: TransportError: the peer refuses the stream, or has ended the connection."""
+        """Open a request stream to a peer on `conn`, and send the coalition ID if the negotiated protocol uses one.
+
+        Raises:
+            `TransportError`: if the peer refuses the stream or has closed the connection.
+        """
         protocols = [COALITION_REQUEST_PROTOCOL] if self.coalition is not None else []
         if self._shared.find_transports_with_peer(peer_state.peer_id)[:1] == [self]:
             protocols.append(LEGACY_REQUEST_PROTOCOL)
@@ -663,7 +704,7 @@ class Libp2pTransport:
         return stream
 
     async def _connect(self, peer_state: _PeerState) -> None:
-        """Wait for the peer's connection, or dial its addresses in turn. Raise `TransportError` if all fail."""
+        """Wait for the peer to connect, or dial each of its addresses in turn. Raise `TransportError` if all fail."""
         if (
             get_direct_connection(self._swarm, peer_state.peer_id) is None
             and self._key > peer_state.peer.transport_key
@@ -708,7 +749,10 @@ class Libp2pTransport:
             await stream.reset_stream()
 
     async def _maintain_relayed_stream(self, peer_state: _PeerState, nursery: trio.Nursery) -> None:
-        """Keep a stream on a circuit, while there is none on a direct connection. A failure here is no fault."""
+        """Keep a relayed request stream to a peer open whenever there is no direct stream.
+
+        Failures here are not recorded as a fault of the peer.
+        """
         failures = 0
         while True:
             peer_state.relay_wakeup = trio.Event()
@@ -725,7 +769,10 @@ class Libp2pTransport:
             failures = 0 if peer_state.relay_wakeup.is_set() else failures + 1
 
     async def _obtain_circuit(self, peer_state: _PeerState, nursery: trio.Nursery) -> Circuit | None:
-        """Wait for the peer's circuit, or ask relays for one. The relay that was tried last is asked last."""
+        """Wait for the peer to connect through a relay, or else request a relayed connection to the peer.
+
+        The most recently tried relay is tried last.
+        """
         circuits, peer_id = self._shared.circuits, peer_state.peer_id
         head_start_s = DIAL_HEAD_START_S if self._key > peer_state.peer.transport_key else 0
         with trio.move_on_after(DIRECT_FIRST_S + head_start_s):
@@ -746,7 +793,7 @@ class Libp2pTransport:
         request_stream = RequestStream(peer_state.peer.name, stream, self._limits)
         try:
             await stream.widen_receive_window()
-            # The relay may be a peer of another coalition only.
+            # The relay may be a peer only in another coalition.
             if transports := self._shared.find_transports_with_peer(circuit.neighbor):
                 peer_state.relayed_stream = (
                     request_stream,

@@ -1,4 +1,4 @@
-"""The transport of a node whose coalition has no other member. It needs no libp2p, and opens no port."""
+"""The transport for a node that is the only member of its coalition. It does not import libp2p or open a port."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from comity.protocol.errors import ConfigError
 
 
 class NullTransport:
-    """Implements `RunnableTransport` without connections. Peers that the node is given are never reached."""
+    """A `RunnableTransport` that has no networking, so every peer is unreachable."""
 
     def __init__(self) -> None:
-        # The sending ends are kept, because a subscription that ends is made again.
+        # Retain the send channels, because a subscriber resubscribes whenever its channel closes.
         self._send_channels: list[trio.MemorySendChannel[PeerEvent]] = []
 
     @property

@@ -1,13 +1,13 @@
-"""Matches requests and answers on one long-lived stream to a peer: timeouts, `busy` refusals, and silent peers.
+"""Matches responses to requests on a long-lived stream, and handles timeouts, `busy` errors, and unresponsive peers.
 
-There is one stream per ordered pair of nodes. Each node asks on the stream that it opened, and answers on the stream
-that the other node opened. This has three advantages:
+There is one stream for each ordered pair of nodes. Each node sends requests on the stream that it opened, and responds
+on the stream that the other node opened. This has three advantages:
 
-- If both nodes dial at once, they need not agree on one of two streams.
-- Exactly one side reopens a stream.
-- A flood of requests from the other node does not delay our own requests.
+- If both nodes dial simultaneously, they don't have to agree on which of two streams to use.
+- Exactly one side is responsible for reopening a stream.
+- A flood of requests from the other node does not delay this node's own requests.
 
-If a peer breaks the rules of a stream, the stream is closed. The next stream starts clean.
+If a peer violates the stream protocol, the stream is closed, and the next stream starts with a clean state.
 """
 
 from __future__ import annotations
@@ -30,41 +30,58 @@ from comity.gossip.transport import (
 from comity.protocol.errors import DecodeError, TransportError
 
 BATCH_BYTES: Final = 65_524
-"""Frames that wait at the same time leave in one write, up to what yamux puts into one of its own frames."""
+"""Queued frames are combined into a single write of up to this size, which is what yamux puts into one of its own
+frames.
+"""
 QUEUED_REFUSALS_MAX: Final = 256
-"""Refusals that may wait to be read by the peer. A peer that goes on asking and never reads is disconnected."""
+"""The maximum number of `busy` responses that can be queued for a peer. A peer that keeps sending requests without
+reading is disconnected.
+"""
 SILENT_TIMEOUTS_MAX: Final = 3
-"""Requests in a row that may time out without any data in between, before the connection is given up..."""
+"""The number of consecutive requests that may time out, with no data received in between, before the connection is
+closed.
+"""
 SILENT_S_MIN: Final = 2.0
-"""... and the shortest time for this: three requests with short timeouts do not prove that a distant peer is gone."""
+"""The minimum period of silence before the connection is closed, because three requests with short timeouts don't prove
+that a distant peer is gone.
+"""
 HANDLER_S_MAX: Final = 120.0
-"""A handler that takes longer is cancelled. Otherwise it would count as one of the peer's open requests for ever."""
+"""A handler that takes longer than this is canceled. Otherwise, it would count as one of the peer's pending requests
+forever.
+"""
 
 _PEER_REASONS: Final = {
     reason.encode("ascii"): reason for reason in (RequestFailureReason.BUSY, RequestFailureReason.TOO_LARGE)
 }
-"""The reasons that a peer may give. Anything else counts as `failed`."""
+"""The failure reasons that a peer may report. Any other reason is treated as `failed`."""
 _log = logging.getLogger(__name__)
 
 
 class ByteStream(Protocol):
-    """An ordered stream of bytes. One reader, one writer."""
+    """An ordered byte stream with a single reader and a single writer."""
 
     async def read(self) -> bytes:
-        """Some bytes, as many as there are; none at the end of the stream.
+        """Return the bytes that are available, or an empty byte string at the end of the stream.
 
         Raises:
-            TransportError: the stream is broken.
+            `TransportError`: if the stream is broken.
         """
         ...
 
     async def write(self, data: bytes) -> None:
-        """Raises: TransportError: the stream is broken; how much was sent is unknown."""
+        """Write `data` to the stream.
+
+        Raises:
+            `TransportError`: if the stream is broken, in which case it is unknown how much was sent.
+        """
         ...
 
 
 class _Outbox:
-    """The queue of outgoing frames. One task writes them, so writes never interleave and no timeout cuts a frame."""
+    """The queue of outgoing frames on a stream.
+
+    A single task writes the frames, so writes never interleave and a request timeout cannot truncate a frame.
+    """
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
@@ -72,11 +89,11 @@ class _Outbox:
         self._frames_being_written = 0
         self._writer = trio.lowlevel.ParkingLot()
         self.written = trio.lowlevel.ParkingLot()
-        """Wakes its tasks after each write."""
+        """Tasks that are parked here are woken after each write."""
 
     @property
     def backlog(self) -> int:
-        """Frames that are not written yet."""
+        """The number of frames that have not been fully written yet."""
         return len(self._frames) + self._frames_being_written
 
     def enqueue_frame(self, frame: bytes) -> None:
@@ -84,7 +101,7 @@ class _Outbox:
         self._writer.unpark()
 
     def remove_queued_frame(self, frame: bytes) -> None:
-        """Remove a frame from the queue, if its writing has not begun."""
+        """Remove a frame from the queue, unless writing it has already begun."""
         for index, queued_frame in enumerate(self._frames):
             if queued_frame is frame:
                 del self._frames[index]
@@ -103,7 +120,7 @@ class _Outbox:
             self._frames_being_written = len(batch)
             await self._stream.write(b"".join(batch))
             self._frames_being_written = 0
-            # An idle stream must not keep its last answer in memory.
+            # An idle stream must not keep its last response in memory.
             batch.clear()
             self.written.unpark_all()
 
@@ -117,11 +134,11 @@ class _PendingRequest:
 
 
 class RequestStream:
-    """The requesting end of a stream.
+    """The client side of a stream, which sends requests to a peer and waits for the responses.
 
     Attributes:
-        silent: the stream was closed because requests timed out and no data came. Its connection is probably broken,
-            too.
+        is_unresponsive: Whether the stream was closed because requests timed out and no data arrived. If so, the
+            underlying connection is probably broken too.
     """
 
     def __init__(self, peer: PeerName, stream: ByteStream, bounds: ConnectionLimits) -> None:
@@ -139,7 +156,7 @@ class RequestStream:
         self._scope = trio.CancelScope()
 
     async def run(self) -> None:
-        """Carry requests until the stream ends, for whatever reason. Every open request then ends too."""
+        """Send requests and read responses until the stream closes for any reason, then fail all pending requests."""
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
@@ -151,7 +168,7 @@ class RequestStream:
                 pending.done.set()
 
     async def request(self, payload: bytes, timeout_s: float) -> bytes:
-        """Ask once. See `Transport.request`."""
+        """Send one request and return the response, as described in `Transport.request`."""
         if len(payload) > self._limits.frame_bytes:
             raise RequestError(
                 RequestFailureReason.TOO_LARGE,
@@ -161,7 +178,7 @@ class RequestStream:
         response: Frame | None = None
         started_at = trio.current_time()
         with trio.move_on_after(max(0.0, timeout_s)) as deadline:
-            # Nearly always fewer requests than allowed are open, and there is nothing to wait for.
+            # Fast path: the number of pending requests is almost always below the limit, so there is no need to wait.
             try:
                 self._in_flight_slots.acquire_nowait()
             except trio.WouldBlock:
@@ -206,7 +223,7 @@ class RequestStream:
             for frame in reader.feed(data):
                 if frame.kind is FrameKind.REQUEST:
                     raise DecodeError("received a request on an outbound stream")
-                # An unknown id belongs to a request that was given up. Its answer is late, which is not an error.
+                # An unknown ID is a late response to a request that was abandoned, which is not an error.
                 pending = self._pending.get(frame.request_id)
                 if pending is not None:
                     pending.answer = frame
@@ -223,10 +240,11 @@ class RequestStream:
 
 
 class ResponseStream:
-    """The answering end of a stream.
+    """The server side of a stream, which reads a peer's requests and writes the responses.
 
     Args:
-        waits: a request beyond `bounds.in_flight` stops the reading until an answer is written, and is not refused.
+        wait_when_busy: If true, a request beyond `limits.in_flight` pauses reading until a response has been written,
+            instead of being refused.
     """
 
     def __init__(
@@ -248,7 +266,7 @@ class ResponseStream:
         self._scope = trio.CancelScope()
 
     async def run(self) -> None:
-        """Answer requests until the stream ends, for whatever reason. Handlers at work are then cancelled."""
+        """Handle requests until the stream closes for any reason, then cancel any handlers that are still running."""
         with self._scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_run_stream_task, self._peer, self._scope, self._outbox.run)
@@ -263,7 +281,8 @@ class ResponseStream:
                 if self._wait_when_busy:
                     while self._active_handlers + self._outbox.backlog >= self._limits.in_flight:
                         await self._outbox.written.park()
-                # A request counts as open until its answer is written, so a peer that does not read gets no more work.
+                # A request is pending until its response is written, so a peer that does not read cannot start more
+                # work.
                 backlog = self._outbox.backlog
                 if self._active_handlers + backlog < self._limits.in_flight:
                     self._active_handlers += 1
@@ -280,7 +299,7 @@ class ResponseStream:
         try:
             with trio.move_on_after(HANDLER_S_MAX):
                 response = await self._handler(self._peer, request.payload)
-        except Exception:  # noqa: BLE001  whatever a handler raises is its own fault, and must not end the stream
+        except Exception:  # noqa: BLE001  a handler error must not close the stream
             _log.exception("handler_failed", extra={"peer": self._peer})
         finally:
             self._active_handlers -= 1
@@ -298,7 +317,10 @@ class ResponseStream:
 async def _run_stream_task(
     peer: PeerName, scope: trio.CancelScope, task: Callable[[], Awaitable[None]]
 ) -> None:
-    """Run one part of a stream, and then cancel the others. An error of the network or the peer is logged."""
+    """Run a stream's reader or writer task, and cancel the stream's other tasks when it finishes.
+
+    Network errors and protocol violations by the peer are logged instead of raised.
+    """
     try:
         await task()
     except DecodeError as exc:

@@ -1,7 +1,7 @@
-"""Defines the interface for requests between members' nodes, as opaque bytes: peers, their limits, and error codes.
+"""Defines the interface for sending requests between members' nodes, with its peers, limits, and error codes.
 
-Only `set_peers` decides who may connect. A connection is authorised by the transport key of its other end. The records
-that a peer sends over it are verified elsewhere, by their own signatures.
+Payloads are opaque bytes. Only `set_peers` determines who may connect, and a connection is authorized by the remote
+node's transport key. The records that a peer sends are verified elsewhere, by their own signatures.
 """
 
 from __future__ import annotations
@@ -20,48 +20,52 @@ from comity.protocol.limits import FRAME_BYTES_MAX, IN_FLIGHT_MAX
 from comity.protocol.serialization.identifiers import SpiffeId
 
 PeerName: TypeAlias = str
-"""A node's name, e.g. `spiffe://clinic-north.example/node/n1`."""
+"""A node's name, such as `spiffe://clinic-north.example/node/n1`."""
 
 RequestHandler: TypeAlias = Callable[[PeerName, bytes], Awaitable[bytes]]
-"""Answers one request of one peer. It is cancelled at an await when the peer's connection ends."""
+"""Handles one request from a peer. If the peer's connection closes, the handler is canceled at its next `await`."""
 
 TRANSPORT_KEY_BYTES: Final = 32
-"""An Ed25519 public key (RFC 8032), or the seed of a private one."""
+"""The length of an Ed25519 public key (RFC 8032), and of the seed of a private key."""
 ADDRESSES_MAX: Final = 8
-"""Addresses of one peer: each costs a dial that may take its whole time."""
+"""The maximum number of addresses for one peer. Each address costs a dial that may take the full timeout."""
 PEERS_MAX: Final = 256
-"""Peers of one node: each holds a task, two streams and their buffers."""
+"""The maximum number of peers for one node. Each peer needs a task, two streams, and their buffers."""
 EVENTS_MAX: Final = 1_024
-"""Events that a subscriber may leave unread: four changes of every peer."""
+"""The maximum number of events that a subscriber may leave unread, which allows four changes for every peer."""
 FILE_REQUESTS_MAX: Final = 4
-"""Requests for files that are open with one peer in one coalition. Each end holds the answer of each in memory."""
+"""The maximum number of pending file requests with one peer in one coalition. Both sides keep each response in memory.
+"""
 
 
 class RequestFailureReason(StrEnum):
-    """Why a request got no answer."""
+    """The reason that a request to a peer received no response."""
 
     UNREACHABLE = "unreachable"
-    """No connection to the peer at this moment. Nothing was sent."""
+    """There is currently no connection to the peer. Nothing was sent."""
     TIMEOUT = "timeout"
-    """No answer in time. The peer may have acted on the request."""
+    """No response arrived in time. The peer may have acted on the request."""
     BUSY = "busy"
-    """The peer already works on as many requests of ours as it allows. It did not act on this one."""
+    """The peer is already handling the maximum number of requests from this node. It did not act on this request."""
     TOO_LARGE = "too_large"
-    """The request, or the answer to it, is longer than a frame may be."""
+    """The request or its response exceeds the maximum frame size."""
     CLOSED = "closed"
-    """The connection ended while the answer was awaited. The peer may have acted on the request."""
+    """The connection closed before the response arrived. The peer may have acted on the request."""
     FAILED = "failed"
-    """The peer's handler failed. Its own log says why."""
+    """The peer's handler failed. The reason is in the peer's log."""
     NOT_A_MEMBER = "not_a_member"
-    """The name is not among the peers. Nothing was sent."""
+    """The name does not belong to any peer. Nothing was sent."""
     UNSUPPORTED = "unsupported"
-    """The peer runs a release without the stream for files. Nothing was sent."""
+    """The peer runs a Comity release that does not support file transfers. Nothing was sent."""
     RELAY_UNWILLING = "relay_unwilling"
-    """The only way to the peer is a relay that has not agreed to carry files. Nothing was sent."""
+    """The only route to the peer is through a relay that has not agreed to relay files. Nothing was sent."""
 
 
 class RequestError(TransportError):
-    """A request got no answer. `reason` is a stable code. For `RELAY_UNWILLING`, `relay` names the relay."""
+    """A request to a peer received no response.
+
+    `reason` is a stable error code. If it is `RELAY_UNWILLING`, `relay` is the name of the relay.
+    """
 
     def __init__(
         self, reason: RequestFailureReason, peer: PeerName, detail: str = "", *, relay: PeerName = ""
@@ -74,21 +78,21 @@ class RequestError(TransportError):
 
 
 class ConnectionFault(StrEnum):
-    """Why a peer is not connected, or what is wrong with a connected one."""
+    """The reason that a peer is not connected, or the problem with a peer that is connected."""
 
     UNREACHABLE = "unreachable"
-    """No program answers at its addresses, or it has none and has not connected."""
+    """Nothing responds at the peer's addresses, or the peer has no address and has not connected to this node."""
     OTHER_KEY = "other_key"
-    """A node answers at its address that proves another key than the one that is certified."""
+    """The node at the peer's address authenticates with a different key than the certified key."""
     TURNED_AWAY = "turned_away"
-    """It answers, and ends each connection, because it does not count our key among its peers."""
+    """The peer responds but closes every connection, because it does not recognize this node's key."""
     TWICE = "twice"
-    """Two nodes that both have its key are connected, and take the connection from each other."""
+    """Two nodes are connecting with the peer's key, and keep replacing each other's connection."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerFault:
-    """A fault of a peer's connection. `detail` has the words of the network, or the addresses."""
+    """A problem with the connection to a peer. `detail` contains the network error message or the address involved."""
 
     fault: ConnectionFault
     detail: str = ""
@@ -96,17 +100,18 @@ class PeerFault:
 
 @dataclass(frozen=True)
 class Peer:
-    """A node that may connect and be connected to.
+    """A remote node that is allowed to connect to this node, and that this node may connect to.
 
     Attributes:
-        name: its SPIFFE id.
-        transport_key: its Ed25519 public key for connections, 32 bytes; never the key that signs records.
-        addresses: the addresses that it listens on, e.g. `/ip4/192.0.2.7/tcp/4001` or
-            `/dns4/node.clinic-a.example/tcp/4001`, tried in this order. Empty for a node that only dials out.
-        in_force: it is a member's node whose certificate has not ended. Only such peers relay and are relayed.
+        name: The node's SPIFFE ID.
+        transport_key: The node's 32-byte Ed25519 public key for connections, which is never the key that signs records.
+        addresses: The addresses to try, in order, such as `/ip4/192.0.2.7/tcp/4001` or
+            `/dns4/node.clinic-a.example/tcp/4001`. Empty for a node that only dials out.
+        in_force: Whether the node belongs to a member and its certificate has not expired. Only such peers can act as
+            relays or be reached through relays.
 
     Raises:
-        ConfigError: one of the attributes is malformed.
+        `ConfigError`: if an attribute is malformed.
     """
 
     name: PeerName
@@ -135,11 +140,11 @@ class Peer:
 
 @dataclass(frozen=True)
 class ConnectionLimits:
-    """The limits of one connection.
+    """The size and concurrency limits for requests on one connection.
 
     Attributes:
-        frame_bytes: longest request and longest answer.
-        in_flight: requests that one peer may have open with us, and we with it.
+        frame_bytes: The maximum size of a request or a response.
+        in_flight: The maximum number of pending requests in each direction between this node and one peer.
     """
 
     frame_bytes: int = FRAME_BYTES_MAX
@@ -154,85 +159,94 @@ class ConnectionLimits:
 
 @dataclass(frozen=True)
 class PeerEvent:
-    """A change of a peer: from now on it can be asked (`up`), or it cannot."""
+    """A notification that a peer has become available for requests (`up` is true) or unavailable."""
 
     peer: PeerName
     up: bool
 
 
 class Transport(Protocol):
-    """The transport port: requests to peers, and events about their connections."""
+    """The interface for sending requests to peers and monitoring their connections."""
 
     async def request(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
-        """Send a request to one peer and return the answer.
+        """Send a request to a peer and return the response.
 
-        Without a connection it fails at once; to wait for a connection, use `subscribe`. If as many requests as
-        allowed are open with this peer, it waits for one of them to end, within the same timeout.
+        If the peer is not connected, the request fails immediately. Use `subscribe` to wait for a connection. If the
+        maximum number of requests to this peer are already pending, wait for one of them to finish, which counts toward
+        the timeout.
 
         Raises:
-            RequestError: there was no answer; `reason` says why.
+            `RequestError`: if there was no response. Its `reason` explains why.
         """
         ...
 
     async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
-        """As `request`, but on a stream of its own for long answers. Its failures do not affect other requests.
+        """Send a request to a peer on a separate stream for large responses, and return the response.
 
-        If `FILE_REQUESTS_MAX` requests are open with this peer, it waits for one of them to end.
+        This works like `request`, but failures on the file stream don't affect other requests. If `FILE_REQUESTS_MAX`
+        file requests to this peer are already pending, wait for one of them to finish.
 
         Args:
-            timeout_s: the longest time without any data on this stream.
+            timeout_s: The maximum time to wait without receiving any data on the file stream.
 
         Raises:
-            RequestError: there was no answer; `reason` says why.
+            `RequestError`: if there was no response. Its `reason` explains why.
         """
         ...
 
     def set_file_handler(self, handler: RequestHandler) -> None:
-        """Set the handler of peers' `request_files`, at any time. Without a handler, such requests fail."""
+        """Set the handler for requests that peers send with `request_files`.
+
+        The handler can be set at any time. Until it is set, file requests fail.
+        """
         ...
 
     def get_peers_without_file_relay(self) -> Mapping[PeerName, PeerName]:
-        """The peers that are reached through a relay while no connected node agrees to relay files, with that relay."""
+        """Return the relayed peers for which no connected node agrees to relay files, mapped to their current relay."""
         ...
 
     def get_connected_peers(self) -> frozenset[PeerName]:
-        """The peers that can be asked at this moment."""
+        """Return the peers that can currently receive requests."""
         ...
 
     def get_peer_faults(self) -> Mapping[PeerName, PeerFault]:
-        """The peers that are not connected, or not only once, each with the reason that was found last."""
+        """Return the most recent problem for each peer that is disconnected or whose key is in use by two nodes."""
         ...
 
     def get_relayed_peers(self) -> Mapping[PeerName, PeerName]:
-        """The connected peers that are reached through a relay, each with that relay."""
+        """Return the peers that are connected through a relay, mapped to the name of that relay."""
         ...
 
     def get_dialed_peers(self) -> frozenset[PeerName]:
-        """The connected peers that this node has reached by its own direct dial, and not through a relay."""
+        """Return the connected peers that this node dialed itself, directly and without a relay."""
         ...
 
     def has_duplicate_key(self) -> bool:
-        """Whether another node seems to use our own key: peers keep ending our streams, and keep the connection."""
+        """Check whether another node appears to be using this node's transport key.
+
+        The symptom is that peers repeatedly close this node's streams but leave the connection open.
+        """
         ...
 
     def set_peers(self, peers: Sequence[Peer]) -> None:
-        """Replace the peers. A peer that is no longer listed is disconnected, and open requests to it end.
+        """Replace the list of peers. Any peer that is no longer listed is disconnected, and its pending requests fail.
 
         Raises:
-            ConfigError: a name or a key occurs twice, a key is our own, or there are too many.
+            `ConfigError`: if a name or key appears twice, a peer has this node's key, or there are too many peers.
         """
         ...
 
     def subscribe(self) -> trio.MemoryReceiveChannel[PeerEvent]:
-        """A channel of events: first an `up` for every connected peer, then every change from now on.
+        """Return a channel that yields an `up` event for each connected peer, and then an event for every change.
 
-        If a subscriber leaves `EVENTS_MAX` events unread, its channel ends. It may subscribe again.
+        If the subscriber leaves `EVENTS_MAX` events unread, the channel is closed. The subscriber can then subscribe
+        again.
         """
         ...
 
 
 class PresenceTracker:
-    """The connected peers and the subscribers to changes. All adapters share this part of the port."""
+    """Tracks which peers are connected and notifies subscribers of changes, for all `Transport` implementations."""
 
     def __init__(self) -> None:
         self._connected_peers: set[PeerName] = set()
@@ -249,7 +263,7 @@ class PresenceTracker:
         return receive_channel
 
     def set_peer_connected(self, peer: PeerName, *, up: bool) -> None:
-        """Record a change and tell the subscribers; without a change nothing happens."""
+        """Record whether a peer is connected, and notify the subscribers if its status changed."""
         if up == (peer in self._connected_peers):
             return
         (self._connected_peers.add if up else self._connected_peers.discard)(peer)
@@ -258,20 +272,25 @@ class PresenceTracker:
             try:
                 subscriber.send_nowait(event)
             except (trio.WouldBlock, trio.BrokenResourceError):
-                # The subscriber is too slow, or gone. It would not notice a missing event, but it notices the end.
+                # The subscriber is too slow or gone. It wouldn't notice a dropped event, but it will notice a closed
+                # channel.
                 subscriber.close()
                 self._subscribers.remove(subscriber)
 
 
 async def reject_file_request(peer: PeerName, payload: bytes) -> bytes:
-    """The handler of requests for files until `set_file_handler` sets another."""
+    """Fail a file request. This is the default handler until `set_file_handler` replaces it."""
     del payload
     await trio.lowlevel.checkpoint()
     raise RequestError(RequestFailureReason.FAILED, peer, "this node does not serve files")
 
 
 def validate_peers(peers: Sequence[Peer], own_key: bytes) -> dict[PeerName, Peer]:
-    """The peers by name. Raises `ConfigError` as `Transport.set_peers` does."""
+    """Validate a list of peers and return them by name.
+
+    Raises:
+        `ConfigError`: if a name or key appears twice, a peer has this node's key, or there are too many peers.
+    """
     if len(peers) > PEERS_MAX:
         raise ConfigError(f"There are {len(peers)} peers, but the limit is {PEERS_MAX}.")
     by_name = {peer.name: peer for peer in peers}

@@ -1,6 +1,6 @@
-"""The clock: the only place where the node reads the time.
+"""The node's clock, which is the only place where the node reads the time.
 
-Code that judges gets the time as an argument from the node.
+Code that evaluates intents receives the time as an argument from the node.
 """
 
 from __future__ import annotations
@@ -13,28 +13,28 @@ DAY_S: Final = 24 * HOUR_S
 
 
 class Clock(Protocol):
-    """The time as a node needs it: seconds since 1970, and a monotonic clock for durations."""
+    """The node's source of time: Unix time in seconds, and a monotonic clock for durations."""
 
     @property
     def started(self) -> int:
-        """When this process started, in whole seconds since 1970. The node does not vote on asks from before."""
+        """The Unix time in whole seconds at which this process started. The node ignores earlier vote requests."""
         ...
 
     def now(self) -> int:
-        """Whole seconds since 1970-01-01T00:00:00Z. It may jump when the machine's clock is set."""
+        """Return the Unix time in whole seconds. The value can jump if the system clock is adjusted."""
         ...
 
     def get_precise_time(self) -> float:
-        """Like `now`, but with the fraction. Use it for retries and measurements, never in a signed record."""
+        """Return the Unix time in fractional seconds. Use it for retries and measurements, never in a signed record."""
         ...
 
     def monotonic(self) -> float:
-        """Seconds since an arbitrary moment. They never go backwards: use them for durations and deadlines."""
+        """Return the seconds since an arbitrary point, for durations and deadlines. The value never decreases."""
         ...
 
 
 class SystemClock:
-    """The machine's clock."""
+    """The `Clock` implementation that reads the system clock."""
 
     __slots__ = ("_started",)
 
@@ -56,7 +56,7 @@ class SystemClock:
 
 
 class RestartedClock:
-    """Another clock, for a node that starts again within its process."""
+    """A wrapper around a clock that resets `started`, for a node that restarts within the same process."""
 
     __slots__ = ("_clock", "started")
 

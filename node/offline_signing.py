@@ -1,6 +1,6 @@
-"""Opens a stopped node, so that `comity node prune` and `comity audit-mode` can sign with the node's key.
+"""Opens a stopped node so that `comity node prune` and `comity audit-mode` can sign with the node's key.
 
-Such a command signs a change of control in the node's coalitions.
+These commands sign a record of the change that they make, in the node's coalitions.
 """
 
 from __future__ import annotations
@@ -29,16 +29,19 @@ from comity.protocol.errors import ConfigError
 def open_stopped_node(
     home: NodeDirectory, held: Store | None = None
 ) -> Generator[dict[NodeDirectory, CoalitionCore]]:
-    """Take the stores, begin their logs and sign the audit mode, as a start does. Nothing is sent.
+    """Open a stopped node's stores without any networking, and yield the core for each coalition.
+
+    As at startup, this locks the stores, starts their logs, and signs the current audit mode setting.
 
     Args:
-        held: the store of the coalition `home`, if the caller has opened it.
+        open_store: The store of the coalition at `home`, if the caller has already opened it.
 
     Raises:
-        ConfigError, StoreError: the node could not start either. `StoreInUseError`: it runs.
+        `ConfigError`, `StoreError`: for problems that would also prevent the node from starting.
+        `StoreInUseError`: if the node is running.
     """
     directory = read_node_directory(home)
-    # Log lines must not mix with the output of the command.
+    # Keep log lines out of the command's output.
     with ExitStack() as stack, redirect_stdout(sys.stderr):
         stores = {home.resolve_store_path(directory.config.store): held} if held is not None else {}
         paths = {
@@ -65,10 +68,12 @@ def open_stopped_node(
 
 
 def prune_stopped_node(home: NodeDirectory, store: StorePruner, plan: PruningPlan) -> bool:
-    """Sign a pruning in the coalition `home`, and carry it out. Returns whether the disk got its space back.
+    """Prune a stopped node's store for the coalition at `home`, and sign a record of the pruning.
+
+    Return whether the disk space was reclaimed.
 
     Raises:
-        ConfigError, StoreError: the node cannot sign there. Nothing is removed.
+        `ConfigError`, `StoreError`: if the node cannot sign in that coalition. Nothing is removed.
     """
     if not plan.rows:
         return execute_pruning_plan(store, plan, bool)
@@ -83,5 +88,5 @@ def prune_stopped_node(home: NodeDirectory, store: StorePruner, plan: PruningPla
         sign = partial(
             write_control_record, core.store, core.identity.signing_identity, core.clock.now(), "pruned"
         )
-        # A key that has no log here has never had a certificate in the coalition, so it signs no report there either.
+        # A key without a log has never had a certificate in this coalition, so it signs no reports there either.
         return execute_pruning_plan(store, plan, sign if core.log.origin else bool)

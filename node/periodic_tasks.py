@@ -1,6 +1,7 @@
-"""A node's periodic tasks: refresh peers and files, end lists' periods, erase old values, withdraw stale intents.
+"""The periodic tasks that keep a running node in sync with one coalition.
 
-Keeps the peers of a running node, and the files that it writes for other programs, in line with one coalition.
+The tasks refresh the list of peers and the files that the node writes for other programs, expire the withdrawal periods
+of filter lists, erase old withheld values, and withdraw stale intents.
 """
 
 from __future__ import annotations
@@ -43,16 +44,17 @@ log = structlog.get_logger("comity.node")
 
 
 REFRESH_INTERVAL_S: Final = 60.0
-"""Seconds between two refreshes if nothing arrives. So the node notices within a minute when a certificate begins or
-ends, or when a suspension ends."""
+"""The number of seconds between refreshes when no records arrive. The node therefore notices within a minute when a
+certificate becomes valid or expires, or when a suspension ends.
+"""
 POLL_INTERVAL_S: Final = 3.0
-"""Seconds between two looks at the files with addresses."""
+"""The number of seconds between checks for changes to the files that contain addresses."""
 ERASE_INTERVAL_S: Final = 3_600.0
 
 
 @dataclass
 class PeriodicTasks:
-    """Follows the governance records of one coalition."""
+    """The background tasks that keep a node's peers and files in sync with one coalition's governance records."""
 
     directory: NodeDirectoryContents
     core: CoalitionCore
@@ -65,13 +67,16 @@ class PeriodicTasks:
         return self.transport.addresses
 
     def resolve_node_addresses(self) -> dict[str, tuple[str, ...]]:
-        """Map node names to addresses: those in the settings, else of the coalition file and of the node itself."""
+        """Return the network addresses of each node, keyed by node name.
+
+        Addresses in the settings take precedence. Otherwise, use the addresses in the coalition file and those that the
+        node has announced.
+        """
         file = self.directory.file
         try:
             file = read_coalition_file(self.directory.home.coalition)
         except ConfigError as exc:
-            # The file was sound when the node started. Until somebody repairs it, the addresses from that time are
-            # used.
+            # The file was valid when the node started, so use the addresses from startup until someone repairs it.
             log.warning("coalition_file_unreadable", detail=str(exc))
         listed_addresses = {node.node: node.addresses for entry in file.members for node in entry.nodes}
         return merge_addresses(listed_addresses, self._announced_addresses) | dict(
@@ -79,12 +84,12 @@ class PeriodicTasks:
         )
 
     async def refresh(self) -> None:
-        """Set the peers from the certificates in force, sign the audit mode, and write `governed.json`."""
-        # The clock may have been set.
+        """Update the peers from the valid certificates, sign the audit mode setting, and write `governed.json`."""
+        # The clock may have been adjusted.
         await self.service.call(self.core.switch_to_latest_certificate)
         own_addresses: tuple[str, ...] | None = None
         with suppress(ConfigError):
-            # `comity node doctor` says what is wrong with the card.
+            # `comity node doctor` reports problems with the card.
             own_addresses = read_card(self.directory.home.card).addresses
             await self.service.call(publish_addresses, self.core, own_addresses)
         self._announced_addresses = await self.service.call(get_published_addresses, self.core)
@@ -103,7 +108,7 @@ class PeriodicTasks:
         try:
             self.transport.set_peers(peers)
         except ConfigError as exc:
-            # The transport keeps the peers that it had.
+            # The transport keeps its previous peers.
             log.warning("peers_unusable", detail=str(exc))
         await self.service.call(update_covered_assets_file, self.core)
         await self.service.call(lambda: sync_audit_mode(self.core, collect_governed_patterns(self.core)))
@@ -111,7 +116,7 @@ class PeriodicTasks:
         await self._write_coalition_files()
 
     async def _write_coalition_files(self) -> None:
-        """Write epochs learned from other members into the home, so that its files match what the node decides by."""
+        """Write epochs received from other members to the node directory, so that its files match the node's state."""
         governance_records = await self.service.call(GovernanceRecords.from_core, self.core)
         if governance_records is None:
             return
@@ -123,17 +128,18 @@ class PeriodicTasks:
             for draft in sync_proposal_files(self.directory.home, files):
                 await self.service.call(self.core.epoch_chooser.receive_peer_draft, draft)
         except (ConfigError, OSError) as exc:
-            # The node decides by its store. The files are for people and for the next start, which adds newer epochs
-            # from the store.
+            # The node bases its decisions on the store. The files are only for people and for the next startup, which
+            # adds any newer epochs from the store.
             log.warning("coalition_not_written", detail=str(exc))
 
     def _update_own_addresses(self) -> CoalitionFile:
-        """Return the home's coalition file, and bring the addresses of this node in it up to date.
+        """Update this node's addresses in its coalition file, and return the file's contents.
 
-        If all members have moved, no node reaches another. With this file, one of them learns the address of this node.
+        If every member's address has changed, no node can reach another. Giving this file to another member lets it
+        learn this node's address.
 
         Raises:
-            ConfigError: a file is unreadable, or cannot be written.
+            `ConfigError`: if a file cannot be read or written.
         """
         home, own_node = self.directory.home, self.directory.config.node
         file, addresses = read_coalition_file(home.coalition), read_card(home.card).addresses
@@ -152,9 +158,10 @@ class PeriodicTasks:
         return file
 
     async def run_withdrawal_period_checks(self) -> None:
-        """End the periods of lists when a policy arrives, and every minute. The first coalition keeps the time.
+        """Expire the withdrawal periods of filter lists whenever a policy arrives, and once a minute.
 
-        It also fetches the versions that partners have put out of date, so that `uses` and reports list them.
+        Only the node's first coalition runs the once-a-minute check. This task also fetches the versions that partners
+        have marked as out of date, so that `uses` and reports can list them.
         """
         changed = self.service.get_governance_change_event()
         while True:
@@ -170,7 +177,7 @@ class PeriodicTasks:
                 )
 
     def _get_watched_file_mtimes(self) -> list[int]:
-        """When the files were last written that people and commands change while the node runs."""
+        """Return the modification times of the files that people and commands may change while the node is running."""
         times: list[int] = []
         home = self.directory.home
         for path in (home.card, home.coalition, home.left_marker, home.audit_mode_file):
@@ -179,11 +186,11 @@ class PeriodicTasks:
         return times
 
     async def run_refresh_loop(self) -> None:
-        """Refresh when an epoch, a certificate or a policy arrives, when addresses may be new, and every minute.
+        """Call `refresh` every minute, and whenever an epoch, certificate, or policy arrives or addresses may be new.
 
-        Each time, the node also withdraws its undecided intents that are overtaken. Every `ERASE_INTERVAL_S` seconds it
-        erases withheld values that are too old. After a withdrawal it erases all earlier values, because it does not
-        know which are the person's.
+        After each refresh, withdraw this node's undecided intents that can no longer succeed. Every `ERASE_INTERVAL_S`
+        seconds, erase withheld values that are too old. After a person withdraws consent, erase all earlier withheld
+        values, because the node cannot tell which of them belong to that person.
         """
         next_erase_at, last_seen = trio.current_time(), 0
         while True:

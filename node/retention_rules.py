@@ -1,10 +1,12 @@
-"""Lists what a backup, a restore, a pruning, a new key and a withdrawal do to each file and table of a node.
+"""Declares how backup, restore, pruning, key renewal, and withdrawal affect each of a node's files and tables.
 
-Backup, restore and pruning read this module. `tests/node/maintenance/test_retention_rules.py` compares the rest with what a node
-does, and tests with whole nodes fail if a home has a file or a table that is missing here.
+The backup, restore, and pruning code reads these rules. `tests/node/maintenance/test_fates.py` checks the remaining
+rules against a node's actual behavior, and tests that run whole nodes fail if a node directory contains a file or table
+that is not listed here.
 
-A new key is that of `comity key renew`. A withdrawal is the end of a list's period, and the deletion of own files.
-Unless a row says otherwise, these two and a pruning leave a thing as it is.
+Key renewal (`new_key`) means `comity key renew`. Withdrawal means the expiry of a filter list's period and the deletion
+of the node's own files. Unless a rule says otherwise, key renewal, withdrawal, and pruning leave a file or table
+unchanged.
 """
 
 from __future__ import annotations
@@ -15,19 +17,22 @@ from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
 RetentionEffect: TypeAlias = Literal["stays", "changes", "erased"]
-"""A table that `stays` may get further rows. `erased` is about the values of tables that a file or a table holds."""
+"""The effect of an operation on a file or table. A table that `stays` may still gain rows. `erased` refers to the
+values from data tables that the file or table contains.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class FileRetentionRule:
-    """The files of one kind.
+    """How backup, restore, and other maintenance operations treat one kind of file in the node directory.
 
     Attributes:
-        name: a regular expression for each part of the path in the home, with slashes between them.
-        backup: `large` files never change, so they need no copy first. SQLite copies a `database`.
-        restore: the file is as in the backup; the restore `changes` that; the restore or the node makes it `anew`; or
-            it is `lost`.
-        why: the reason for a fate that is not obvious.
+        name: The path in the node directory, as one regular expression for each component, separated by slashes.
+        backup: How the file is backed up. A `large` file never changes, so it does not need to be copied first. A
+            `database` is copied by SQLite.
+        restore: Whether the file is restored as it was (`returns`), modified by the restore (`changes`), recreated by
+            the restore or the node (`anew`), or `lost`.
+        reason: The reason for the rule, if it is not obvious.
     """
 
     name: str
@@ -42,22 +47,33 @@ class FileRetentionRule:
 
     @property
     def path_patterns(self) -> tuple[str, ...]:
-        """The files of the first coalition lie in the home itself, and the others in their folders."""
+        """The path patterns that this rule applies to, relative to the node directory.
+
+        The first coalition's files are in the node directory itself, and each additional coalition has a subdirectory.
+        """
         return (self.name, f"{_COALITION_DIRECTORY}/{self.name}") if self.per_coalition else (self.name,)
 
     def list_existing_files(self, home: Path) -> list[Path]:
-        """Raises: OSError: a folder cannot be listed."""
+        """Return the files in the node directory `home` that this rule applies to.
+
+        Raises:
+            `OSError`: if a directory cannot be listed.
+        """
         return [path for name in self.path_patterns for path in _find_matching_paths(home, name.split("/"))]
 
 
 @dataclass(frozen=True, slots=True)
 class TableRetentionRule:
-    """A table. A backup holds it, with its database.
+    """How restore, pruning, and other maintenance operations treat one table in a node's databases.
+
+    Every table is backed up as part of its database.
 
     Attributes:
-        restore: its rows return. With `renewed`, the node does not rely on them, because the store is a copy.
-        pruning: `unneeded` rows go (`maintenance/pruning_plan.py`), or the rows that meet a condition in SQL.
-        pruned_by: a key of bytes. The table is large, and is pruned in ranges of that key.
+        restore: The rows are always restored. With `renewed`, the node does not rely on them, because the store is a
+            copy.
+        pruning: Which rows pruning deletes: `unneeded` rows (see `node/maintenance/pruning_plan.py`), or the rows that
+            match a SQL condition.
+        pruned_by: For a large table, the binary key column by whose ranges the table is pruned.
     """
 
     restore: Literal["returns", "renewed"] = "returns"
@@ -72,7 +88,9 @@ _COALITION_DIRECTORY: Final = "coalitions/[0-9a-f]{32}"
 _KEY: Final = r"\.(pem|pub\.json)"
 _STORE: Final = r"store(-[0-9a-f]{32})?\.sqlite3"
 SHARED_KEY: Final = r"shared-[a-z][a-z0-9_]{0,63}(\.[0-9a-f]{32})?\.secret"
-"""The file of a shared key names its purpose and its coalition. A key of an earlier release has no coalition."""
+"""The file name of a shared key includes its purpose and its coalition. Keys from earlier Comity releases have no
+coalition in the name.
+"""
 
 FILES: Final = (
     # Settings and rules
@@ -95,7 +113,7 @@ FILES: Final = (
         r"restored\.json", "copied", "changes", "a set-back disk adds to it, too", new_key="changes"
     ),
     FileRetentionRule(r"comity-node\.service", "left out", "lost", "it names paths of the old machine"),
-    # Records and notes
+    # Records and other stored data
     FileRetentionRule(
         _STORE, "database", "changes", pruning="changes", new_key="changes", withdrawal="changes"
     ),
@@ -136,7 +154,7 @@ FILES: Final = (
     FileRetentionRule(r"invitations/.+", "left out", "lost", "an invitation ends with its command"),
     FileRetentionRule(r"report-draft/.+", "left out", "lost", "the page writes each report anew"),
     FileRetentionRule(r"logs/.+", "left out", "lost"),
-    # Keys and secrets. The holder of a backup cannot sign, and cannot call the API.
+    # Keys and secrets. Someone who has a backup cannot sign records or call the API.
     FileRetentionRule(rf"keys/node{_KEY}", "left out", "anew", new_key="changes"),
     FileRetentionRule(
         rf"keys/ballot.*{_KEY}", "left out", "lost", "earlier keys of the node", new_key="changes"
@@ -161,20 +179,22 @@ FILES: Final = (
     FileRetentionRule(r"login\.secret", "left out", "lost", "its holder could act as the page"),
     FileRetentionRule(r"tokens/(bridge|operator|reader)", "left out", "anew"),
     FileRetentionRule(r"workers/.+", "left out", "lost", "a token may have been revoked since the backup"),
-    # Files of a process, and drafts that a killed process has left
+    # Runtime files, and temporary files left behind by a killed process
     FileRetentionRule(r"node\.sock|process\.lock|\.signed-successors\.json\.lock", "left out", "anew"),
     FileRetentionRule(rf"({_STORE}|agents\.sqlite3)(\.lock|-wal|-shm|-journal)", "left out", "anew"),
     FileRetentionRule(r"((keys|tokens)/)?\.gitignore", "left out", "anew"),
     FileRetentionRule(r"(.+/)?\..+\.[0-9a-f]{16}|subjects/.+\.part|\..+\.partial", "left out", "lost"),
 )
-"""A backup looks for its files part by part. The names of other files only have to match as a whole."""
+"""Backup finds its files by matching one path component at a time. The patterns of files that are not backed up only
+have to match the path as a whole.
+"""
 
 _WITHOUT_RECORD: Final = "NOT EXISTS (SELECT 1 FROM records WHERE records.{} = pruned.{})"
 _ROW_IS_GONE: Final = _WITHOUT_RECORD.format("row", "row")
 _INTENT_IS_GONE: Final = _WITHOUT_RECORD.format("id", "intent")
 
 TABLES: Final = {
-    # Records, and their indices. Every actuation stays, so `versions` and `heads` do.
+    # Records and their indexes. Materialization records are never pruned, so neither are `versions` and `heads`.
     "records": TableRetentionRule(pruning="unneeded"),
     "subjects": TableRetentionRule(pruning=_ROW_IS_GONE, pruned_by="subject"),
     "inputs": TableRetentionRule(pruning=_ROW_IS_GONE, pruned_by="version"),
@@ -182,7 +202,7 @@ TABLES: Final = {
     "outputs": TableRetentionRule(pruning=_ROW_IS_GONE),
     "versions": TableRetentionRule(),
     "heads": TableRetentionRule(withdrawal="changes"),
-    # Requests, and what they have left
+    # Requests and the data that they leave behind
     "intents": TableRetentionRule(pruning=_INTENT_IS_GONE, pruned_by="intent"),
     "runs": TableRetentionRule(pruning=_INTENT_IS_GONE, pruned_by="intent"),
     "withheld": TableRetentionRule(pruning=_INTENT_IS_GONE, pruned_by="intent", withdrawal="erased"),
@@ -190,19 +210,19 @@ TABLES: Final = {
     "sources": TableRetentionRule(),
     "file_lists": TableRetentionRule(pruning="digest NOT IN (SELECT value FROM sources, json_each(lists))"),
     "requests": TableRetentionRule(),
-    # The logs. A new key begins a new log behind the old one.
+    # The append-only logs. Key renewal starts a new log after the old log.
     "leaves": TableRetentionRule(),
     "subtrees": TableRetentionRule(),
     "logs": TableRetentionRule(),
     "checkpoints": TableRetentionRule(),
     "witnessed": TableRetentionRule(),
     "cosigned": TableRetentionRule(),
-    # The outbox of OpenLineage. A restored node sends again what it has sent since the backup.
+    # The OpenLineage outbox. A restored node resends whatever it has sent since the backup.
     "lineage_outbox": TableRetentionRule(),
     "lineage_failures": TableRetentionRule(),
     "datasets": TableRetentionRule(),
     "returned": TableRetentionRule(),
-    # Notes about the store itself
+    # Metadata about the store itself
     "facts": TableRetentionRule("renewed", new_key="changes"),
     "cursors": TableRetentionRule(),
     "verified_marks": TableRetentionRule("renewed", new_key="changes"),
@@ -211,11 +231,12 @@ TABLES: Final = {
     "ballots_recalled": TableRetentionRule("renewed"),
     "carried_over": TableRetentionRule("renewed"),
 }
-"""The tables of each store, and `requests` of `agents.sqlite3`. A condition calls its table `pruned`."""
+"""The tables in each store, plus `requests` in `agents.sqlite3`. SQL conditions refer to their own table as `pruned`.
+"""
 
 
 def find_file_retention_rule(name: str) -> FileRetentionRule | None:
-    """The fate of a file, by its path in the home; None if a node writes no such file."""
+    """Return the retention rule for a path in the node directory, or `None` if a node never writes such a file."""
     return next(
         (file for file in FILES for pattern in file.path_patterns if re.fullmatch(pattern, name)), None
     )

@@ -1,8 +1,8 @@
-"""Runs a node: starts its tasks and servers, opens newly joined coalitions, and restarts without a failed one.
+"""Runs a node: starts its tasks and servers, opens newly joined coalitions, and restarts if a coalition fails.
 
-This is the composition root.
-All parts of a node are put together here and nowhere else. `run_node` takes clock, store and transport as arguments, so
-that tests can pass their own. The coalitions of a home share the worker's thread, the connections and the servers.
+This is the composition root, the only place where a node's components are wired together. `run_node` accepts the clock,
+store, and transport as arguments so that tests can substitute their own. All coalitions in a node directory share the
+worker thread, the peer connections, and the servers.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ log = structlog.get_logger("comity.node")
 
 @dataclass(frozen=True, slots=True)
 class NodeReadyInfo:
-    """The names, epoch and addresses that a node reports once it answers."""
+    """The names, epoch, and addresses that a node reports once it is ready to handle requests."""
 
     member: str
     node: str
@@ -105,12 +105,12 @@ StoreFactory = Callable[[Path], Store]
 
 
 def create_libp2p_transport(directory: NodeDirectoryContents, handler: RequestHandler) -> RunnableTransport:
-    """Make the libp2p transport. It imports libp2p only here, because that takes seconds."""
+    """Create the node's libp2p transport. libp2p is imported only here, because importing it takes seconds."""
     from comity.gossip.libp2p_gossip import GossipSettings
     from comity.gossip.libp2p_transport import Libp2pTransport
 
     reconnect_libp2p_logger(directory.config.log_level)
-    # The generator only spreads redialling over time.
+    # This generator only spreads out reconnection attempts, so it does not need to be secure.
     rng = Random()  # noqa: S311
     gossip = None
     if directory.config.gossip and directory.file.coalition is not None:
@@ -149,16 +149,16 @@ async def run_node(
     readiness: SystemdNotifier | None = None,
     idle_s: float = math.inf,
 ) -> None:
-    """Run a node until `stop` is set, or until a signal ends it if `stop` is None.
+    """Run a node until `stop` is set or, if `stop` is `None`, until the process receives a termination signal.
 
     Args:
-        idle_s: the node also ends after so many seconds without a request to its local API.
-        readiness: tells the service manager that started the node. Without it, nobody is told.
+        idle_s: The node also stops after this many seconds without a request to its local API.
+        readiness: Notifies the service manager that started the node. If it is `None`, no notifications are sent.
 
     Raises:
-        ConfigError: the node cannot start: the port or the socket is in use, the clock is wrong, or a key does not
-            match.
-        StoreError: the disk failed, or another process holds the store.
+        `ConfigError`: if the node cannot start because the port or socket is in use, the clock is wrong, or a key does
+            not match.
+        `StoreError`: if the disk failed or another process has locked the store.
     """
     try:
         manager = readiness or SystemdNotifier()
@@ -174,7 +174,10 @@ async def run_node(
 
 
 def _extract_comity_error(group: BaseExceptionGroup[Any]) -> ComityError | None:
-    """Return the Comity error that ended a node; None if an error of another kind is among the errors."""
+    """Return the first `ComityError` in an exception group, or `None` if the group contains any other error.
+
+    Cancellations in the group are ignored.
+    """
     errors, other_errors = group.split(ComityError)
     if errors is None or (other_errors is not None and other_errors.split(trio.Cancelled)[1] is not None):
         return None
@@ -212,7 +215,8 @@ async def _run_with_restarts(
         nonlocal stop_requested
         await node.start(make_transport)
         if stop_requested is None:
-            # This comes before `ready`: from then on, somebody may end the node.
+            # Install the signal handlers before calling `ready`, because the node can be told to stop as soon as it is
+            # ready.
             stop_requested = (
                 cast("trio.Event", await signals.start(watch_shutdown_signals)) if stop is None else stop
             )
@@ -228,7 +232,8 @@ async def _run_with_restarts(
     try:
         async with trio.open_nursery() as signals:
             while True:
-                # If one coalition fails, the node closes all of them and starts again without it, as after a crash.
+                # If one coalition fails, the node closes all coalitions and restarts without that one, as it would
+                # after a crash.
                 node: _Node | None = None
                 try:
                     async with trio.open_nursery() as nursery:
@@ -253,7 +258,7 @@ async def _run_with_restarts(
 
 
 def _get_coalition_file_mtime(home: NodeDirectory) -> int:
-    """When the file of a coalition was last written; 0 if there is none."""
+    """Return the modification time of a coalition's file in nanoseconds, or 0 if the file does not exist."""
     with suppress(OSError):
         return home.coalition.stat().st_mtime_ns
     return 0
@@ -261,7 +266,7 @@ def _get_coalition_file_mtime(home: NodeDirectory) -> int:
 
 @dataclass(frozen=True, slots=True)
 class _CoalitionComponents:
-    """The node's part in one coalition."""
+    """The transport and background tasks that a node runs for one coalition."""
 
     periodic_tasks: PeriodicTasks
     transport: InstrumentedTransport
@@ -272,12 +277,13 @@ class _CoalitionComponents:
 
 @dataclass
 class _Node:
-    """The parts of a running node: one for each coalition, and the servers that they share.
+    """A running node, which consists of the components for each coalition and the servers that they share.
 
     Attributes:
-        open: builds the core of a coalition. Runs in the worker's thread.
-        failed: the coalitions that have failed while this process ran, each with the reason.
-        _out: the coalitions that are out, each with the time of its file. A new file is tried again.
+        open_coalition: Builds a coalition's core. It runs on the worker thread.
+        failed: The coalitions that have failed since this process started, each with the reason.
+        _unavailable: The unavailable coalitions, each with its file's modification time. A coalition is retried when
+            its file changes.
     """
 
     directory: NodeDirectoryContents
@@ -309,7 +315,7 @@ class _Node:
         return next(iter(self._services.values()))
 
     async def start(self, make_transport: TransportFactory) -> None:
-        """Open every coalition, and start the servers. No step is decided before all policies are known."""
+        """Open every coalition and then start the servers, so that no step is decided until all policies are loaded."""
         cores, unavailable = await self.worker.run(
             partial(open_cores, self.open_coalition, self.directory, self.failed)
         )
@@ -322,7 +328,7 @@ class _Node:
         await self.worker.run(partial(repair_coalition_stores, self.first_service.core))
         self.first_service.core.coalitions.agent_requests = self.agent_requests
         self.nursery.start_soon(self.runners.run)
-        # Only in this coalition does the node gossip with nodes of earlier releases.
+        # This is the only coalition in which the node gossips with nodes that run earlier Comity releases.
         primary_service = next(
             (
                 other
@@ -337,7 +343,7 @@ class _Node:
         for service, directory in services.items():
             await self._start_coalition(directory, service)
         self.invitations.resume()
-        # A period may have ended while the node was down.
+        # A withdrawal period may have expired while the node was down.
         await expire_withdrawal_periods(primary_service, self.directory.home)
         await self._start_servers()
         self._servers_started.set()
@@ -346,7 +352,10 @@ class _Node:
         self.nursery.start_soon(self.sharing.partner_terms.poll, lambda: self._services)
 
     def _register_core(self, directory: NodeDirectoryContents, core: CoalitionCore) -> CoalitionService:
-        """Put a core beside the others. Runs in the worker's thread."""
+        """Add a coalition's core to the node, link it to the other coalitions, and return its service.
+
+        This runs on the worker thread.
+        """
         service, others = CoalitionService(core, self.worker), list(self._services.values())
         if others:
             self.first_service.core.coalitions.add(core)
@@ -359,21 +368,25 @@ class _Node:
         return service
 
     def _mark_unavailable(self, home: NodeDirectory, problem: str) -> None:
-        """Hold back all steps that a coalition has a say on, and say why. Runs in the worker's thread."""
+        """Mark a coalition as unavailable, which blocks every step that it governs, and log the reason.
+
+        This runs on the worker thread.
+        """
         coverage = msgspec.structs.replace(load_coverage(home), problem=problem)
         self._unavailable[home] = coverage, _get_coalition_file_mtime(home)
         self.first_service.core.coalitions.unavailable = [
             other_coverage for other_coverage, _ in self._unavailable.values()
         ]
         log.error("coalition_out", name=coverage.name, detail=problem)
-        # Commands read the reason there. The disk may be full.
+        # Commands read the reason from this file. Ignore write errors, because the disk may be full.
         with suppress(ConfigError):
             write_coverage_file(home, coverage)
 
     def _restart_without(self, home: NodeDirectory, error: Exception) -> None:
-        """Have the node restart without the failed coalition, if it is a member of another that has not failed.
+        """Restart the node without a failed coalition, provided that it is a member of another working coalition.
 
-        A call of one coalition may use the store of another. So the file in a `StoreError` decides which failed.
+        A call in one coalition can use another coalition's store, so for a `StoreError`, the file path in the message
+        determines which coalition failed.
         """
         cause = _unwrap_exception_group(error)
         if isinstance(cause, StoreError):
@@ -402,7 +415,7 @@ class _Node:
         ]
         if any(core.coalitions.get_membership_status(core) == "member" for core in remaining_cores):
             if not isinstance(cause, ComityError):
-                log.exception("coalition_failed", name=self._services[home].core.name)  # noqa: LOG004  the caller handles it
+                log.exception("coalition_failed", name=self._services[home].core.name)  # noqa: LOG004  called from the caller's except block
             self.failed.setdefault(home, describe_coalition_error(cause))
             self.is_restart_requested = True
             self.nursery.cancel_scope.cancel()
@@ -413,7 +426,10 @@ class _Node:
         service: CoalitionService,
         transport: InstrumentedTransport | None = None,
     ) -> None:
-        """Start the tasks of one coalition. Without a transport, it uses the connections that the node has."""
+        """Start the background tasks for one coalition.
+
+        If `transport` is `None`, the coalition shares the node's existing peer connections.
+        """
         core = service.core
         if transport is None:
             handler = instrument_handler(service.handle_request, self.metrics)
@@ -455,7 +471,7 @@ class _Node:
         *,
         task_status: trio.TaskStatus[None],
     ) -> None:
-        """Run the tasks of one coalition, until one of them fails."""
+        """Run one coalition's background tasks until any of them fails."""
         LANE.set(service)
         try:
             async with trio.open_nursery() as nursery:
@@ -482,7 +498,7 @@ class _Node:
                 LineageSender(service, config.openlineage_url, directory.openlineage_token).run
             )
         await components.periodic_tasks.refresh()
-        # All coalitions share the port. A failure to open it does not count against this coalition.
+        # All coalitions share the port, so a failure to open it is not blamed on this coalition.
         self._is_opening_port = len(self._components) == 1
         await nursery.start(transport.run)
         self._is_opening_port = False
@@ -500,24 +516,24 @@ class _Node:
         nursery.start_soon(self._serve_pooled_queries, service)
 
     async def _serve_pooled_queries(self, service: CoalitionService) -> None:
-        # The runner of a site needs the local API.
+        # The runner process for pooled queries needs the local API.
         await self._servers_started.wait()
         service.handle_pooled_query = partial(self.site.handle_response_request, service)
         await self.site.run_background_tasks(service)
 
     async def _run_witness_task(self, witnessing: WitnessTask) -> None:
-        # The witnesses of one coalition may be the members of another.
+        # One coalition's witnesses may be members of another coalition.
         await self._servers_started.wait()
         await witnessing.run()
 
     async def sign_final_checkpoints(self) -> None:
-        """Sign the last checkpoint of each log."""
+        """Sign a final checkpoint for each coalition's log before the node stops."""
         async with trio.open_nursery() as nursery:
             for components in self._components.values():
                 nursery.start_soon(components.witnessing.publish_final_checkpoint)
 
     async def open_joined_coalitions(self) -> None:
-        """Open the coalitions that the home has joined meanwhile, and those that are out and have a new file."""
+        """Open any coalitions that were joined since startup, and retry unavailable coalitions whose file has changed."""
         async with self._join_lock:
             for home in self.directory.home.list_coalitions():
                 if home in self._services or (
@@ -526,7 +542,7 @@ class _Node:
                 ):
                     continue
                 self.failed.pop(home, None)
-                # A request that ends meanwhile must not leave a core without its tasks.
+                # Shield this, so that a canceled request cannot leave a core without its tasks.
                 with trio.CancelScope(shield=True):
                     if opened := await self.worker.run(partial(self._open_additional_coalition, home)):
                         await self.worker.run(partial(repair_coalition_stores, self.first_service.core))
@@ -536,25 +552,28 @@ class _Node:
     def _open_additional_coalition(
         self, home: NodeDirectory
     ) -> tuple[NodeDirectoryContents, CoalitionService] | None:
-        """Open a coalition beside those that run; None if it is out. Runs in the worker's thread."""
+        """Open another coalition while the node is running, or mark it as unavailable and return `None`.
+
+        This runs on the worker thread.
+        """
         try:
             for service in self._services.values():
                 update_covered_assets_file(service.core)
             directory = read_joined_coalition(self.directory, home)
             return directory, self._register_core(directory, self.open_coalition(directory))
-        except Exception as exc:  # noqa: BLE001  a damaged store can cause any error
-            log.error("coalition_not_opened", detail=describe_coalition_error(exc))  # noqa: TRY400  it says why
+        except Exception as exc:  # noqa: BLE001  a corrupt store can raise any error
+            log.error("coalition_not_opened", detail=describe_coalition_error(exc))  # noqa: TRY400  the message gives the reason
             self._mark_unavailable(home, describe_coalition_error(exc))
             return None
 
     async def _poll_for_joined_coalitions(self) -> None:
-        """Notice a coalition even if the command that joined it has not reached the node."""
+        """Poll for newly joined coalitions, in case the command that joined one could not reach the running node."""
         while True:
             await trio.sleep(POLL_INTERVAL_S)
             await self.open_joined_coalitions()
 
     def report_ready(self) -> NodeReadyInfo:
-        """Log that the node is ready, and return the facts for the program that has started it."""
+        """Log that the node is ready, and return its details for the program that started it."""
         config, home, core = self.directory.config, self.directory.home, self.first_service.core
         node, coalition, epoch = config.node, core.coalition.hex(), core.record_set.epoch.number
         log.info("node_ready", node=node, coalition=coalition, epoch=epoch, version=__version__)
@@ -597,7 +616,7 @@ class _Node:
         return InvitationServer(self.directory.home, self._inviting, self.nursery)
 
     def _build_request_context(self, service: CoalitionService) -> RequestContext:
-        """The values that both servers of the API share, for one coalition."""
+        """Build one coalition's API request context, which the Unix socket server and the worker server share."""
         components = self._components[service]
         dependencies = ApiDependencies(
             self.directory.config,
@@ -606,7 +625,7 @@ class _Node:
             components.periodic_tasks.get_listen_addresses,
             components.peer_tracker.get_connections,
             self.metrics_collector,
-            lambda role: self.web_ui.create_login_link(role),  # noqa: PLW0108  the page is made when it is needed
+            lambda role: self.web_ui.create_login_link(role),  # noqa: PLW0108  the web UI is created lazily
             components.periodic_tasks.directory.home,
             self._contexts,
             self.open_joined_coalitions,
@@ -619,7 +638,7 @@ class _Node:
         return RequestContext(service, dependencies)
 
     async def _start_servers(self) -> None:
-        """Serve the API on the home's socket. Serve workers (over TLS), metrics and the page if the settings say so."""
+        """Serve the local API on the Unix socket, plus the worker API (over TLS), metrics, and web UI if enabled."""
         from comity.node.api.app import create_app, create_worker_app
 
         config, context = self.directory.config, self._contexts[self.first_service.core.coalition]
@@ -643,7 +662,7 @@ class _Node:
 
     @cached_property
     def web_ui(self) -> WebUi:
-        """The web page for people. It exists even if the settings turn the page off."""
+        """The node's web UI. The object is available even if the settings disable the UI."""
         from comity.node.node_dir.oidc_client import OidcProvider
         from comity.node.web_ui.app import WebUi
         from comity.node.web_ui.reports import ReportGenerator
@@ -677,7 +696,7 @@ class _Node:
     async def _send_webhook_notifications(self, notifier: Notifier) -> None:
         from comity.node.notify.webhook import Webhook
 
-        # Its messages have links to the page.
+        # Notifications contain links to the web UI, so wait until it is being served.
         await self._servers_started.wait()
         url, secret = self.directory.config.notify_webhook, self.directory.notify_secret
         await notifier.run(Webhook(url, secret, self.metrics_collector.count_notification))

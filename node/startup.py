@@ -1,6 +1,6 @@
-"""Opens a node directory at the start: reads its files, checks clock, certificate and store, and builds the cores.
+"""Loads a node directory at startup, checks the clock, certificate, and store, and builds the cores.
 
-Each coalition gets its core on its own store.
+A core is the part of a node that serves one coalition. Each core has its own store.
 """
 
 from __future__ import annotations
@@ -64,14 +64,15 @@ log = structlog.get_logger("comity.node")
 
 @dataclass(frozen=True, slots=True)
 class NodeDirectoryContents:
-    """Everything that a node reads from its home, for one coalition. The repr leaves out the secrets.
+    """Everything that a node loads from its node directory for one coalition. The `repr` omits the secrets.
 
     Attributes:
-        further: for the first coalition, the same for each other one.
-        unreadable: for the first coalition, those whose files cannot be read, each with the error.
-        may_have_ended: whether the coalition is opened even if the node's certificate in it has ended.
-        is_for_command: whether a command opens the store of a stopped node. It resumes no intents.
-        is_past: whether the organization takes part in other coalitions, and in this one no longer.
+        other_coalitions: The contents for each of the node's other coalitions. Set only on the first coalition.
+        unreadable: The coalitions whose files cannot be read, each with its error. Set only on the first coalition.
+        allow_expired_certificate: Whether to open the coalition even if the node's certificate for it has expired.
+        is_for_command: Whether a command is opening the store of a stopped node, in which case no intents are resumed.
+        is_former_coalition: Whether the organization no longer participates in this coalition but still participates in
+            others.
     """
 
     home: NodeDirectory
@@ -91,14 +92,14 @@ class NodeDirectoryContents:
 
 
 class CertificateExpiredError(ConfigError):
-    """The node's certificate in a coalition has ended, or the clock is ahead."""
+    """The node's certificate for a coalition has expired, or the system clock is ahead."""
 
 
 def read_node_directory(home: NodeDirectory) -> NodeDirectoryContents:
-    """Read a home.
+    """Load the settings, keys, tokens, and coalition files from a node directory.
 
     Raises:
-        ConfigError: something is missing, malformed, or readable by others; the message says what to do.
+        `ConfigError`: if a file is missing, malformed, or readable by other users. The message explains how to fix it.
     """
     home.require_private()
     home, config = NodeDirectory(home.path), read_config(home.config)
@@ -137,10 +138,10 @@ def read_node_directory(home: NodeDirectory) -> NodeDirectoryContents:
 
 
 def read_joined_coalition(first: NodeDirectoryContents, home: NodeDirectory) -> NodeDirectoryContents:
-    """Read a coalition that a home has joined while its node runs.
+    """Load the files of a coalition that the node joined while it was running.
 
     Raises:
-        ConfigError: the coalition file cannot be read.
+        `ConfigError`: if the coalition file cannot be read.
     """
     return replace(
         first,
@@ -155,16 +156,18 @@ def read_joined_coalition(first: NodeDirectoryContents, home: NodeDirectory) -> 
 def open_core(
     make_store: Callable[[Path], Store], clock: Clock, metrics: Metrics, directory: NodeDirectoryContents
 ) -> CoalitionCore:
-    """Open the store of a coalition, and build the core on it. Runs in the worker's thread.
+    """Open a coalition's store and build its core, which is the part of the node that serves that coalition.
+
+    This runs on the worker thread.
 
     Raises:
-        ConfigError: as `build_core`. The store is closed again.
-        StoreError: the disk failed, or another process holds the store.
+        `ConfigError`: under the same conditions as `build_core`. The store is closed again.
+        `StoreError`: if the disk failed or another process has locked the store.
     """
     path = directory.home.resolve_store_path(directory.config.store)
     store = make_store(path)
     try:
-        # The file may exist and be empty: an earlier process may have ended right after making it.
+        # The file may exist but be empty, if an earlier process exited right after creating it.
         if _is_store_empty(store) and _has_run_before(directory):
             log.warning("store_made_anew", store=str(path))
             store.mark_as_copy(clock.now())
@@ -185,13 +188,13 @@ def open_cores(
     directory: NodeDirectoryContents,
     failed: Mapping[NodeDirectory, str],
 ) -> tuple[list[tuple[NodeDirectoryContents, CoalitionCore]], dict[NodeDirectory, str]]:
-    """Open the coalitions of a home. Return those that are open, and for each other one the reason.
+    """Open every coalition in a node directory, and return the opened cores and the reason for each failure.
 
     Args:
-        failed: coalitions that stay closed, each with the reason.
+        failed: The coalitions that must not be opened, each with the reason.
 
     Raises:
-        ConfigError, StoreError: as `open_core`, if no coalition is left in which the node could decide.
+        `ConfigError`, `StoreError`: the error from `open_core`, if no coalition remains in which the node could vote.
     """
     coalitions = [
         coalition for coalition in (directory, *directory.other_coalitions) if coalition.home not in failed
@@ -205,13 +208,13 @@ def open_cores(
         try:
             cores[contents.home] = open_coalition(contents)
             errors.pop(contents.home, None)
-        except Exception as exc:  # noqa: BLE001  a damaged store can cause any error
+        except Exception as exc:  # noqa: BLE001  a corrupt store can raise any error
             errors[contents.home] = exc
 
     for home_contents in coalitions:
         try_open_core(home_contents)
     if not any(coalition.home in cores and not coalition.is_former_coalition for coalition in coalitions):
-        # If all certificates have ended, the clock may be wrong. Then nothing must be written.
+        # If every certificate has expired, the clock may be wrong, in which case nothing must be written.
         home, error = next(
             iter(errors.items()),
             (directory.home, ConfigError(failed.get(directory.home, "it failed earlier"))),
@@ -230,7 +233,10 @@ def open_cores(
 
 
 def describe_coalition_error(error: BaseException) -> str:
-    """Say why a coalition is out. The text of a defect may have data, so only its type is named."""
+    """Return a message that explains why `error` made a coalition unavailable.
+
+    For an unexpected exception, only its type is reported, because its message may contain protected data.
+    """
     return (
         str(error)
         if isinstance(error, ComityError)
@@ -239,7 +245,10 @@ def describe_coalition_error(error: BaseException) -> str:
 
 
 class _NodeDirectoryCore(InstrumentedCore):
-    """A core that adds the asset of each own version that it admits to the home's note of its reach."""
+    """A coalition core that keeps the node directory's list of the coalition's covered assets up to date.
+
+    Whenever the core accepts a version that this organization wrote, it adds that version's asset to the list.
+    """
 
     covered_assets_tracker: CoverageFileUpdater | None = None
 
@@ -255,10 +264,12 @@ class _NodeDirectoryCore(InstrumentedCore):
 
 
 def update_covered_assets_file(core: CoalitionCore) -> None:
-    """Bring the note of a coalition's reach up to date. Runs in the worker's thread.
+    """Update the file in the node directory that lists which assets a coalition covers.
+
+    This runs on the worker thread.
 
     Raises:
-        StoreError: the note cannot be written. The node must not go on with a note that says too little.
+        `StoreError`: if the file cannot be written. The node must not keep running with an incomplete list.
     """
     if isinstance(core, _NodeDirectoryCore) and core.covered_assets_tracker is not None:
         with _reraise_as_store_error():
@@ -274,9 +285,9 @@ def _reraise_as_store_error() -> Generator[None]:
 
 
 def _has_run_before(directory: NodeDirectoryContents) -> bool:
-    """Return whether this organization may have run a node before, here or elsewhere.
+    """Check whether this organization may have run a node before, on this machine or another.
 
-    Such a node may have written records that a new store lacks.
+    An earlier node may have written records that a new store lacks.
     """
     own_certificates = (
         cert
@@ -292,10 +303,12 @@ def _has_run_before(directory: NodeDirectoryContents) -> bool:
 def build_core(
     directory: NodeDirectoryContents, store: Store, clock: Clock, metrics: Metrics | None = None
 ) -> CoalitionCore:
-    """Build the node's core on its store, and admit the records of the coalition file. Runs in the worker's thread.
+    """Build the core that serves one coalition on top of its store, and load the records from the coalition file.
+
+    This runs on the worker thread.
 
     Raises:
-        ConfigError: file, store, keys and clock do not match.
+        `ConfigError`: if the coalition file, store, keys, and clock are inconsistent.
     """
     config, file = directory.config, directory.file
     signer = SigningKey.from_seed(directory.node_seed)
@@ -309,7 +322,7 @@ def build_core(
     ]
     certificate = find_node_certificate(certificates, config.node, signer.public_key, clock.now())
     if certificate is None and directory.is_former_coalition:
-        # The node signs nothing that counts there any more, so its keys may have changed since.
+        # The node no longer signs valid records in this coalition, so its keys may have changed in the meantime.
         certificate = next((cert for cert in certificates if cert.header.member == config.member), None)
     if certificate is None:
         raise ConfigError(
@@ -324,7 +337,8 @@ def build_core(
         except CertificateExpiredError as exc:
             if not directory.allow_expired_certificate:
                 raise
-            # As in a node that runs while its certificate ends: its records are known, and its votes do not count.
+            # Behave like a node whose certificate expires while it is running: it has its records, but its votes are
+            # invalid.
             _log_expired_certificate(directory, exc)
     signing_identity = SigningIdentity(
         config.member, signer, derive_salt_key(directory.node_seed), certificate.id, coalition
@@ -358,7 +372,7 @@ def build_core(
             f"{config.member} is not a member of the coalition as of epoch {core.record_set.epoch.number}."
         )
     if config.member not in core.record_set.epoch.members:
-        # The node still shows what it has, and exports bundles.
+        # The node can still display its records and export bundles.
         log.warning("member_left", member=config.member, epoch=core.record_set.epoch.number, name=core.name)
     resume_proposals(core, directory.home)
     determine_loss_start_time(core)
@@ -388,12 +402,15 @@ def _build_callbacks(home: NodeDirectory) -> CoreCallbacks:
 
 
 def _has_stopped_signing(directory: NodeDirectoryContents, own_log: NodeLog, key: bytes) -> bool:
-    """Return whether the node's key signs nothing more. A new key in the place of such a key counts as a restore."""
-    # The command notes it, too. But it may have been interrupted, or have run before a witness answered.
+    """Check whether the node's key must no longer sign, because the disk was reverted to an earlier state.
+
+    If the key is a replacement for a key that had to stop signing, the replacement is recorded as a restore.
+    """
+    # The command records this too, but it may have been interrupted or may have run before a witness responded.
     record_revert_as_restore(directory.home, directory.config, key)
     has_stopped = is_key_stopped_by_revert(directory.home, directory.config, key)
     if has_stopped and not own_log.origin and not directory.is_former_coalition:
-        # The first record of a log would need a signature.
+        # Starting a new log would require signing its first record.
         refusal = build_disk_reverted_error(format_renew_command(directory.home))
         raise ConfigError(join_sentences(refusal.message, refusal.hint))
     return has_stopped
@@ -408,7 +425,10 @@ def _start_or_verify_log(
     *,
     may_sign: bool,
 ) -> None:
-    """Begin or check the log of the node's key, unless that key has never had a certificate in the coalition."""
+    """Start the append-only log for the node's key, or verify the log if it exists.
+
+    Do nothing if the key has never had a certificate in the coalition.
+    """
     ordered = sorted(certificates, key=lambda certificate: (certificate.header.at, certificate.header.number))
     bodies = (decode_body(record, NodeCertificate) for record in ordered)
     node_certificates = [body for body in bodies if body.node == directory.config.node]
@@ -417,13 +437,14 @@ def _start_or_verify_log(
     if not (own_log.origin or may_sign) or not any(body.key == key for body in node_certificates):
         return
     is_lost = directory.home.run_marker.exists() and _is_store_empty(store)
-    # Each restore gives the node a new key. The node may have joined with that key, or an earlier log may name it.
+    # Each restore gives the node a new key. That key is already used if the node joined with it or an earlier log has
+    # it.
     used = {compute_key_id(node_certificates[0].key), *(earlier.key for earlier in own_log.logs)}
     unused = {node_key.hex() for node_key in store.node_keys - used}
     last_logged_restore = max(
         [0, *(int(note.parameters.get("restored", 0)) for note in list_control_records(store, "log_begins"))]
     )
-    # A damaged note names no key.
+    # A corrupt restore entry has no key.
     new_restores = [
         r
         for r in read_restores(directory.home)
@@ -433,7 +454,7 @@ def _start_or_verify_log(
         (min(restore.backup for restore in new_restores), new_restores[-1].at) if new_restores else None
     )
     if restored and not (own_log.origin or is_lost) and any(restore.set_back for restore in new_restores):
-        # A disk snapshot keeps the identity of the file, and the node may have run on it for a while.
+        # A disk snapshot preserves the file's identity, and the node may have been running on the snapshot for a while.
         store.mark_as_copy(now)
         lost_from = max(restored[0], node_certificates[0].not_before) - MARGIN_S
         store.save(RecordLossRow(directory.file.coalition or b"", store.incarnation, lost_from))
@@ -445,7 +466,7 @@ def _is_store_empty(store: Store) -> bool:
 
 
 def _merge_epoch_chains(file: CoalitionFile, stored: Sequence[SignedRecord]) -> tuple[SignedRecord, ...]:
-    """Return the epochs of the coalition file, followed by newer epochs from the store."""
+    """Return the epochs in the coalition file, followed by any newer epochs in the store."""
     known = {record.header.number: record for record in stored}
     for record in file.epochs:
         existing = known.setdefault(record.header.number, record)
@@ -461,7 +482,10 @@ def _merge_epoch_chains(file: CoalitionFile, stored: Sequence[SignedRecord]) -> 
 
 
 def _require_plausible_clock(now: int, certificate: SignedRecord, epochs: tuple[SignedRecord, ...]) -> None:
-    """Check the clock against signed dates: if the clock is wrong, no vote of this node counts."""
+    """Raise `ConfigError` if the system time is outside the certificate's validity or before the coalition existed.
+
+    If the clock is wrong, none of this node's votes are valid.
+    """
     body = decode_body(certificate, NodeCertificate)
     if not body.not_before <= now < body.not_after:
         error_type = CertificateExpiredError if now >= body.not_after else ConfigError
@@ -471,7 +495,7 @@ def _require_plausible_clock(now: int, certificate: SignedRecord, epochs: tuple[
             f" but the system time is {format_utc_timestamp(now)}. Correct the clock, or renew the certificate with"
             " `comity renew`."
         )
-    # The node waits for a later epoch that has not begun. Before epoch 0 there is no coalition.
+    # Only epoch 0 is checked, because no coalition exists before it. The node just waits for a later epoch to start.
     started = decode_epoch(epochs[0]).started
     if now < started - VOTE_REQUEST_AHEAD_S:
         raise ConfigError(

@@ -1,7 +1,10 @@
-"""The task that collects and renews vouchers for one coalition, in the node's other coalitions that it recognises.
+"""The background task that collects and renews vouchers for a coalition's cross-coalition inputs.
 
-A round for the intents that wait comes at once. A round over all versions that have crossed comes when a record
-arrives that may bear on them, and every few minutes. Spec: docs/spec/recognition.md section 5.
+The vouchers come from the node's other coalitions that this coalition recognizes. A collection round for waiting
+intents runs immediately. A full round, over all versions that have cross-coalition inputs, runs every few minutes and
+whenever a record arrives that may affect those versions.
+
+Spec: docs/spec/recognition.md section 5.
 """
 
 from __future__ import annotations
@@ -43,19 +46,22 @@ from comity.protocol.limits import VOTE_REQUEST_BACKOFF_S_MAX, VOTE_REQUEST_BACK
 log = structlog.get_logger("comity.node")
 
 POLL_INTERVAL_S: Final = 1.0
-"""Seconds between two looks at whether something has changed. A look costs nothing if nothing has."""
+"""The number of seconds between checks for changes. A check costs nothing if nothing has changed."""
 FULL_ROUND_INTERVAL_S: Final = 600.0
-"""The longest time between two rounds over all versions. An owner's agreement can end by time alone."""
+"""The maximum time between two rounds over all versions. Periodic rounds are needed because an owner's consent can
+expire without any new record.
+"""
 RENEWAL_DAYS: Final = 90
-"""Days for which the node renews the vouchers behind a version that is no longer the newest. Results that are made
-from it need them to cross further."""
+"""The number of days for which the node keeps renewing the vouchers of a version that is no longer the latest. Results
+derived from that version need the vouchers to pass into further coalitions.
+"""
 BATCH_SIZE: Final = 64
-"""Versions, and crossings, that are looked at before the worker does something else."""
+"""The number of versions or cross-coalition inputs to process before letting the worker thread do other work."""
 
 
 @dataclass(frozen=True, slots=True)
 class _CrossCoalitionVersion:
-    """An own version, and its crossings from one coalition."""
+    """A version that this organization wrote, together with its inputs from one other coalition."""
 
     id: bytes
     at: int
@@ -65,7 +71,7 @@ class _CrossCoalitionVersion:
 
 @dataclass
 class _VoucherCollector:
-    """Collects vouchers in the coalition `lower`, for the coalition `upper` that recognises it."""
+    """Collects vouchers in the source coalition (`lower`) for the coalition that recognizes it (`upper`)."""
 
     upper: CoalitionService
     lower: CoalitionService
@@ -73,17 +79,17 @@ class _VoucherCollector:
     _crossings: dict[tuple[bytes, str], tuple[VoucherCandidate, ...]] = field(
         default_factory=dict[tuple[bytes, str], tuple[VoucherCandidate, ...]]
     )
-    """By intent and asset: the partitions of one step share their crossings."""
+    """The cross-coalition inputs, keyed by intent and asset, because all partitions of one step share them."""
     _read_position: int = 0
     _logged_reasons: deque[str] = field(default_factory=lambda: deque[str](maxlen=MISSING_REASONS_MAX))
     _voucher_count: int = -1
-    """The number of vouchers that had arrived when `_doubted` was found."""
+    """The number of vouchers that had been received when `_pre_restore_vouchers` was last computed."""
     _pre_restore_vouchers: frozenset[bytes] = frozenset()
     _connected: frozenset[str] = frozenset()
     _last_state: object = None
     _next_round_at: float = 0.0
     _retry_delay_s: float = 0.0
-    """Seconds until the next try if a voucher could not be collected; otherwise 0."""
+    """The number of seconds until the next attempt if a voucher could not be collected, or 0 otherwise."""
 
     @property
     def _carrier(self) -> VoucherPlanner:
@@ -92,7 +98,10 @@ class _VoucherCollector:
         )
 
     async def run_due_rounds(self, *, is_requested: bool) -> None:
-        """Make the rounds that are due."""
+        """Run the voucher collection rounds that are due.
+
+        If `is_requested` is true, first run a round for the intents that are waiting.
+        """
         if is_requested:
             await self._run_collection_round([])
         upper, lower = self.upper.core, self.lower.core
@@ -104,7 +113,7 @@ class _VoucherCollector:
         if self._connected != (connected := self.lower.get_connected_members()):
             self._connected = connected
             if self._retry_delay_s:
-                # A member that is back may say that it is starting. It is asked again soon.
+                # A member that has just reconnected may report that it is still starting, so retry soon.
                 self._retry_delay_s = self._next_round_at = 0.0
         current_state = (
             (
@@ -126,7 +135,10 @@ class _VoucherCollector:
             await self._run_collection_round(crossings, self._pre_restore_vouchers)
 
     def _find_pre_restore_vouchers(self) -> frozenset[bytes]:
-        """The own vouchers from before a restore. The node cannot watch over crossings that the backup lacks."""
+        """Return the IDs of this organization's vouchers that were issued before the node was last restored.
+
+        The node cannot monitor cross-coalition inputs that are missing from the backup.
+        """
         core, restores = self.upper.core, self.upper.core.restore_state.read_restores()
         own_vouchers = (
             iter_valid_vouchers(core.record_set, core.identity.member, core.clock.now()) if restores else ()
@@ -141,7 +153,10 @@ class _VoucherCollector:
         )
 
     def _load_next_version_batch(self) -> bool:
-        """Read some more of the own versions that have crossings. Returns whether there were any."""
+        """Load the next batch of this organization's versions that have cross-coalition inputs.
+
+        Return `False` if there was nothing left to load.
+        """
         core = self.upper.core
         entries = core.store.list_rows_by_subject(VOUCHED_VERSIONS_KEY, self._read_position, BATCH_SIZE)
         for version in core.record_set.get_all((entry.id for entry in entries), MaterializationRecord):
@@ -159,7 +174,10 @@ class _VoucherCollector:
         return bool(entries)
 
     def _list_crossings_to_renew(self, versions: Sequence[_CrossCoalitionVersion]) -> list[VoucherCandidate]:
-        """The crossings of those versions that are the newest of their slot, or younger than `RENEWAL_DAYS`."""
+        """Return the cross-coalition inputs of those `versions` whose vouchers must still be renewed.
+
+        A version qualifies if it is the latest version of its asset partition, or is less than `RENEWAL_DAYS` days old.
+        """
         core = self.upper.core
         since = core.clock.now() - RENEWAL_DAYS * DAY_S
         renewable = (
@@ -170,7 +188,7 @@ class _VoucherCollector:
         return [crossing for version in renewable for crossing in version.crossings]
 
     def _list_pending_crossings(self) -> list[VoucherCandidate]:
-        """The crossings of the intents that wait, or may still begin."""
+        """Return the cross-coalition inputs of the intents that are undecided or whose permits have not expired."""
         core, now = self.upper.core, self.upper.core.clock.now()
         crossings: list[VoucherCandidate] = []
         for tracked in core.requester.list_tracked_intents():
@@ -182,7 +200,7 @@ class _VoucherCollector:
     async def _run_collection_round(
         self, renewals: Sequence[VoucherCandidate], pre_restore_vouchers: frozenset[bytes] = frozenset()
     ) -> None:
-        """Take back the vouchers that no longer hold, and collect those that are due."""
+        """Withdraw the vouchers that are no longer valid, and collect the vouchers that are due."""
         upper, core = self.upper, self.upper.core
         pending = await upper.call(self._list_pending_crossings)
         crossings = list({id(crossing): crossing for crossing in (*pending, *renewals)}.values())
@@ -196,7 +214,7 @@ class _VoucherCollector:
             [crossing for pending_voucher in collections for crossing in pending_voucher.request.crossings]
         )
         if denied:
-            # The other crossings of a statement do not wait for them.
+            # Plan again without the denied inputs, so that they don't block the other inputs in the same statement.
             allowed_checks = {entry: checks[entry] for entry in checks.keys() - denied}
             collections = await upper.call(self._carrier.plan_vouchers, allowed_checks, core.clock.now())
         is_complete = not denied
@@ -214,7 +232,7 @@ class _VoucherCollector:
     def _plan_round(
         self, checks: dict[bytes, CrossingCheck], pre_restore_vouchers: frozenset[bytes]
     ) -> list[PendingVoucher]:
-        """Note objections, publish newer epochs and withdrawals, and return the vouchers that are due."""
+        """Record objections, publish newer epochs and voucher withdrawals, and return the vouchers that are due."""
         core, carrier, now = self.upper.core, self._carrier, self.upper.core.clock.now()
         for entry, check in checks.items():
             if check.objection is not None:
@@ -226,7 +244,10 @@ class _VoucherCollector:
         return carrier.plan_vouchers(checks, now)
 
     async def _find_denied_entries(self, crossings: Sequence[VoucherCandidate]) -> set[bytes]:
-        """The entries of the crossings that this node holds back. Nobody is asked to sign for them in vain."""
+        """Return the voucher entry IDs of the cross-coalition inputs that fail this node's access check.
+
+        Excluding these inputs avoids asking members for signatures that could not be used.
+        """
 
         def find_denied_in_batch(batch: Sequence[VoucherCandidate]) -> list[bytes]:
             denied = (crossing for crossing in batch if self._check_voucher_access([crossing]) is None)
@@ -240,7 +261,7 @@ class _VoucherCollector:
     def _check_voucher_access(
         self, crossings: Sequence[VoucherCandidate]
     ) -> AccessGrant[Literal["voucher"]] | None:
-        """The clearance of some crossings. Without one, the reason is noted."""
+        """Return an access grant to vouch for the given cross-coalition inputs, or record the reason and return `None`."""
         try:
             return authorize_access(build_voucher_access_request(self.lower.core, crossings))
         except AccessDeniedError as refusal:
@@ -251,7 +272,7 @@ class _VoucherCollector:
             return None
 
     async def _collect_signatures(self, collection: PendingVoucher) -> None:
-        """Ask all members, until a quorum has signed or all have answered."""
+        """Request voucher signatures from all connected members, until a quorum has signed or all have responded."""
         lower, own_member = self.lower, self.lower.core.identity.member
 
         async def request_signature(member: str) -> None:
@@ -272,7 +293,7 @@ class _VoucherCollector:
 
         members = collection.epoch.members.keys() & {own_member, *lower.get_connected_members()}
         if len(members) < collection.epoch.quorum:
-            # Each word is a record. Nobody has to sign in vain, again and again.
+            # Each signature is stored as a record, so don't make members sign repeatedly when no quorum is possible.
             collection.declined = dict.fromkeys(members, "")
             return
         with trio.move_on_after(3 * PULL_TIMEOUT_S):
@@ -281,7 +302,7 @@ class _VoucherCollector:
                     nursery.start_soon(lower.run_and_log_errors, member, partial(request_signature, member))
 
     def _publish_if_complete(self, collection: PendingVoucher) -> bool:
-        """Publish the voucher of a collection if it is complete, and still cleared. Returns whether it was."""
+        """Publish a voucher if it has enough signatures and still passes the access check, and return whether it did."""
         if not collection.is_complete:
             self._record_missing_voucher_cause(
                 collection.request.statement.entries, collection.describe_missing_signatures()
@@ -299,7 +320,7 @@ class _VoucherCollector:
         self.upper.core.publish(self._carrier.assemble_voucher(collection, grant.request.core.clock.now()))
 
     def _record_missing_voucher_cause(self, entries: Sequence[bytes], cause: Cause | None) -> None:
-        """Keep the reason why some crossings have no voucher, and log it if it is new."""
+        """Store the reason that the given cross-coalition inputs have no voucher, and log the reason if it is new."""
         for entry in entries:
             self.upper.core.voucher_state.set_missing_reason(entry, cause)
         if (
@@ -321,7 +342,7 @@ def _process_voucher_response(
 
 
 async def run_voucher_collectors(service: CoalitionService) -> None:
-    """Carry vouchers into the coalition of a service, until cancelled."""
+    """Collect and renew vouchers for the cross-coalition inputs of `service`'s coalition until canceled."""
     core, collectors = service.core, dict[CoalitionCore, _VoucherCollector]()
     requested, changed, checked_at = service.get_vouchers_needed_event(), None, 0.0
     while True:
@@ -348,7 +369,7 @@ async def run_voucher_collectors(service: CoalitionService) -> None:
 
 
 def _list_intents_awaiting_vouchers(core: CoalitionCore) -> list[bytes]:
-    """The intents whose first ask waits for vouchers."""
+    """Return the IDs of the intents that are waiting for vouchers before their first vote request is sent."""
     return [
         tracked.intent.id
         for tracked in core.requester.list_active_intents()

@@ -1,5 +1,5 @@
-"""The forms of records and frames, their encoding, and the state that follows from a set of records.
+"""Schemas and encoding for records and network frames, and the state derived from a set of records.
 
-This package is pure: it uses no clock, socket, disk or random source, and it judges nothing. A value of these types is
-only well-formed. `comity.attestation` verifies that it is genuine.
+This package is pure: it uses no clock, socket, disk, or source of randomness, and it makes no policy decisions. An
+instance of one of its types is only known to be well-formed. `comity.attestation` verifies that it is authentic.
 """

@@ -1,7 +1,8 @@
-"""The errors of Comity, by their cause.
+"""Comity's exception types, organized by what went wrong.
 
-A refusal is a value, never one of these errors. Each adapter translates the errors of other libraries into these
-errors in one named place. Errors of data and errors of transport share no parent below the root.
+A policy refusal is returned as a value and is never raised as one of these exceptions. Each adapter translates
+exceptions from other libraries into these types in one designated place. Data errors and transport errors have no
+common base class other than `ComityError`.
 """
 
 from __future__ import annotations
@@ -10,11 +11,12 @@ from typing import ClassVar
 
 
 class ComityError(Exception):
-    """Root of every error that Comity raises on purpose.
+    """The base class of every exception that Comity raises deliberately.
 
     Attributes:
-        of_lines: whether a line break in the message begins a line. Elsewhere a record may have written it.
-        retryable: whether the same call may pass later, as after an outage.
+        is_multiline: whether line breaks in the message are intentional. If false, a line break may have come from a
+            record.
+        retryable: whether the same call may succeed later, for example after an outage.
     """
 
     of_lines: ClassVar[bool] = False
@@ -22,15 +24,15 @@ class ComityError(Exception):
 
 
 class DecodeError(ComityError):
-    """Bytes are not what they claim to be: malformed, not canonical, too large, or of another version."""
+    """Raised when bytes can't be decoded: they are malformed, noncanonical, too large, or of another version."""
 
 
 class VerificationError(ComityError):
-    """Well-formed, but not genuine: a signature, key, certificate, chain or digest does not check.
+    """Raised when a signature, key, certificate, chain, or digest of well-formed data fails verification.
 
     Attributes:
-        reason: a stable code, e.g. `signature_wrong`.
-        record: the id of the record that failed, or None.
+        reason: a stable error code, such as `signature_wrong`.
+        record: the ID of the record that failed verification, or `None`.
     """
 
     def __init__(self, reason: str, detail: str, record: bytes | None = None) -> None:
@@ -42,30 +44,33 @@ class VerificationError(ComityError):
 
 
 class LocalProtocolError(ComityError):
-    """This program broke its own rules: a bug here, never a remote's fault."""
+    """Raised when this process violates the protocol, which indicates a local bug and never a peer's fault."""
 
 
 class TransportError(ComityError):
-    """The network failed. The error says nothing about any record; trying again may help."""
+    """Raised when a network operation fails. It implies nothing about any record, and a retry may succeed."""
 
     retryable = True
 
 
 class DeviceError(ComityError):
-    """The token or the command that holds a key is gone, fails, or is too slow. Trying again may help."""
+    """Raised when the hardware token or external command that manages a key is missing, fails, or times out.
+
+    A retry may succeed.
+    """
 
     retryable = True
 
 
 class StoreError(ComityError):
-    """The disk failed or the store is not ours to write. The node stops."""
+    """Raised when the disk fails or this process may not write to the node's store. The node then stops."""
 
 
 class ConfigError(ComityError):
-    """The configuration or input is invalid. The message identifies the file, the key, and the allowed values.
+    """Raised when configuration or input is invalid. The message gives the file, key, and allowed values.
 
     Attributes:
-        command: a command that fixes the problem. It ends the message, and the CLI prints it on its own line.
+        command: a command that fixes the problem. It is appended to the message, and the CLI prints it on its own line.
     """
 
     command: str = ""

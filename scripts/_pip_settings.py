@@ -1,8 +1,9 @@
-"""Print pip's settings for indexes and certificates as shell assignments of the variables that uv reads.
+"""Prints pip's index and certificate settings as shell `export` statements for the variables that uv reads.
 
-uv reads neither pip.conf nor PIP_*. On many machines, only these say where packages come from. Settings that uv already
-has, from its variables or its own file, are not changed. The output is for `eval`. It may hold credentials, so it is
-never shown. This program runs before anything is installed, on any Python, with or without pip.
+uv reads neither pip.conf nor the PIP_* variables, but on many machines they are the only configuration of the package
+index. Settings that uv already has, from its environment variables or its own configuration file, are not overridden.
+The output is meant for `eval`, and is never displayed because it may contain credentials. This script runs before
+anything is installed, on any Python version, with or without pip.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ UV_INDEX_VARIABLES = ("UV_DEFAULT_INDEX", "UV_INDEX", "UV_INDEX_URL", "UV_EXTRA_
 
 
 def read_pip_settings() -> dict[str, str]:
-    """Return pip's settings by bare name, the strongest source of each."""
+    """Return pip's settings without their section prefixes, taking each from its highest-priority source."""
     listing = subprocess.run(
         [sys.executable, "-m", "pip", "config", "list"], capture_output=True, text=True, check=False
     ).stdout
@@ -28,7 +29,7 @@ def read_pip_settings() -> dict[str, str]:
         section, _, name = key.rpartition(".")
         if section in sections:
             sections[section][name] = str(ast.literal_eval(value))
-    # Without pip there is no list, but its variables may still be set.
+    # If pip is not installed, the listing is empty, but PIP_* variables may still be set.
     for variable, value in os.environ.items():
         if variable.startswith("PIP_") and value:
             sections[":env:"][variable.removeprefix("PIP_").lower().replace("_", "-")] = value
@@ -36,14 +37,14 @@ def read_pip_settings() -> dict[str, str]:
 
 
 def is_uv_index_configured() -> bool:
-    """Tell whether uv was told where packages come from by its own means."""
+    """Check whether uv has its own index configuration, in an environment variable or a `uv.toml` file."""
     config = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
     files = (config / "uv" / "uv.toml", Path("/etc/uv/uv.toml"), Path("/etc/xdg/uv/uv.toml"))
     return any(os.environ.get(name) for name in UV_INDEX_VARIABLES) or any(file.is_file() for file in files)
 
 
 def build_uv_variables(settings: dict[str, str]) -> dict[str, str]:
-    """Return what uv has to be told in order to fetch as pip would."""
+    """Return the environment variables that make uv download packages the way pip would."""
     variables: dict[str, str] = {}
     if "cert" in settings and not os.environ.get("SSL_CERT_FILE"):
         variables["SSL_CERT_FILE"] = settings["cert"]
@@ -53,7 +54,7 @@ def build_uv_variables(settings: dict[str, str]) -> dict[str, str]:
         variables["UV_DEFAULT_INDEX"] = settings["index-url"]
     if "extra-index-url" in settings:
         variables["UV_EXTRA_INDEX_URL"] = " ".join(settings["extra-index-url"].split())
-        # pip takes the best version from all indexes. By default, uv only looks at the first index with the package.
+        # pip picks the best version across all indexes. By default, uv uses only the first index that has the package.
         variables["UV_INDEX_STRATEGY"] = "unsafe-best-match"
     if "find-links" in settings:
         variables["UV_FIND_LINKS"] = ",".join(settings["find-links"].split())
@@ -63,7 +64,7 @@ def build_uv_variables(settings: dict[str, str]) -> dict[str, str]:
 
 
 def main() -> None:
-    """Print one `export` a line."""
+    """Print one shell `export` statement per line."""
     for name, value in build_uv_variables(read_pip_settings()).items():
         print(f"export {name}={shlex.quote(value)}")
 

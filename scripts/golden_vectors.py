@@ -8,7 +8,7 @@ import golden
 
 
 def main() -> int:
-    """Compare or rewrite the vectors. Returns 0 if files and code agree."""
+    """Check or regenerate the golden vectors. Return 0 if the files match what the code generates."""
     parser = argparse.ArgumentParser(prog="scripts/vectors", description=__doc__)
     parser.add_argument(
         "--write", action="store_true", help="Regenerate the files. Any difference is a protocol change."

@@ -1,1 +1,1 @@
-"""Everything that runs beside the data and needs no orchestrator: the course of a step, tables, stores and dbt."""
+"""Code that runs where the data is and needs no orchestrator: the step lifecycle, tables, stores, and dbt."""

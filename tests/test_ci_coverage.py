@@ -1,4 +1,4 @@
-"""CI runs every test. `COMITY_THOROUGH=1` adds only cases of them."""
+"""Tests that CI runs every test, and that `COMITY_THOROUGH=1` only adds more cases to existing tests."""
 
 import ast
 import re

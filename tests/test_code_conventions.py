@@ -1,7 +1,7 @@
-"""The style of the house, where a machine can see it: sizes, names, waiting in tests, links, bounds.
+"""Tests project conventions: function length, names, imports, sleeps in tests, links, and documented limits.
 
-Formats, lint, types and import directions are `scripts/check`'s. Each rule here is a function from a parsed
-module to problems, and is shown a planted breach.
+Formatting, linting, type checking, and import directions are covered by `scripts/check`. Each rule here is a function
+that takes a parsed module and yields problems, and each is also tested against a deliberate violation.
 """
 
 from __future__ import annotations

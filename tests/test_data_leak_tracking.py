@@ -1,10 +1,11 @@
-"""Follows marked values through all parts together: a state machine over real nodes and small real stores.
+"""Tests for data leaks by tracking marker values through real nodes and small real stores.
 
-A run goes on after a finding, and tells each kind of finding once, with the operations that led to it. Nothing is
-shrunk, because a deployment takes seconds. `support/data_flow` has the operations and the oracle. A new part of
-Comity adds its operations there, and an episode here.
+A Hypothesis state machine drives all components together. A run continues after a finding and reports each kind of
+finding once, with the operations that led to it. Shrinking is disabled because setting up a deployment takes seconds.
+The operations and the oracle are in `support/following`. When you add a component to Comity, add its operations there
+and an episode (a sequence of operations) here.
 
-With `COMITY_THOROUGH=1` each of the two machines runs for half an hour. `COMITY_SEED` is the first seed.
+With `COMITY_THOROUGH=1`, each of the two state machines runs for half an hour. `COMITY_SEED` sets the first seed.
 """
 
 from __future__ import annotations

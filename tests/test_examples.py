@@ -1,4 +1,4 @@
-"""The projects in examples/ run as shipped, and the manual shows their files."""
+"""Tests that the projects in `examples/` run as shipped and that the manual shows their current files."""
 
 import csv
 import os

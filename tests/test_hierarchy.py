@@ -1,4 +1,4 @@
-"""Scale: the benchmark `hierarchy` at a small size, and vouchers for many partitions."""
+"""Tests scalability with a small run of the `hierarchy` benchmark and with vouchers for many partitions."""
 
 from __future__ import annotations
 

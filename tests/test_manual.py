@@ -1,4 +1,4 @@
-"""The manual: its size, its generated pages, its old addresses, and its site in a real browser."""
+"""Tests the manual's generated pages, navigation, old URLs, and site build, and its search in a real browser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Imports through the earlier names of modules keep working."""
+"""Tests that moved modules can still be imported by their old names."""
 
 from importlib import import_module
 

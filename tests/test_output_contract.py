@@ -1,7 +1,7 @@
-"""The same awkward tables go through every kind of step and store, under the rules of a real node.
+"""Tests that every kind of step and store treats the same edge-case tables alike under a real node's policy.
 
-Each way has to leave the same values with the same classes, or give the same refusal.
-`tests/steps/enforcement/test_enforcement_parity.py` has more tables, for the parts that need no node.
+Each way of writing a table must produce the same values with the same classes, or the same refusal.
+`tests/steps/enforcement/test_enforcement_parity.py` covers more tables for the components that need no node.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The wheel that a user gets, built from the sdist, without extras or with `tables`, in its own environment.
+"""Tests the wheel built from the sdist, installed in a clean environment without extras or with `tables`.
 
-Building in two steps is the point: links to folders that a wheel from the tree follows can be lost in the
-sdist without an error. Needs the package index.
+The wheel is deliberately built from the sdist: symlinked directories that a direct build follows can be silently lost
+in the sdist. These tests need access to the package index.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The scripts themselves: what they answer when asked wrongly, where they work, what uv is told of pip's settings."""
+"""Tests the development scripts: usage messages, virtual environments, pip settings for uv, and version pins."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The pages under docs/ and the code say the same: codes, references, numbers of decision records.
+"""Tests that the documentation matches the code: reason codes, section references, limits, and examples.
 
-What a page says of bytes and rules is tested beside those rules; here is only what would silently drift apart.
-Links are `test_code_conventions`'s.
+This module covers only what could silently drift apart. The encodings and rules that a page specifies are tested with
+the code that implements them, and links are checked in `tests/test_code_conventions.py`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Signatures, keys, credentials, epochs: whether a record is genuine.
+"""Checks that records are authentic, based on signatures, keys, credentials, and epochs.
 
-Begin with `verification`, the one function that verifies a record.
+Start with `attestation/authority/verification.py`, which contains the only function that verifies a record.
 """

@@ -1,8 +1,8 @@
-"""Builds the header and salt of a new record, and signs it with an author's key.
+"""Builds the header and salt of a new record, and signs the record with its author's key.
 
-A salt is not random: it is an HMAC over header and body under a secret of the author. If an author writes the same
-content again for the same time, it gets the same record. Repetition is therefore harmless, and a simulation repeats to
-the byte. Nobody else can predict or test a salt.
+Salts are not random. Each is an HMAC of the header and body, keyed with the author's secret, so signing the same
+content with the same timestamp produces the same record. This makes retries harmless and simulations exactly
+reproducible, and nobody else can predict a salt or test a guess at it.
 """
 
 from __future__ import annotations
@@ -25,17 +25,19 @@ from comity.protocol.serialization.kinds import KIND_BY_BODY_TYPE, KINDS
 from comity.protocol.serialization.verified import VerifiedRecord
 
 NO_SALT = bytes(SALT_BYTES)
-"""The placeholder salt of a body that is not written yet. `SigningIdentity.create_record` replaces it by the real salt."""
+"""The placeholder salt for a body that hasn't been signed yet. `SigningIdentity.create_record` replaces it with the
+real salt.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class SigningIdentity:
-    """An organization and one of its keys, with what is needed to write in their name.
+    """An organization and one of its keys, with everything needed to sign records on its behalf.
 
     Attributes:
-        authority: the node certificate or credential that vouches for the key; None for the organization's own.
-        salt_key: a secret of at least 32 bytes.
-        coalition: the genesis id; None only to write a genesis.
+        salt_key: a secret of at least 32 bytes, from which salts are derived.
+        authority: the node certificate or credential that authorizes the key, or `None` for an organization key.
+        coalition: the ID of the coalition's first (genesis) epoch. It is `None` only when signing that epoch.
     """
 
     member: str
@@ -57,10 +59,10 @@ class SigningIdentity:
         realm: str = PRODUCTION,
         governance: GovernanceState | None = None,
     ) -> SignedRecord:
-        """Sign one record. `body` carries `NO_SALT` as its salt.
+        """Salt and sign a new record. The `salt` field of `body` should be the placeholder `NO_SALT`.
 
         Raises:
-            LocalProtocolError, DecodeError: the header or body does not have the form of its kind.
+            `LocalProtocolError`, `DecodeError`: if the header or body doesn't match the schema for `kind`.
         """
         header = self._build_header(kind, at, realm, name, number)
         header = replace(header, subject=tuple(sorted(set(subject))), outcome=outcome, governance=governance)
@@ -70,7 +72,7 @@ class SigningIdentity:
     def create_presalted_record(
         self, kind: str, body: CanonicalStruct, at: int, *, name: str = "", number: int = 0
     ) -> SignedRecord:
-        """Sign a record whose body already has its salt, because an epoch names the digest of the body."""
+        """Sign a record without changing its body's salt, because an epoch already references the body's digest."""
         header = self._build_header(kind, at, PRODUCTION, name, number)
         return self._sign_record(header, encode(body))
 
@@ -96,7 +98,10 @@ class SigningIdentity:
     def create_verified_record(
         self, directory: KeyDirectory, body: B, at: int, **header: Any
     ) -> VerifiedRecord[B]:
-        """As `write`, and verify the record: a node trusts its own records no more than those of others."""
+        """Sign a record like `create_record`, and then verify it.
+
+        A node trusts its own records no more than it trusts those of other nodes.
+        """
         return verify_record(
             self.create_record(KIND_BY_BODY_TYPE[type(body)], body, at, **header), directory
         ).as_type(type(body))

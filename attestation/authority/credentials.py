@@ -1,8 +1,8 @@
-"""Checks chains of credentials (expiry, delegation, bounds), and whether a launch ticket covers an intent.
+"""Checks credential chains (expiry, delegation, and scope), and whether a launch ticket covers an intent.
 
-A chain leads from the taxonomy to the acting subject. No link grants more than the link above it.
-A chain is read from the subject upwards, and the ask names every link. The root is signed by a key of the organization
-that the epoch names. Every further link is signed by the key of the link above it.
+A chain links the taxonomy to the acting subject, and no link may grant more than its parent. A chain is read from the
+subject up to the root, and the vote request must list every link. The root is signed by an organization key that the
+epoch lists, and every other link is signed by its parent's key.
 
 Spec: docs/spec/credentials.md.
 """
@@ -34,7 +34,7 @@ DependencyRecords: TypeAlias = Mapping[bytes, AnyRecord]
 
 @dataclass(frozen=True, slots=True)
 class CredentialChain:
-    """A sound chain, from the subject's own credential up to the root."""
+    """A validated chain of credentials, from the subject's own credential up to the root."""
 
     links: tuple[VerifiedRecord[Credential], ...]
 
@@ -48,12 +48,15 @@ class CredentialChain:
 
     @property
     def subjects(self) -> frozenset[str]:
-        """The subject and everybody who delegated to it."""
+        """The IDs of the chain's subject and of everyone who delegated to that subject."""
         return frozenset(link.body.subject for link in self.links)
 
     @property
     def keys(self) -> frozenset[bytes]:
-        """The keys of the subject and everybody who delegated to it. One key under two names is still one holder."""
+        """The key IDs of the chain's subject and of everyone who delegated to that subject.
+
+        A key that appears under two names still belongs to a single holder.
+        """
         return frozenset(compute_key_id(link.body.key) for link in self.links)
 
     @property
@@ -71,7 +74,7 @@ class CredentialChain:
 def collect_credential_links(
     credential: bytes | None, find: Callable[[bytes], AnyRecord | None]
 ) -> list[VerifiedRecord[Credential]]:
-    """A credential and the credentials above it, up to the first one that is not found. Nothing is checked."""
+    """Return a credential and its ancestors, without validating them, stopping at the first that can't be found."""
     links: list[VerifiedRecord[Credential]] = []
     while (
         credential is not None
@@ -86,12 +89,15 @@ def collect_credential_links(
 def verify_credential_chain(
     start: bytes, dependency_records: DependencyRecords, epoch: EpochState, taxonomy: Taxonomy, t: int
 ) -> CredentialChain | Finding:
-    """Follow a chain through the records that an ask names.
+    """Validate the credential chain that begins at `start`, using the records that a vote request lists.
 
-    Returns the chain, or the reason why there is none. A missing credential defers, and the finding names it. A wrong
-    credential refuses.
-    Each link must be valid at t, and be delegated within one member without granting more than the link above. The root
-    needs an organization's key of this epoch, and classes that the taxonomy lets it issue.
+    Each link must be valid at time `t`, be delegated within one member, and grant no more than its parent. The root
+    must be signed by an organization key of this epoch, and may contain only classes that the taxonomy allows that
+    member to issue.
+
+    Returns:
+        The chain, or a finding that explains the problem. A missing credential defers the step, and the finding
+            identifies the credential. An invalid credential refuses the step.
     """
     links: list[VerifiedRecord[Credential]] = []
     credential_id: bytes | None = start
@@ -129,7 +135,7 @@ def _check_validity_period(link: VerifiedRecord[Credential], t: int) -> Finding 
 def _check_delegation(
     child: VerifiedRecord[Credential], parent: VerifiedRecord[Credential]
 ) -> Finding | None:
-    """Refuse a link unless a subject of the same member signed it, and it grants no more than the link above it."""
+    """Return a refusal unless `child` was signed by a subject of the same member and grants no more than `parent`."""
     delegated, delegating = child.body, parent.body
     if child.role != "subject" or child.member != parent.member:
         return refuse("credential_not_delegated", subject=delegated.subject, delegator=delegating.subject)
@@ -140,7 +146,7 @@ def _check_delegation(
 
 
 def find_widened_field(delegated: Credential, delegating: Credential) -> str | None:
-    """The field in which a delegated credential grants more than the one above it, or None."""
+    """Return the field in which a delegated credential grants more than its parent, or `None` if there is none."""
     if delegated.delegations >= delegating.delegations:
         return "delegations"
     if delegated.not_before < delegating.not_before or delegated.not_after > delegating.not_after:
@@ -165,7 +171,11 @@ def find_widened_field(delegated: Credential, delegating: Credential) -> str | N
 def _check_root_credential(
     root: VerifiedRecord[Credential], epoch: EpochState, taxonomy: Taxonomy
 ) -> Finding | None:
-    """Refuse a root unless a current key of its organization signed it, and the taxonomy lets it issue each class."""
+    """Return a refusal unless the root credential of a chain was validly issued.
+
+    It must be signed by a current organization key, and the taxonomy must allow that member to issue each of its
+    classes.
+    """
     if root.role != "organization" or root.header.key not in epoch.get_organization_key_ids(root.member):
         return refuse("credential_unrooted", subject=root.body.subject)
     published = {entry.name: entry for entry in taxonomy.classes}
@@ -181,9 +191,9 @@ def _check_root_credential(
 def check_credential_scope(
     chain: CredentialChain, action: str, asset: str, realm: str, purpose: str
 ) -> Finding | None:
-    """A finding that names the bound of a chain that an action would exceed, or None.
+    """Return a refusal if the credential doesn't allow the action, asset, environment, or purpose, or else `None`.
 
-    No link grants more than the link above it, so only the subject's own credential is checked.
+    Only the subject's own credential is checked, because no link in the chain grants more than its parent.
     """
     credential = chain.subject_credential
     if action not in credential.actions:
@@ -200,13 +210,15 @@ def check_credential_scope(
 def find_launch_ticket(
     intent: VerifiedRecord[Intent], chain: CredentialChain, dependency_records: DependencyRecords, t: int
 ) -> VerifiedRecord[LaunchTicket] | Finding | None:
-    """The launch ticket that covers an intent. None if the node's own key holds the credential.
+    """Return the launch ticket that covers an intent, or `None` if the node's own key holds the credential.
 
-    Returns a finding if a ticket is needed and none covers the intent. Only an `automation` credential may be held by
-    the node itself. Every other subject signs a ticket with its own key. A ticket is good for one run, until it
-    expires: the run that it names, or else the first run whose intent names the ticket.
-    The ticket must also fit the intent's job and assets, and its purpose and partitions if the ticket names any. A
-    second run under one ticket is refused in `evaluation/adverse.py`, not here.
+    If a ticket is required but none covers the intent, return a finding. The node itself may hold only an `automation`
+    credential, and every other subject must sign a ticket with its own key.
+
+    Until it expires, a ticket is valid for one run: the run that it specifies or, if it specifies none, the first run
+    whose intent references the ticket. The ticket must also match the intent's job and assets, and its purpose and
+    partitions if the ticket specifies them. A second run under the same ticket is refused by
+    `attestation/evaluation/adverse.py`, not by this function.
     """
     credential = chain.subject_credential
     if credential.subject_kind == "automation" and compute_key_id(credential.key) == intent.header.key:

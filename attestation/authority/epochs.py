@@ -1,11 +1,11 @@
-"""Verifies the chain of epochs from the genesis: the size of a quorum, who must sign the next epoch, and its commits.
+"""Verifies a coalition's chain of epochs, including quorum sizes, required signatures, and ballot commits.
 
-An epoch is the one thing that a quorum decides (docs/spec/epochs.md).
-`verify_genesis` starts a chain, and `verify_successor` adds one
-epoch. Neither accepts an epoch that lowers the quorum, lists a key twice, or lacks a signature.
+The epoch is the only state that requires consensus (docs/spec/epochs.md). `verify_genesis` verifies the first epoch of
+a chain, and `verify_successor` verifies each later epoch. Both reject an epoch that sets the quorum too low, lists a
+key twice, or is missing a signature.
 
-If an epoch has keys for ballots, a quorum of its members signs the next one, and a quorum of their nodes commits it in
-a ballot. Otherwise all members sign it.
+If an epoch has ballot keys, a quorum of its members must sign the next epoch, and a quorum of their nodes must commit
+it in a ballot. Otherwise, all members must sign the next epoch.
 """
 
 from __future__ import annotations
@@ -33,30 +33,35 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.verified import VerifiedRecord
 
 BALLOT_KEYS: Final = "ballot_keys"
-"""The field of an epoch that every reader has to know: an older one would wait for a unanimous successor."""
+"""The name of the epoch field that must be marked critical, because an older node that ignored it would wait for a
+unanimous successor.
+"""
 
 
 def compute_fault_tolerance(members: int) -> int:
-    """f = floor((n-1)/3)."""
+    """Return the number of faulty members that a coalition of n members tolerates: f = floor((n-1)/3)."""
     return (members - 1) // 3
 
 
 def compute_quorum_size(members: int) -> int:
-    """q = floor(2n/3)+1: n-f >= q, and two quorums share more than f members."""
+    """Return the quorum size for a coalition of n members: q = floor(2n/3)+1.
+
+    With up to f faulty members, this ensures that n-f >= q, and that any two quorums share more than f members.
+    """
     return 2 * members // 3 + 1
 
 
 @dataclass(frozen=True, slots=True)
 class EpochState:
-    """A verified epoch, with the facts that the judgement needs.
+    """A verified epoch, with the derived facts that are needed to evaluate intents.
 
     Attributes:
-        id: the id of the epoch record, which asks and votes name.
-        coalition: the id of the genesis record, which is also the id of a flat coalition's one scope.
-        quorum: votes that a certificate needs.
-        faults: the number of members that may lie or be absent without any effect.
-        commits: the commits of a quorum that chose this epoch in a ballot; empty if it was unanimous.
-        listed_since: when the first epoch began that lists the member's present key for ballots, by member.
+        id: the ID of the epoch record, which vote requests and votes refer to.
+        coalition: the ID of the first (genesis) epoch record, which is also the ID of a flat coalition's only scope.
+        quorum: the number of votes that a decision requires.
+        faults: the number of members that can be dishonest or absent without affecting decisions.
+        commits: the quorum of commits that chose this epoch in a ballot. Empty if the epoch was unanimous.
+        listed_since: for each member, the start time of the first epoch that lists the member's current ballot key.
     """
 
     verified: VerifiedRecord[Epoch]
@@ -85,24 +90,25 @@ class EpochState:
 
     @property
     def has_ballots(self) -> bool:
-        """Whether the next epoch is chosen in a ballot, instead of by all members."""
+        """Whether the next epoch is chosen by ballot instead of being signed by all members."""
         return bool(self.body.ballot_keys)
 
     def get_ballot_key_id(self, member: str) -> bytes | None:
-        """The id of a member's key for the ballots on the next epoch."""
+        """Return the ID of the key that `member` uses in ballots on the next epoch, or `None` if it has none."""
         keys = zip(self.members, self.body.ballot_keys, strict=False)
         return next((compute_key_id(key) for name, key in keys if name == member), None)
 
     def can_sign_ballot(
         self, member: str, key: bytes, root_key: bytes, certificate: SignedRecord | None
     ) -> bool:
-        """Whether a key speaks for a member in the ballots on the next epoch.
+        """Check whether `key` may sign for `member` in ballots on the next epoch.
 
-        The key that this epoch lists does so. If it is lost or stolen, so does a key that the organization has
-        certified since: otherwise a coalition in which too many keys were replaced could never change again.
+        The ballot key that this epoch lists may sign. In case that key is lost or stolen, so may any key that the
+        organization has certified since it was listed. Otherwise, a coalition in which too many keys had been replaced
+        could never change its epoch again.
 
         Args:
-            root_key: the id of the organization's key that signed the certificate.
+            root_key: the ID of the organization key that signed `certificate`.
         """
         if key == self.get_ballot_key_id(member):
             return True
@@ -111,13 +117,13 @@ class EpochState:
         return certificate.header.at >= self.listed_since.get(member, INT_MAX)
 
     def is_valid_ballot_statement(self, statement: VerifiedRecord[Prepare | Commit]) -> bool:
-        """Whether a `prepare` or `commit` is by a key that speaks for its member (`can_sign_ballot`)."""
+        """Check whether a `prepare` or `commit` record was signed with a key that its member may use in ballots."""
         encoded_certificate = statement.body.certificate
         certificate = decode_record(encoded_certificate) if encoded_certificate else None
         return self.can_sign_ballot(statement.member, statement.header.key, statement.root_key, certificate)
 
     def find_asset_writer(self, asset: str) -> str | None:
-        """The member in whose namespace an asset lies."""
+        """Return the member whose namespace contains `asset`, or `None` if there is no such member."""
         domain = AssetName.from_id(asset).member
         for member in self.members.values():
             if domain in member.namespaces:
@@ -130,16 +136,16 @@ class EpochState:
 
 
 def find_next_epoch(epoch: EpochState, epochs: Mapping[bytes, EpochState]) -> EpochState | None:
-    """The next epoch of a chain, or None for the newest one."""
+    """Return the epoch that follows `epoch` in the chain, or `None` if `epoch` is the newest."""
     return next((other for other in epochs.values() if other.number == epoch.number + 1), None)
 
 
 def verify_genesis(record: SignedRecord) -> EpochState:
-    """Verify a genesis: number 0, signed by every one of its members.
+    """Verify a coalition's first (genesis) epoch, which must have number 0 and be signed by all of its members.
 
     Raises:
-        VerificationError: `epoch_wrong`, `epoch_unsigned`, `key_duplicate`, `quorum_low`, ...
-        DecodeError: not an epoch.
+        `VerificationError`: with a reason such as `epoch_wrong`, `epoch_unsigned`, `key_duplicate`, or `quorum_low`.
+        `DecodeError`: if the record can't be decoded as an epoch.
     """
     body = _decode_valid_epoch(record)
     if record.header.coalition is not None or record.header.number != 0 or body.previous is not None:
@@ -162,16 +168,17 @@ def verify_genesis(record: SignedRecord) -> EpochState:
 def verify_successor(
     current: EpochState, record: SignedRecord, commits: Iterable[SignedRecord] = ()
 ) -> EpochState:
-    """Verify the successor of an epoch: next number, its predecessor's id, and signed by those who have to.
+    """Verify that `record` is the next epoch after `current` and has all required signatures.
 
-    With ballots, a quorum of the current members signs and commits it. Without them, all current members sign. New
-    members and members whose keys or namespaces change always sign. A needless signature is an error.
+    The epoch must have the next number and reference its predecessor's ID. With ballots, a quorum of the current
+    members must sign and commit it. Without ballots, all current members must sign. New members, and members whose keys
+    or namespaces change, must always sign. A redundant signature is an error.
 
     Args:
-        commits: the commits that may have chosen it. They are not needed if the current epoch has no ballots.
+        commits: the ballot commits that may have chosen the epoch. They are needed only if `current` uses ballots.
 
     Raises:
-        VerificationError, DecodeError: as `verify_genesis`; or `epoch_uncommitted`.
+        `VerificationError`, `DecodeError`: as for `verify_genesis`, or with the reason `epoch_uncommitted`.
     """
     verified = verify_proposed_epoch(current, record)
     _require_all_signatures(record, list_pending_signers(current.body, verified.body, record))
@@ -185,13 +192,14 @@ def verify_successor(
 
 
 def verify_proposed_epoch(current: EpochState, record: SignedRecord) -> VerifiedRecord[Epoch]:
-    """Verify an epoch that could follow the current one, whoever has signed it so far.
+    """Verify a proposed successor to the current epoch, without requiring that everyone has signed it yet.
 
-    Each signature so far must verify under a key of an old or new member, and the author's must be among them. The body
-    must pass `find_epoch_problem`: valid and unique keys, one writer for each namespace, a high enough quorum.
+    Every signature that is present must be valid for a key of an old or new member, and the author must have signed.
+    The body must pass `find_epoch_problem`, which requires valid and unique keys, one writer for each namespace, and a
+    large enough quorum.
 
     Raises:
-        VerificationError, DecodeError: as `verify_successor`.
+        `VerificationError`, `DecodeError`: as for `verify_successor`.
     """
     body = _decode_valid_epoch(record)
     if record.header.coalition != current.coalition:
@@ -215,15 +223,16 @@ def verify_proposed_epoch(current: EpochState, record: SignedRecord) -> Verified
 
 
 def get_next_approval_method(current: EpochState) -> Literal["unanimous", "ballot"]:
-    """How the members agree on the successor of an epoch."""
+    """Return how the members must approve the epoch after `current`: by `ballot` or by `unanimous` signature."""
     return "ballot" if current.has_ballots else "unanimous"
 
 
 def list_pending_signers(previous: Epoch, body: Epoch, record: SignedRecord) -> tuple[str, ...]:
-    """The members of which some, or all, still have to sign the successor of an epoch; empty if enough have signed.
+    """Return the members whose signatures a new epoch is waiting for, or an empty tuple if enough have signed.
 
-    `record` is the successor, and `body` its body. With ballots, a quorum of the members signs; otherwise all do.
-    A newcomer always signs. So does a member whose keys, key for ballots or namespaces change.
+    `record` is the new epoch, and `body` is its body. Without ballots, all members must sign. With ballots, only a
+    quorum must sign, so not all of the returned members may be needed. A new member must always sign, as must a member
+    whose keys, ballot key, or namespaces change.
     """
     absent = list_non_signers(record, previous.members)
     mandatory = list_missing_mandatory_signers(previous, body, record)
@@ -236,7 +245,10 @@ def list_pending_signers(previous: Epoch, body: Epoch, record: SignedRecord) -> 
 
 
 def list_missing_mandatory_signers(previous: Epoch, body: Epoch, record: SignedRecord) -> tuple[str, ...]:
-    """The members of a successor that have not signed it, and for which no other member's signature will do."""
+    """Return the members of a new epoch whose own signature is mandatory and still missing.
+
+    Without ballots, every member's signature is mandatory. With ballots, this applies only to new and changed members.
+    """
     if not previous.ballot_keys:
         return list_non_signers(record, body.members)
     unchanged_entries = [
@@ -251,11 +263,12 @@ def list_missing_mandatory_signers(previous: Epoch, body: Epoch, record: SignedR
 def select_quorum_commits(
     current: EpochState, epoch: bytes, commits: Iterable[SignedRecord]
 ) -> tuple[SignedRecord, ...]:
-    """The commits by which a ballot chose the successor of an epoch: a quorum of one ballot; empty if there is none.
+    """Return a quorum of commits from one ballot that chose `epoch`, or an empty tuple if no ballot did.
 
-    Equal commits give an equal choice: the first ballot with a quorum, and in it the first members by name. Members
-    whose commits need no certificate come first, because earlier releases read only those.
-    A commit counts if its key is the member's key for ballots, or was certified by the member since that was listed.
+    The selection is deterministic: it uses the earliest ballot that has a quorum and, within that ballot, the first
+    members by name. Members whose commits need no certificate are preferred, because older releases can read only those
+    commits. A commit is valid if it is signed with the member's ballot key, or with a key that the member certified
+    after the ballot key was listed.
     """
     directory = KeyDirectory()
     directory.add_member_keys(current.body.members, current.body.ballot_keys)
@@ -269,7 +282,8 @@ def select_quorum_commits(
             if (body.previous, body.epoch) == (current.id, epoch):
                 ballots.setdefault(body.ballot, []).append((bool(body.certificate), commit.id, commit))
     for ballot in sorted(ballots):
-        # Only a ballot in which a quorum speaks is verified: one member may have signed thousands of commits.
+        # Verify signatures only for ballots that could have a quorum, because one member may have signed thousands of
+        # commits.
         if len({commit.header.member for _, _, commit in ballots[ballot]}) < current.quorum:
             continue
         valid_commits: dict[str, tuple[bool, SignedRecord]] = {}
@@ -286,7 +300,10 @@ def select_quorum_commits(
 
 
 def drop_redundant_signatures(current: EpochState, record: SignedRecord) -> SignedRecord:
-    """An epoch record without the signatures that nobody needs. Copies that were signed in parallel may have some."""
+    """Return the epoch record without its redundant signatures.
+
+    Copies that were signed in parallel can contain such signatures.
+    """
     members = _decode_valid_epoch(record).members
     while (redundant_key := _find_redundant_signing_key(record, current.body.members, members)) is not None:
         remaining = tuple(signature for signature in record.signatures if signature.key != redundant_key)
@@ -297,10 +314,10 @@ def drop_redundant_signatures(current: EpochState, record: SignedRecord) -> Sign
 def verify_epoch_chain(
     records: tuple[SignedRecord, ...], commits: Iterable[SignedRecord] = ()
 ) -> tuple[EpochState, ...]:
-    """Verify a whole chain from its genesis. The commits that chose its epochs may come in any order.
+    """Verify a whole chain of epochs, starting with the first. `commits` may be in any order.
 
     Raises:
-        VerificationError, DecodeError: as `verify_genesis` and `verify_successor`.
+        `VerificationError`, `DecodeError`: as for `verify_genesis` and `verify_successor`.
     """
     if not records:
         raise VerificationError("epoch_missing", "an epoch chain must start with a genesis epoch")
@@ -315,13 +332,13 @@ def verify_epoch_chain(
 
 
 def list_non_signers(record: SignedRecord, members: tuple[Member, ...]) -> tuple[str, ...]:
-    """The members that have not signed an epoch record yet."""
+    """Return the IDs of the given members that haven't signed an epoch record yet."""
     signed = {signature.key for signature in record.signatures}
     return tuple(m.id for m in members if not signed & {compute_key_id(key) for key in m.keys})
 
 
 def find_epoch_problem(body: Epoch) -> tuple[str, str] | None:
-    """The reason why an epoch is invalid, whoever signed it: a code and a sentence, or None."""
+    """Return an error code and message if an epoch's body is invalid, or `None`. Signatures are not checked."""
     members = body.members
     ids = [member.id for member in members]
     if ids != sorted(set(ids)):
@@ -360,7 +377,10 @@ def find_epoch_problem(body: Epoch) -> tuple[str, str] | None:
 
 
 def _find_ballot_keys_problem(body: Epoch, organization_key_ids: set[bytes]) -> tuple[str, str] | None:
-    """Each member needs an admissible key for ballots that is unique, also among the organizations' keys (`others`)."""
+    """Return an error code and message unless every member has a valid, unique ballot key.
+
+    A ballot key must also differ from every organization key.
+    """
     if len(body.ballot_keys) != len(body.members) or BALLOT_KEYS not in body.critical:
         return "epoch_wrong", "every member must have a ballot key, and the field must be marked critical"
     for key in body.ballot_keys:
@@ -388,7 +408,7 @@ def _index_organization_keys(members: tuple[Member, ...]) -> dict[bytes, PublicK
 
 
 def _require_author_signature(record: SignedRecord, members: tuple[Member, ...]) -> None:
-    """Require that the author in the header is a member, and that its key is the member's own and has signed."""
+    """Require that the epoch's author is a member and has signed with the organization key given in the header."""
     header = record.header
     keys = {compute_key_id(key) for member in members if member.id == header.member for key in member.keys}
     if header.authority is not None or header.key not in keys & {s.key for s in record.signatures}:
@@ -405,7 +425,7 @@ def _require_all_signatures(record: SignedRecord, missing: tuple[str, ...]) -> N
 def _require_no_redundant_signature(
     record: SignedRecord, old: tuple[Member, ...], new: tuple[Member, ...]
 ) -> None:
-    """Require that every signature is needed, so that every byte of a certificate is checked."""
+    """Reject an epoch that has a redundant signature, so that every byte of its signatures is checked."""
     if _find_redundant_signing_key(record, old, new) is not None:
         raise VerificationError(
             "epoch_wrong",
@@ -418,7 +438,7 @@ def _require_no_redundant_signature(
 def _find_redundant_signing_key(
     record: SignedRecord, old: tuple[Member, ...], new: tuple[Member, ...]
 ) -> bytes | None:
-    """The key of a signature without which the same members would still have signed; None if there is none."""
+    """Return the key ID of a signature that can be removed without changing which members have signed, or `None`."""
     signed = {signature.key for signature in record.signatures}
     key_sets = [{compute_key_id(key) for key in member.keys} for members in (old, new) for member in members]
     return min((key for key in signed if not any(signed & keys == {key} for keys in key_sets)), default=None)

@@ -1,4 +1,6 @@
-"""Defines `Finding`, a cause to refuse or defer with the needs that would lift it, and joins findings to an outcome.
+"""Defines `Finding`, a reason to refuse or defer a step, and combines findings into an outcome.
+
+A finding consists of a cause and any needs that would unblock the step.
 
 Spec: docs/spec/causes.md lists every code.
 """
@@ -24,7 +26,7 @@ from comity.protocol.serialization.verified import AnyRecord
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One reason why an outcome is less than *execute*."""
+    """One reason to refuse or defer a step, with any requirements (needs) that would unblock the step."""
 
     mode: OutcomeKind
     cause: Cause
@@ -32,12 +34,15 @@ class Finding:
 
 
 def shorten_record_id(record_id: bytes) -> str:
-    """A record id as a parameter: the first 16 hex digits."""
+    """Return the first 16 hex digits of a record ID, for use as a parameter of a cause or need."""
     return record_id.hex()[:16]
 
 
 def build_version_parameters(version: AnyRecord | None) -> dict[str, Parameter]:
-    """The parameters that name a version of an asset. Empty if the record is missing or is not an actuation."""
+    """Return the cause parameters that identify an asset version: its asset, generation, and partition.
+
+    The result is empty if `version` is `None` or is not a materialization record.
+    """
     if version is None or not isinstance(version.body, MaterializationRecord):
         return {}
     parameters: dict[str, Parameter] = {"asset": version.body.asset, "generation": version.body.generation}
@@ -54,7 +59,7 @@ def defer(code: str, *needs: Need, **parameters: Parameter) -> Finding:
 
 @dataclass(slots=True)
 class FindingCollector:
-    """Collects the findings of one class of items."""
+    """A collector for the reasons to refuse or defer one partition group of an intent."""
 
     findings: list[Finding] = field(default_factory=list[Finding])
 
@@ -65,7 +70,7 @@ class FindingCollector:
         self.findings.extend(findings)
 
     def to_outcome(self, full: Extent) -> Outcome:
-        """The meet of all findings with *execute*."""
+        """Combine all findings into one outcome that has the least permissive kind, or *execute* if there are none."""
         mode = min((f.mode for f in self.findings), key=lambda m: m.rank, default=OutcomeKind.EXECUTE)
         needs = merge_reasons(*(finding.needs for finding in self.findings))
         causes = merge_reasons(tuple(finding.cause for finding in self.findings))

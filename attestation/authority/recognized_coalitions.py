@@ -1,6 +1,7 @@
-"""Verifies what a recognised coalition has signed: its chain of epochs, and the words of its members in a voucher.
+"""Verifies a recognized coalition's chain of epochs, and its members' signatures on a voucher.
 
-The results depend only on the bytes, so they are cached: the same voucher comes with every ask of a day.
+The results depend only on the input bytes, so they are cached. The same voucher accompanies every vote request for a
+day.
 
 Spec: docs/spec/recognition.md section 3.
 """
@@ -29,14 +30,14 @@ from comity.protocol.serialization.envelope import decode_record
 from comity.protocol.serialization.verified import AnyRecord, filter_by_body_type, has_body_type
 
 CACHED_RESULTS_MAX: Final = 512
-"""Results of each kind that are cached: the vouchers that two asks can name."""
+"""The number of results that each cache stores, which equals the number of vouchers that two vote requests can list."""
 
 _EpochLinks: TypeAlias = tuple[RecognizedEpoch, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class VoucherQuorum:
-    """The members that have signed a voucher, and the chain of their coalition up to the epoch of its statement."""
+    """The members that signed a voucher, and their coalition's chain of epochs up to the voucher's epoch."""
 
     chain: tuple[EpochState, ...]
     signers: tuple[str, ...]
@@ -45,7 +46,10 @@ class VoucherQuorum:
 def verify_voucher_quorum(
     voucher: Voucher, find: Callable[[bytes], AnyRecord | None]
 ) -> VoucherQuorum | None:
-    """The quorum of a voucher; None if an epoch or a word does not verify, or the words are too few."""
+    """Verify a voucher's epochs and signatures, and return the quorum that signed it.
+
+    Return `None` if an epoch or a signature is invalid, or if there are too few signatures.
+    """
     links = _collect_voucher_epochs(voucher, find)
     return _verify_quorum(voucher, links) if len(links) == len(voucher.epochs) else None
 
@@ -53,7 +57,10 @@ def verify_voucher_quorum(
 def is_voucher_superseded(
     voucher: Voucher, later: RecognizedEpoch, find: Callable[[bytes], AnyRecord | None], t: int | None
 ) -> bool:
-    """Whether an epoch follows that of a voucher, and has begun at t."""
+    """Check whether `later` is a valid successor of the voucher's epoch and has started by time `t`.
+
+    If `t` is `None`, the start time is not checked.
+    """
     started = _get_successor_start_time(_collect_voucher_epochs(voucher, find), later)
     return started is not None and (t is None or started <= t)
 
@@ -61,7 +68,10 @@ def is_voucher_superseded(
 def verify_voucher_signature(
     signature: VoucherSignature, statement: VoucherStatement, epoch: EpochState
 ) -> AnyRecord | None:
-    """The observation in a word, if a node of a member of the epoch has signed the statement with it."""
+    """Verify one member's signature on a voucher statement, and return the observation record that contains it.
+
+    Return `None` unless a node of one of the epoch's members validly signed `statement`.
+    """
     directory = KeyDirectory()
     directory.add_member_keys(epoch.body.members)
     try:
@@ -104,7 +114,7 @@ def _verify_quorum(voucher: Voucher, links: _EpochLinks) -> VoucherQuorum | None
 
 @lru_cache(maxsize=CACHED_RESULTS_MAX)
 def _verify_chain(links: _EpochLinks) -> tuple[EpochState, ...]:
-    """The epochs from a genesis on; empty if one of them does not verify."""
+    """Verify a chain of epochs from the first epoch onward, or return an empty tuple if any epoch is invalid."""
     states: list[EpochState] = []
     for link in links:
         if (state := _verify_next_epoch(states[-1] if states else None, link)) is None:

@@ -1,10 +1,11 @@
-"""Checks Ed25519 and P-256 keys, signs records, and has the one function that verifies a signature.
+"""Validates Ed25519 and P-256 keys, signs records, and contains the only function that verifies signatures.
 
-OpenSSL and libsodium disagree about crafted Ed25519 keys, and OpenSSL accepts a small-order key under which one
-signature fits every message. The whole network therefore verifies with one function under one written rule:
-libsodium's, through PyNaCl (docs/spec/signatures.md). Keys are checked when they are admitted.
+OpenSSL and libsodium disagree about crafted Ed25519 keys, and OpenSSL accepts a small-order key for which one signature
+is valid for every message. All nodes therefore verify signatures with the same function and the same documented rules,
+which are those of libsodium, called through PyNaCl (docs/spec/signatures.md). Keys are validated when they are
+admitted.
 
-An organization's own key can also be a P-256 key, because many key services and devices have no Ed25519.
+An organization key can also be a P-256 key, because many key management services and devices don't support Ed25519.
 """
 
 from __future__ import annotations
@@ -34,31 +35,35 @@ if TYPE_CHECKING:
 ED25519: Final = "ed25519"
 P256: Final = "p256"
 SUITES: Final = frozenset({ED25519, P256})
-"""The suites that this version verifies. A signature names its suite; an epoch lists those that it accepts."""
+"""The signature suites that this version can verify. Each signature specifies its suite, and each epoch lists the
+suites that it accepts.
+"""
 
 _ED25519_KEY_BYTES: Final = 32
 _SIGNATURE_BYTES: Final = 64
-"""In both suites."""
+"""The size of a signature, which is the same in both suites."""
 _P256_KEY_BYTES: Final = 33
 _P256_SCALAR_BYTES: Final = 32
 _P256_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 _CACHED_KEYS_MAX: Final = 4_096
-"""Keys whose check and id are remembered: a check costs as much as a signature, and a coalition has few keys."""
+"""The number of keys whose validation result and ID are cached. Validating a key costs as much as a signature, and a
+coalition has few keys.
+"""
 _KEY_ID_DOMAIN: Final = b"comity key v1\x00"
 
 
 @lru_cache(maxsize=_CACHED_KEYS_MAX)
 def compute_key_id(key: PublicKey) -> bytes:
-    """SHA-256 over domain, suite, a zero byte and the public key."""
+    """Return a public key's ID: the SHA-256 of a domain separator, the suite, a zero byte, and the key."""
     return sha256(_KEY_ID_DOMAIN + key.suite.encode() + b"\x00" + key.value)
 
 
 @lru_cache(maxsize=_CACHED_KEYS_MAX)
 def find_key_problem(key: PublicKey) -> str | None:
-    """Why a key may not be admitted, or None.
+    """Return the reason why a public key is not acceptable, or `None` if it is.
 
-    An Ed25519 key is a canonical encoding of a point of the prime-order group other than the identity. A P-256
-    key is a compressed point of the curve, so that each key has one encoding and one id.
+    An Ed25519 key must be the canonical encoding of a point in the prime-order group, other than the identity. A P-256
+    key must be a compressed curve point, so that each key has exactly one encoding and one ID.
     """
     if key.suite not in SUITES:
         return f"unsupported signature suite {key.suite!r}"
@@ -74,10 +79,11 @@ def find_key_problem(key: PublicKey) -> str | None:
 
 
 def find_holder_key_problem(key: PublicKey) -> str | None:
-    """Why a key may not be that of a node, a person or an agent, or None.
+    """Return the reason why a key is not acceptable for a node, a person, or an agent, or `None` if it is.
 
-    An epoch turns a further suite on only for the keys that it lists. A member whose release lacks the suite then
-    knows that it cannot follow, and never disagrees with the others about a credential.
+    These keys must be Ed25519, because an epoch enables additional suites only for the keys that it lists. That way, a
+    member whose release doesn't support a suite finds out from the epoch, and never disagrees with other members about
+    a credential.
     """
     if key.suite == P256:
         return "this key must be an Ed25519 key, because P-256 is supported only for organization keys"
@@ -85,7 +91,7 @@ def find_holder_key_problem(key: PublicKey) -> str | None:
 
 
 def verify_signature(key: PublicKey, message: bytes, signature: bytes) -> bool:
-    """Whether `signature` is the key's signature over `message`. Never raises, whatever a stranger has sent."""
+    """Check whether `signature` is the key's signature over `message`. Never raises, even for untrusted input."""
     if find_key_problem(key) is not None or len(signature) != _SIGNATURE_BYTES:
         return False
     if key.suite == P256:
@@ -98,7 +104,10 @@ def verify_signature(key: PublicKey, message: bytes, signature: bytes) -> bool:
 
 
 def normalize_to_low_s(signature: bytes) -> bytes:
-    """A P-256 signature `r || s` with the smaller of `s` and its negative. ECDSA accepts both, and Comity only this."""
+    """Return a P-256 signature `r || s` with `s` replaced by the smaller of `s` and `-s` modulo the curve order.
+
+    ECDSA accepts both values, but Comity accepts only the smaller.
+    """
     r, s = signature[:_P256_SCALAR_BYTES], int.from_bytes(signature[_P256_SCALAR_BYTES:])
     if len(signature) != _SIGNATURE_BYTES or not _P256_ORDER // 2 < s < _P256_ORDER:
         return signature
@@ -106,7 +115,7 @@ def normalize_to_low_s(signature: bytes) -> bytes:
 
 
 def _load_p256_key(value: bytes) -> EllipticCurvePublicKey | None:
-    # Most coalitions have no such key, and each command would pay for the import.
+    # Import lazily, because most coalitions have no P-256 key and the import would slow down every command.
     from cryptography.hazmat.primitives.asymmetric import ec
 
     try:
@@ -132,7 +141,7 @@ def _verify_ecdsa(value: bytes, message: bytes, signature: bytes) -> bool:
 
 
 class Signer(Protocol):
-    """A holder of a private key: a file, an agent or a hardware token."""
+    """An object that can sign with a private key, which may be stored in a file, an agent, or a hardware token."""
 
     @property
     def public_key(self) -> PublicKey: ...
@@ -144,7 +153,7 @@ class Signer(Protocol):
 
 
 class SigningKey:
-    """An Ed25519 private key in memory. Its secret appears in no repr, log or error."""
+    """An in-memory Ed25519 private key. The secret never appears in a repr, log, or error message."""
 
     __slots__ = ("_key_id", "_public", "_secret")
 
@@ -157,7 +166,7 @@ class SigningKey:
 
     @classmethod
     def from_seed(cls, seed: bytes) -> SigningKey:
-        """The key of a seed of 32 bytes (RFC 8032, section 5.1.5)."""
+        """Create a key from a 32-byte seed (RFC 8032, section 5.1.5)."""
         return cls(seed)
 
     @property
@@ -169,7 +178,7 @@ class SigningKey:
         return self._key_id
 
     def sign(self, message: bytes) -> bytes:
-        """A deterministic signature of 64 bytes (RFC 8032, section 5.1.6)."""
+        """Return a deterministic 64-byte signature of `message` (RFC 8032, section 5.1.6)."""
         return nacl.bindings.crypto_sign(message, self._secret)[:_SIGNATURE_BYTES]
 
     def __repr__(self) -> str:
@@ -177,23 +186,26 @@ class SigningKey:
 
 
 def sign_header(header_bytes: bytes, signer: Signer) -> Signature:
-    """One signature over the pre-authentication encoding of a header."""
+    """Sign the DSSE pre-authentication encoding of a record header."""
     message = encode_dsse_pae(PAYLOAD_TYPE, header_bytes)
     return Signature(key=signer.key_id, suite=signer.public_key.suite, value=signer.sign(message))
 
 
 def sign_record(header: Header, body_bytes: bytes, signer: Signer) -> SignedRecord:
-    """Sign a record with the key that its header names.
+    """Sign a record using `signer`, whose key must be the one that the header specifies.
 
     Raises:
-        LocalProtocolError, DecodeError: the header or body has a form that this version does not write.
+        `LocalProtocolError`, `DecodeError`: if the header or body is not in a format that this version writes.
     """
     header_bytes = encode_header(header)
     return assemble_record(header_bytes, body_bytes, (sign_header(header_bytes, signer),))
 
 
 def add_signature(record: SignedRecord, signer: Signer) -> SignedRecord:
-    """The record with one more signature (an epoch carries one per member). A valid one by the key stays."""
+    """Return the record with `signer`'s signature added, or unchanged if it has a valid signature from that key.
+
+    This is used for epochs, which have one signature per member.
+    """
     message = encode_dsse_pae(PAYLOAD_TYPE, record.header_bytes)
     existing = (
         s.value for s in record.signatures if (s.key, s.suite) == (signer.key_id, signer.public_key.suite)
@@ -206,10 +218,10 @@ def add_signature(record: SignedRecord, signer: Signer) -> SignedRecord:
 
 
 def merge_signatures(left: SignedRecord, right: SignedRecord) -> SignedRecord:
-    """One record with the signatures of both copies.
+    """Merge two copies of a record into one record that has the signatures of both.
 
     Raises:
-        VerificationError: the two are not copies of one record.
+        `VerificationError`: if `left` and `right` are not copies of the same record.
     """
     if left.id != right.id:
         raise VerificationError(

@@ -1,8 +1,9 @@
-"""Verifies a record's signature, and that its author's key may sign that kind. Only it makes a `VerifiedRecord`.
+"""Verifies a record's signature, and that the signing key is allowed to sign that kind of record.
 
-A record verifies under a key that its author answers for: one of the organization's own keys (named by an
-epoch), a node's (named by a certificate that the organization signed), or a person's or agent's (named by a
-credential). This module does not check times: the judgement checks whether a certificate was in force at t.
+Only this module creates a `VerifiedRecord`. A record must be signed with a key that its author is responsible for: an
+organization key (listed in an epoch), a node key (in a certificate that the organization signed), or a person's or
+agent's key (in a credential). This module doesn't check validity periods. Evaluation checks whether a certificate was
+in force at the vote request's time `t`.
 
 Spec: docs/spec/signatures.md.
 """
@@ -46,7 +47,7 @@ from comity.protocol.serialization.verified import AnyRecord, Role, VerifiedReco
 
 @dataclass(frozen=True, slots=True)
 class KnownKey:
-    """A key that a member answers for, its period of validity, and the member's own key that it comes from."""
+    """A key that a member is responsible for, with its validity period and the organization key that authorizes it."""
 
     member: str
     key: PublicKey
@@ -67,11 +68,11 @@ _ALLOWED_ROLES: Final[dict[str, frozenset[Role]]] = {
 
 
 class KeyDirectory:
-    """The keys that members answer for: their own from epochs, others by the record that vouches for them.
+    """An index of members' public keys: organization keys from epochs, and other keys by certificate or credential.
 
-    Keys are never removed: a key that was once named still verifies the records that it signed. The judgement decides
-    whether a key counts at a time and under an epoch. Every query names its source, so the order of arrival never
-    matters.
+    Keys are never removed, so a key that was once listed can still verify the records that it signed. Whether a key is
+    valid at a given time and under a given epoch is decided during evaluation. Every lookup specifies the source of the
+    key, so the order in which keys were added never matters.
     """
 
     def __init__(self) -> None:
@@ -80,7 +81,7 @@ class KeyDirectory:
         self._ballot_keys: dict[tuple[str, bytes], KnownKey] = {}
 
     def add_member_keys(self, members: tuple[Member, ...], ballot_keys: tuple[PublicKey, ...] = ()) -> None:
-        """Add the organizations' own keys, and their keys for ballots, from a verified epoch."""
+        """Add the organization keys and ballot keys of the members of a verified epoch."""
         for member in members:
             for key in member.keys:
                 organization_key_id = compute_key_id(key)
@@ -92,7 +93,7 @@ class KeyDirectory:
             self._ballot_keys[member.id, ballot_key_id] = KnownKey(member.id, key, "ballot", ballot_key_id)
 
     def add_certified_key(self, verified: AnyRecord) -> None:
-        """Add the key that a verified node certificate or credential vouches for."""
+        """Add the key from a verified node certificate or credential. Other kinds of records are ignored."""
         body = verified.body
         if isinstance(body, NodeCertificate | Credential):
             self._certified_keys[verified.id] = KnownKey(
@@ -105,9 +106,9 @@ class KeyDirectory:
             )
 
     def find_author_key(self, header: Header) -> KnownKey | None:
-        """The author's key, by the source that the header names."""
+        """Look up a record's signing key using the authority in its header, or return `None` if the key is unknown."""
         if header.authority is None:
-            # A key for ballots signs nothing else, even if it is the key of a node, too.
+            # A ballot key signs only ballot records, even if the same key is also a node key.
             keys = self._ballot_keys if KINDS[header.kind].signer == "ballot" else self._organization_keys
             return keys.get((header.member, header.key))
         author_key = self._certified_keys.get(header.authority)
@@ -120,9 +121,9 @@ class KeyDirectory:
         return author_key
 
     def find_missing_authority(self, record: SignedRecord) -> bytes | None:
-        """The id of a missing authority that the verification of a record needs. None if no authority is missing.
+        """Return the ID of an unknown certificate or credential that is needed to verify `record`, or `None`.
 
-        A proof also needs the authorities of both records that it shows.
+        A proof of misbehavior also needs the certificates or credentials of the two records that it contains.
         """
         authority = record.header.authority
         if authority is not None and authority not in self._certified_keys:
@@ -135,19 +136,21 @@ class KeyDirectory:
 def verify_record(
     record: SignedRecord, directory: KeyDirectory, *, verified_before: bool = False
 ) -> AnyRecord:
-    """Verify any record but an epoch, under a key of the directory or of the certificate that a ballot record encloses.
+    """Verify a record of any kind other than an epoch, and return it with its decoded body.
 
-    The record needs exactly one signature, by its author's key, whose role must be allowed to sign this kind.
-    Expired and revoked keys still verify: the judgement decides whether their records count.
+    The record must have exactly one signature, made with its author's key, and that key's role must be allowed to sign
+    this kind of record. The key comes from `directory` or, for a ballot record, from the certificate in its body.
+    Expired and revoked keys still pass, because evaluation decides whether their records are valid.
 
     Args:
-        verified_before: whether an earlier process of the same node verified exactly these bytes. Signatures, names
-            and proofs are not verified again then.
+        verified_before: whether an earlier process of this node already verified exactly these bytes. If so,
+            signatures, names, and proofs are not checked again.
 
     Raises:
-        VerificationError: `key_unknown`, `signature_wrong`, `signatures_many`, `author_wrong`, `proof_wrong`,
-            `key_inadmissible` (the key in a certificate or credential), `name_wrong` (the name of an owner policy).
-        DecodeError: the body does not have the form of its kind.
+        `VerificationError`: with the reason `key_unknown`, `signature_wrong`, `signatures_many`, `author_wrong`,
+            `proof_wrong`, `key_inadmissible` (for the key in a certificate or credential), or `name_wrong` (for an
+            owner policy).
+        `DecodeError`: if the body doesn't match the schema for its kind.
     """
     header = record.header
     allowed_roles = _ALLOWED_ROLES[record.kind.signer]
@@ -184,10 +187,12 @@ def verify_record(
 
 
 def verify_epoch(record: SignedRecord, keys: dict[bytes, PublicKey]) -> VerifiedRecord[Epoch]:
-    """Verify every signature on an epoch record under the given keys. The module `epochs` checks who had to sign.
+    """Verify every signature on an epoch record against `keys`.
+
+    `attestation/authority/epochs.py` checks that all required members have signed.
 
     Raises:
-        VerificationError, DecodeError: as `verify`.
+        `VerificationError`, `DecodeError`: as for `verify_record`.
     """
     for signature in record.signatures:
         key = keys.get(signature.key)
@@ -203,10 +208,11 @@ def verify_epoch(record: SignedRecord, keys: dict[bytes, PublicKey]) -> Verified
 
 
 def _find_certified_ballot_key(record: SignedRecord, directory: KeyDirectory) -> KnownKey | None:
-    """The author's key of a prepare or commit, from the node certificate in its body.
+    """Return the signing key of a `prepare` or `commit` record, taken from the node certificate in its body.
 
-    None unless that certificate verifies, names the author's key, and is of the same member and coalition.
-    The module `epochs` checks whether the key speaks for its member in the ballots of an epoch.
+    Return `None` unless the certificate is valid, certifies the record's signing key, and belongs to the same member
+    and coalition. `attestation/authority/epochs.py` checks whether the key may sign for its member in a given epoch's
+    ballots.
     """
     if record.kind.signer != "ballot" or record.header.authority is not None:
         return None
@@ -239,7 +245,10 @@ def _require_valid_signature(record: SignedRecord, signature: Signature, key: Pu
 
 
 def _require_valid_name_and_key(record: SignedRecord, body: CanonicalStruct) -> None:
-    """Reject a misnamed owner policy, and a certificate or credential for another member or an inadmissible key."""
+    """Reject an owner policy that has the wrong name, and an invalid certificate or credential.
+
+    A certificate or credential is invalid if its holder belongs to another member or if its key is not acceptable.
+    """
     if isinstance(body, OwnerPolicy) and record.header.name != OWNER_POLICY_NAME:
         detail = f"an owner policy must be named {OWNER_POLICY_NAME}, got {record.header.name!r}"
         raise VerificationError("name_wrong", detail, record.id)
@@ -261,10 +270,11 @@ def _require_valid_name_and_key(record: SignedRecord, body: CanonicalStruct) -> 
 
 
 def _require_valid_proof(record: SignedRecord, proof: MisbehaviorProof, directory: KeyDirectory) -> None:
-    """Raise `proof_wrong` unless the two records in a proof of misbehaviour verify and contradict each other.
+    """Raise `proof_wrong` unless the two records in a proof of misbehavior are valid and contradict each other.
 
-    Both must be of the proof's coalition and of the kind that its rule is about, and must be its only subjects.
-    A proof by a rule of a later version is not checked: the record is kept, but proves nothing here.
+    Both records must belong to the proof's coalition, be of the kind that its rule applies to, and be its only
+    subjects. A proof that uses a rule from a later version is not checked: this node stores the record, but doesn't
+    treat it as proving anything.
 
     Spec: docs/spec/accountability.md section 1.
     """
@@ -299,9 +309,9 @@ def _require_valid_proof(record: SignedRecord, proof: MisbehaviorProof, director
 
 
 def _list_proof_authorities(record: SignedRecord) -> tuple[bytes, ...]:
-    """The authorities over the keys of the records that a proof shows.
+    """Return the IDs of the certificates or credentials behind the two records in a proof of misbehavior.
 
-    Empty if the proof cannot be read. `verify` then reports the error.
+    Return an empty tuple if `record` is not a proof or can't be decoded. `verify_record` reports decoding errors.
     """
     if record.header.kind != "misbehaviour":
         return ()

@@ -1,7 +1,7 @@
-"""Keeps received records until the certificate or credential of their key arrives, within limits for each source.
+"""Buffers received records until the certificate or credential for their signing key arrives.
 
-These records are not verified yet, so a source could send anything. Each source therefore has limits of its own, in
-records and in bytes, and cannot use up those of another source.
+These records are not verified yet, so a source could send anything. Each source therefore has its own limits on records
+and bytes, and can't exhaust the limits of another source.
 """
 
 from __future__ import annotations
@@ -13,26 +13,32 @@ from typing import Final, TypeAlias
 from comity.protocol.serialization.envelope import Signature, SignedRecord
 
 WAITING_RECORDS_MAX: Final = 512
-"""Waiting records of one source. Beyond this, the oldest is dropped; it is pulled again with its authority."""
+"""The maximum number of waiting records per source. Beyond this limit, the oldest record is dropped, and is pulled
+again later with its authority.
+"""
 WAITING_BYTES_MAX: Final = 4 * 1_048_576
-"""Bytes of the waiting records of one source: one answer of a peer."""
+"""The maximum total size of one source's waiting records, which equals one response from a peer."""
 SOURCES_MAX: Final = 256
-"""Sources with records that wait: more than there are members with a node each."""
+"""The maximum number of sources that have waiting records. It is more than enough for every member to have a node."""
 
 _CopyKey: TypeAlias = tuple[bytes, tuple[Signature, ...], bool]
-"""Id, signatures, and whether the body is absent. Copies with one id can differ in the other two, and a bad copy must
-not replace a good one."""
+"""A record's ID, its signatures, and whether its body is absent. Copies with the same ID can differ in the last two,
+and an invalid copy must not replace a valid copy.
+"""
 
 
 class WaitingRecords:
-    """The records that wait, by source and by the authority that they wait for."""
+    """A buffer of unverified records that are waiting for a certificate or credential, grouped by source."""
 
     def __init__(self) -> None:
         self._sources: OrderedDict[str, OrderedDict[_CopyKey, tuple[SignedRecord, bytes]]] = OrderedDict()
         self._bytes: dict[str, int] = {}
 
     def enqueue(self, record: SignedRecord, source: str, authority_id: bytes) -> None:
-        """Let a record wait for the authority `wanted`. Beyond the limits, the oldest record or source is dropped."""
+        """Buffer a record until the certificate or credential `authority_id` arrives.
+
+        If a limit is exceeded, the oldest record or source is dropped.
+        """
         queue = self._sources.setdefault(source, OrderedDict())
         copy_key = (record.id, record.signatures, record.body_bytes is None)
         if copy_key in queue:
@@ -47,7 +53,7 @@ class WaitingRecords:
             del self._bytes[evicted]
 
     def pop_for_authority(self, authority: bytes) -> list[tuple[SignedRecord, str]]:
-        """Remove the records that waited for an authority, and return them with their sources."""
+        """Remove and return the records that were waiting for the given certificate or credential, with their sources."""
         released: list[tuple[SignedRecord, str]] = []
         for source, queue in self._sources.items():
             for copy_key in [c for c, (_, authority_id) in queue.items() if authority_id == authority]:
@@ -57,7 +63,10 @@ class WaitingRecords:
         return sorted(released, key=lambda pair: (pair[0].id, pair[1]))
 
     def list_missing_authorities(self) -> tuple[bytes, ...]:
-        """Ids of the authorities that records wait for. Sources take turns, so no source crowds out another."""
+        """Return the IDs of the certificates and credentials that buffered records are waiting for.
+
+        The IDs are interleaved by source, so that no source can starve another.
+        """
         turns = [
             dict.fromkeys(authority_id for _, authority_id in queue.values())
             for queue in self._sources.values()

@@ -1,4 +1,4 @@
-"""Export a bundle, and verify one offline.
+"""Exports bundles, and verifies them offline.
 
-Begin with `offline`.
+Start with `attestation/bundles/offline.py`.
 """

@@ -1,9 +1,8 @@
-"""Computes the id of each edition's engine by judging its conformance vectors, and finds an engine by its id.
+"""Computes the ID of each edition's evaluation engine, and looks up an edition by engine ID.
 
-The id of an engine is the digest of its results on the published conformance vectors. Package versions are informative
-only: two engines are the same engine if they judge the vectors alike, to the byte.
-
-An epoch names the digest of the vectors, and at most two engines that it accepts (docs/spec/judgement.md section 4).
+An engine's ID is the digest of its results on the published conformance vectors (test cases). Package versions are only
+informative: two engines are the same if they produce byte-identical results on the vectors. An epoch specifies the
+digest of the vectors and at most two engines that it accepts (docs/spec/judgement.md section 4).
 """
 
 from __future__ import annotations
@@ -31,16 +30,18 @@ _RELEASED_ENGINE_IDS: Final = {
     bytes.fromhex("1701ed005089f7d1465bbb6a5278032c8532392665d7a0ad58bbd9d1f47e9b37"): Edition.FOURTH,
     bytes.fromhex("12a6510648676c39e2f7d99732576ad0c7a0f3c76869d334ef5b736f7577419d"): Edition.FIFTH,
 }
-"""The ids that earlier editions had when they were released. They only say which id to compute first."""
+"""The engine IDs that earlier editions had when they were released. They are only a hint about which ID to compute
+first.
+"""
 
 
 def get_vectors_filename(edition: Edition) -> str:
-    """The name of an edition's conformance vectors in this package."""
+    """Return the name of the file in this package that contains an edition's conformance test vectors."""
     return f"conformance-{edition}.bundle"
 
 
 def read_conformance_vectors(edition: Edition = NEWEST_EDITION) -> bytes:
-    """The conformance vectors of an edition: a bundle whose votes are to be judged again."""
+    """Read an edition's conformance test vectors, which are a bundle of votes to re-evaluate."""
     return resources.files("comity.attestation.bundles").joinpath(get_vectors_filename(edition)).read_bytes()
 
 
@@ -51,16 +52,18 @@ def compute_vectors_digest(edition: Edition = NEWEST_EDITION) -> bytes:
 
 @cache
 def compute_engine_id(edition: Edition = NEWEST_EDITION) -> bytes:
-    """The digest of this engine's results over the vectors, in the order of the votes' ids.
+    """Compute the ID of an edition's evaluation engine by hashing its results on the conformance test vectors.
+
+    The results are hashed in order of vote ID.
 
     Raises:
-        LocalProtocolError: this engine cannot judge a vector. Such an engine may not vote.
+        `LocalProtocolError`: if the engine can't evaluate a vector. Such an engine must not vote.
     """
     return compute_results_digest(read_conformance_vectors(edition), edition)
 
 
 def compute_results_digest(data: bytes, edition: Edition = NEWEST_EDITION) -> bytes:
-    """SHA-256 over the judgements of every vote of a bundle, in the order of their ids."""
+    """Re-evaluate every vote in a bundle, in ID order, and return the SHA-256 of the results."""
     records, governances = read_bundle_without_roots(data, edition)
     results: list[bytes] = []
     for vote in filter_by_body_type(Vote, map(records.get, sorted(records))):
@@ -74,7 +77,10 @@ def compute_results_digest(data: bytes, edition: Edition = NEWEST_EDITION) -> by
 
 
 class _LazyEngineMap(Mapping[bytes, Edition]):
-    """The engines by id. An id is computed when it is first needed: each takes a third of a second."""
+    """A mapping from evaluation engine ID to edition that computes each ID on first use.
+
+    Computing one ID takes about a third of a second.
+    """
 
     def __getitem__(self, engine: bytes) -> Edition:
         for edition in (_RELEASED_ENGINE_IDS.get(engine, NEWEST_EDITION), *reversed(Edition)):
@@ -90,4 +96,4 @@ class _LazyEngineMap(Mapping[bytes, Edition]):
 
 
 ENGINES: Final[Mapping[bytes, Edition]] = _LazyEngineMap()
-"""The engines that this release can judge by, by their ids."""
+"""The edition of each evaluation engine that this release supports, keyed by engine ID."""

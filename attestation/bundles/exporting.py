@@ -1,4 +1,4 @@
-"""Makes a bundle from the targets, everything that they depend on, and the epoch chain.
+"""Builds a bundle from target records, everything that they depend on, and the chain of epochs.
 
 Spec: docs/spec/bundle.md section 2.
 """
@@ -19,10 +19,11 @@ from comity.protocol.serialization.verified import AnyRecord
 
 
 def export_bundle(targets: Iterable[bytes], record_set: RecordSet) -> Bundle:
-    """A complete bundle of the targets.
+    """Build a bundle that contains the target records and everything needed to verify them.
 
     Raises:
-        VerificationError: `record_missing`: something that a target depends on is not held.
+        `VerificationError`: with the reason `record_missing`, if a record that a target depends on is not in
+            `record_set`.
     """
     target_ids = tuple(sorted(set(targets)))
     records = {
@@ -39,10 +40,10 @@ def export_bundle(targets: Iterable[bytes], record_set: RecordSet) -> Bundle:
 
 
 def collect_bundle_records(targets: Iterable[bytes], record_set: RecordSet) -> dict[bytes, AnyRecord]:
-    """The targets, all that they depend on, and the taxonomies and policies under which their votes were cast.
+    """Return the targets, their dependencies, and the taxonomies and policies that their votes were cast under.
 
     Raises:
-        VerificationError: `record_missing`.
+        `VerificationError`: with the reason `record_missing`, if any of those records is not in `record_set`.
     """
     records, missing = collect_with_dependencies(targets, record_set.get)
     if missing:
@@ -71,10 +72,10 @@ def collect_bundle_records(targets: Iterable[bytes], record_set: RecordSet) -> d
 
 
 def _iter_epoch_commits(record_set: RecordSet) -> Iterator[SignedRecord]:
-    """The commits that chose the epochs.
+    """Yield the ballot commits that chose each epoch.
 
-    They are selected from all held commits, in the way that a verifier selects from the commits of the bundle. So both
-    select the same commits, even if a further commit is a target.
+    They are selected from all stored commits with the same algorithm that a verifier applies to the bundle's commits.
+    Both therefore select the same commits, even if an additional commit is one of the targets.
     """
     commits = [record.record for record in record_set.state.list_by_kind("commit")]
     for previous, epoch in pairwise(record_set.epochs.values()):

@@ -1,8 +1,8 @@
-"""Verifies a bundle offline for `comity verify`, judges its votes again, and collects the facts of the report.
+"""Verifies a bundle offline for `comity verify`, re-evaluates its votes, and collects the results in a report.
 
-A stranger needs only the bundle and the roots.
-There are two levels. `signed`: every signature, chain, certificate and content rule checks. `re-judged`: in addition,
-every vote that the targets rest on was judged again from the bundle, with the same result to the byte.
+A third party needs only the bundle and the roots. There are two verification levels. `signed` means that every
+signature, chain, certificate, and content rule is valid. `re-judged` means that, in addition, every vote that the
+targets depend on was re-evaluated from the bundle with a byte-identical result.
 
 Spec: docs/spec/bundle.md section 3.
 """
@@ -67,22 +67,24 @@ from comity.protocol.serialization.verified import (
 )
 
 OnProgress: TypeAlias = Callable[[str, int, int], object]
-"""Receives progress: the name of the stage, how many of its steps are done, and how many there are."""
+"""A progress callback, which receives the name of the stage, the number of completed steps, and the total number of
+steps.
+"""
 
 
 _Records: TypeAlias = dict[bytes, AnyRecord]
 _Epochs: TypeAlias = dict[bytes, EpochState]
 _EvaluationCache: TypeAlias = dict[tuple[object, ...], tuple[EvaluationContext, Evaluation, Vote]]
-"""The cases that were judged already. Several members vote on the same case, which is judged only once."""
+"""The evaluations that are already computed. Several members vote on the same context, which is evaluated only once."""
 
 
 @dataclass(frozen=True, slots=True)
 class MembershipChange:
-    """The difference between the members of an epoch and those of the epoch before it.
+    """The changes in membership between an epoch and the previous epoch.
 
     Attributes:
-        drafted: when the epoch was drafted, in seconds since 1970.
-        new_keys: the members that stayed and have other keys.
+        drafted: the time when the epoch was drafted, in Unix seconds.
+        new_keys: the continuing members whose keys changed.
     """
 
     epoch: int
@@ -94,17 +96,19 @@ class MembershipChange:
 
 @dataclass(frozen=True, slots=True)
 class BundleReport:
-    """The result of the verification of a bundle.
+    """The result of verifying a bundle.
 
     Attributes:
-        why_not_rejudged: the reason for the level `signed`; empty for `re-judged`.
-        cosigned: whether the targets are included in checkpoints that a quorum cosigned. Never in this version.
-        kinds: how many records of each kind.
-        targets: a description of each target: kind, asset, partition, outcome, and the epoch of its decision.
-        members_changed: the epochs after the one that the roots pin, if they changed the members or their keys.
-        crossed_into: assets that are also made from data of another coalition, on their writer's word.
-        vouched: what the quorums of recognised coalitions have vouched for. Empty at the level `signed`.
-        notes: facts that are not errors, but that a reader may want to ask the coalition about.
+        why_not_rejudged: the reason why the level is only `signed`. Empty if the level is `re-judged`.
+        kinds: the number of records of each kind.
+        targets: a description of each target record, including its kind, asset, partition, outcome, and the epoch of
+            its decision.
+        cosigned: whether the targets are included in checkpoints that a quorum cosigned. Always false in this version.
+        notes: observations that aren't errors, but that a reader may want to ask the coalition about.
+        members_changed: the changes to members or their keys in epochs after the epoch that the roots pin.
+        crossed_into: assets that, according to their writer's unconfirmed claim, are also derived from another
+            coalition's data.
+        vouched: the inputs that quorums of recognized coalitions vouched for. Empty if the level is `signed`.
     """
 
     level: Literal["signed", "re-judged"]
@@ -128,16 +132,18 @@ def verify_bundle(
     engines: Mapping[bytes, Edition],
     progress: OnProgress = lambda _stage, _done, _total: None,
 ) -> BundleReport:
-    """Verify a bundle under trusted roots. It must hold exactly the records that its targets depend on.
+    """Verify a bundle against trusted roots. The bundle must contain exactly the records that its targets need.
 
     Args:
-        engines: the engines that can judge again. Only a vote by another engine lowers the level to `signed`.
-        progress: called as the verification goes on, for display only.
+        engines: the engines that are available for re-evaluating votes. The level drops to `signed` only if a vote used
+            some other engine.
+        progress: a callback for displaying progress.
 
     Raises:
-        DecodeError: the data is not a bundle.
-        VerificationError: the chain lacks the epoch that the roots pin, a record is missing, surplus or invalid, two
-            versions share a generation of a partition, or a known engine does not reproduce a vote.
+        `DecodeError`: if the data is not a bundle.
+        `VerificationError`: if the epoch chain doesn't include the epoch that the roots pin; if a record is missing,
+            unneeded, or invalid; if two versions of a partition have the same generation; or if a known engine doesn't
+            reproduce a vote.
     """
     bundle = decode_bundle(data)
     epochs = _verify_epochs_against_roots(bundle, roots)
@@ -145,7 +151,8 @@ def verify_bundle(
     record_set = _verify_records(bundle, epochs.values())
     records = _require_exact_dependencies(bundle, record_set, epochs)
     _require_compilable_rules(records, epochs)
-    # The targets, and the votes, permits, starts and inputs behind them. Another record's flaw may explain a refusal.
+    # Validate only the targets and the votes, permits, start records, and inputs that they depend on. Any other record
+    # may be invalid, which can be the reason for a refusal.
     must_be_valid = _collect_ids_to_validate(bundle.targets, records)
     certificates = PermitCheckCache(records)
     for done, record_id in enumerate(sorted(must_be_valid)):
@@ -180,7 +187,7 @@ def verify_bundle(
 def _describe_target_code(
     targets: Iterable[bytes], records: _Records, record_set: RecordSet, epochs: _Epochs
 ) -> dict[bytes, dict[str, str]]:
-    """For each target that is a version with a code digest: that digest, and the authors and reviewers who counted."""
+    """Return the code digest and the valid authors and reviewers for each target version that has a code digest."""
     descriptions: dict[bytes, dict[str, str]] = {}
     by_permit: dict[bytes, list[ValidCodeStatements]] = {}
     for version in filter_by_body_type(MaterializationRecord, map(records.get, targets)):
@@ -210,9 +217,9 @@ def _describe_target_code(
 
 
 def find_common_code_statements(contexts: Iterable[EvaluationContext]) -> list[ValidCodeStatements]:
-    """For each class: the statements about its code that count in every one of these cases.
+    """Return, for each partition group, the authorship and review statements that are valid in all `contexts`.
 
-    The cases of one ask can differ, because a voter may know that a statement was withdrawn.
+    Voters' contexts for the same vote request can differ, because one voter may know that a statement was withdrawn.
     """
     distinct_contexts = {
         (context.vote_request.id, *(record.id for record in context.candidates)): context
@@ -235,7 +242,7 @@ def _find_vouched_origins(
     records: Mapping[bytes, AnyRecord],
     record_set: RecordSet,
 ) -> list[tuple[bytes, VouchedOrigins]]:
-    """The vouchers under which data crossed into these versions, each with the id of the version's intent."""
+    """Return the vouched cross-coalition inputs of the given versions, each with the ID of the version's intent."""
     vouched: list[tuple[bytes, VouchedOrigins]] = []
 
     @cache
@@ -269,7 +276,7 @@ def _find_unvouched_assets(
     records: Mapping[bytes, AnyRecord],
     vouched: Iterable[tuple[bytes, VouchedOrigins]],
 ) -> set[str]:
-    """The assets of these versions that are made from another coalition's data without a voucher."""
+    """Return the assets among `versions` that are derived from another coalition's data without a voucher."""
     outputs = {(version.body.intent, version.body.asset) for version in versions}
     vouched_origins: dict[tuple[bytes, str], set[bytes]] = {}
     for intent_id, vouched_input in vouched:
@@ -298,9 +305,9 @@ def _iter_membership_changes(epochs: Iterable[EpochState], pinned: int) -> Itera
 
 
 def _iter_late_permit_notes(records: Iterable[AnyRecord], epochs: _Epochs) -> Iterator[str]:
-    """Notes on permits that were given more than `LEASE_S` after the next epoch was drafted.
+    """Yield notes about permits that were issued more than `LEASE_S` seconds after the next epoch was drafted.
 
-    Either the members signed the next epoch slowly, or somebody used old keys.
+    Such a permit means either that the members were slow to sign the next epoch, or that someone used old keys.
     """
     by_number = {state.number: state for state in epochs.values()}
     late: dict[int, list[int]] = {}
@@ -317,7 +324,7 @@ def _iter_late_permit_notes(records: Iterable[AnyRecord], epochs: _Epochs) -> It
 
 
 def _verify_epochs_against_roots(bundle: Bundle, roots: Roots) -> _Epochs:
-    """The epochs of the bundle, by id. Their chain must contain the epoch that the roots pin."""
+    """Verify that the bundle's epoch chain includes the epoch that the roots pin, and return the epochs by ID."""
     if bundle.epochs[0].id != bundle.coalition or bundle.coalition != roots.coalition:
         raise VerificationError(
             "roots_other", "the bundle and the roots file belong to different coalitions", bundle.coalition
@@ -345,11 +352,14 @@ def _verify_bundle_epochs(bundle: Bundle) -> tuple[EpochState, ...]:
 
 
 def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> RecordSet:
-    """Verify all records under the epochs' keys. Raise if one is rejected, or lacks the record that names its key."""
+    """Verify all of a bundle's records against the epochs' keys, and return them as a record set.
+
+    Raise `VerificationError` if a record is rejected, or if the certificate or credential for its key is missing.
+    """
     record_set = RecordSet({b"": max(Edition)}, examines=False)
     for state in epochs:
         record_set.adopt_epoch(state.verified.record, commits=state.commits)
-    # Records that vouch for keys come first, so that no record has to wait for its authority.
+    # Add certificates and credentials first, so that no record has to wait for the record that authorizes its key.
     authorities = [
         record for record in bundle.records if record.header.kind in ("node_certificate", "credential")
     ]
@@ -370,7 +380,7 @@ def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> RecordSet:
 
 
 def _require_exact_dependencies(bundle: Bundle, record_set: RecordSet, epochs: _Epochs) -> _Records:
-    """The records that the targets depend on. The bundle must hold exactly these."""
+    """Return the records that the bundle's targets depend on, and require the bundle to contain exactly those."""
     records = collect_bundle_records(bundle.targets, record_set)
     commit_ids = {commit.id for state in epochs.values() for commit in state.commits}
     records |= {commit.id: commit for commit in map(record_set.peek, commit_ids) if commit is not None}
@@ -388,9 +398,9 @@ def _require_exact_dependencies(bundle: Bundle, record_set: RecordSet, epochs: _
 
 
 def _require_compilable_rules(records: _Records, epochs: _Epochs) -> None:
-    """Require that the rules of owners and of the epochs' policies compile.
+    """Require that the Cedar rules in owner policies and in the epochs' policies compile.
 
-    This runs after the closure, so that no time is spent on records that do not belong to the bundle.
+    This runs after the dependency check, so that no time is spent on records that don't belong in the bundle.
     """
     epoch_policies = {digest for state in epochs.values() for digest in state.body.policies}
     for record_id in sorted(records):
@@ -404,10 +414,10 @@ def _require_compilable_rules(records: _Records, epochs: _Epochs) -> None:
 
 
 def _collect_ids_to_validate(targets: Iterable[bytes], records: _Records) -> frozenset[bytes]:
-    """The records that the targets rest on. These have to be valid themselves.
+    """Return the IDs of the targets and of the votes, permits, start records, and inputs that support them.
 
-    Records that an ask relied on, or that a vote counted against it, may be invalid. This can be the reason why a
-    target is a refusal.
+    These records must be valid. Other records that a vote request listed, or that a vote counted against the request,
+    may be invalid, which can be the reason why a target is a refusal.
     """
     must_be_valid: set[bytes] = set()
     pending = list(targets)
@@ -435,7 +445,7 @@ def _list_supporting_ids(record: AnyRecord, records: _Records) -> tuple[bytes, .
 
 
 def _list_permit_inputs(permit: Permit, records: _Records) -> tuple[bytes, ...]:
-    """The inputs of the classes that a permit claims, if its ask relied on them."""
+    """Return the input IDs of the partition groups that a permit allows, if its vote request depended on them."""
     intent, vote_request = records[permit.intent].body, records[permit.ask].body
     if not isinstance(intent, Intent) or not isinstance(vote_request, VoteRequest):
         return ()
@@ -453,10 +463,11 @@ def _raise_if_problem(problem: Finding | None, record: AnyRecord) -> None:
 def _require_record_justified(
     record: AnyRecord, records: _Records, epochs: _Epochs, certificates: PermitCheckCache
 ) -> None:
-    """Raise a `VerificationError` unless the records behind a record justify it. Kinds not named here always pass.
+    """Raise `VerificationError` unless a record is justified by the records that it depends on.
 
-    A permit or refusal needs a quorum's supporting votes on the requester's ask. A start needs its member's unexpired
-    permit for that intent. An actuation (an output's record) must keep to a valid permit, and have promoted inputs.
+    A permit or refusal needs a quorum of supporting votes on the requester's vote request. A start record needs an
+    unexpired permit for the same member and intent. A materialization record must comply with a valid permit, and its
+    inputs must be committed. Records of other kinds always pass.
     """
     body = record.body
     match body:
@@ -531,7 +542,10 @@ def _check_materialization(
 
 
 def _require_unique_versions(records: _Records, must_be_valid: frozenset[bytes]) -> None:
-    """Require that no slot has two promoted actuations. Two would contradict each other, and neither is lineage."""
+    """Require that no two committed materialization records have the same asset, partition, and generation.
+
+    Two such records would contradict each other, and neither would be valid lineage.
+    """
     slots: dict[VersionSlot, bytes] = {}
     for record_id in sorted(must_be_valid):
         slot = get_version_slot(records[record_id])
@@ -552,9 +566,10 @@ def _reevaluate_votes(
     engines: Mapping[bytes, Edition],
     progress: OnProgress,
 ) -> tuple[int, str]:
-    """Judge again the votes that the targets rest on. Raise a `VerificationError` if a vote is not reproduced.
+    """Re-evaluate the votes that the targets depend on, and raise `VerificationError` if a result differs.
 
-    The first vote by an unknown engine ends the check without an error. Returns the number judged, and why it stopped.
+    The check stops, without an error, at the first vote that used an unknown engine. Return the number of votes that
+    were re-evaluated and the reason for stopping, which is empty if all votes were checked.
     """
     compiled: dict[tuple[bytes, bytes], Governance] = {}
     evaluation_cache: _EvaluationCache = {}
@@ -579,7 +594,7 @@ def _reevaluate_votes(
 def build_vote_context(
     vote: VerifiedRecord[Vote], records: Mapping[bytes, AnyRecord], governance: Governance
 ) -> EvaluationContext:
-    """The case that a vote was cast on, from the records of a bundle."""
+    """Rebuild the evaluation context in which a vote was cast, from the records of a bundle."""
     vote_request, intent = (
         records[vote.body.ask].as_type(VoteRequest),
         records[vote.body.intent].as_type(Intent),
@@ -602,11 +617,14 @@ def build_vote_context(
 def read_bundle_without_roots(
     data: bytes, edition: Edition = Edition.FOURTH
 ) -> tuple[_Records, dict[bytes, Governance]]:
-    """The records of a bundle that is trusted by other means, and its epochs' governance by the rules of `edition`.
+    """Read a bundle that is already trusted, and return its records and each epoch's compiled governance.
+
+    The governance is compiled under the rules of `edition`. This function doesn't compare roots, check permits against
+    their votes, or re-evaluate votes.
 
     Raises:
-        DecodeError, VerificationError: an epoch or record is malformed, missing, surplus or does not verify. No roots
-            are compared, no permit is checked against its votes, and no vote is judged again.
+        `DecodeError`, `VerificationError`: if an epoch or record is malformed, missing, unneeded, or fails
+            verification.
     """
     bundle = decode_bundle(data)
     epochs = {state.id: state for state in _verify_bundle_epochs(bundle)}
@@ -623,7 +641,7 @@ def read_bundle_without_roots(
 def _reevaluate_vote(
     vote: VerifiedRecord[Vote], records: _Records, governance: Governance, evaluation_cache: _EvaluationCache
 ) -> None:
-    """Judge the case of a vote again, and raise a `VerificationError` unless the vote states that judgement."""
+    """Re-evaluate one vote, and raise `VerificationError` unless the signed vote matches the result."""
     body = vote.body
     if not isinstance(records[body.intent].body, Intent) or not isinstance(
         records[body.ask].body, VoteRequest
@@ -641,7 +659,8 @@ def _reevaluate_vote(
     context, evaluation, expected = evaluation_cache[key]
     if encode(msgspec.structs.replace(expected, salt=body.salt)) == vote.record.body_bytes:
         return
-    # The vote may still be right, for example with a field that is not known here.
+    # The vote may still be correct even though its bytes differ, for example if it has a field that this version
+    # doesn't know.
     differing_fields = list_differing_vote_fields(context, evaluation, vote)
     if differing_fields:
         raise VerificationError(
@@ -654,7 +673,7 @@ def _reevaluate_vote(
 def list_differing_vote_fields(
     context: EvaluationContext, evaluation: Evaluation, vote: VerifiedRecord[Vote]
 ) -> tuple[str, ...]:
-    """The fields in which a signed vote differs from a judgement of its case, to the byte."""
+    """Return the names of the fields in which a signed vote is not byte-identical to the given evaluation."""
     body = build_vote_body(context, evaluation)
     return tuple(
         name

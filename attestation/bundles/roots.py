@@ -1,8 +1,8 @@
-"""Reads and writes `roots.toml` for `comity verify --roots`, and computes and compares its fingerprint.
+"""Reads and writes `roots.toml` for `comity verify --roots`, and computes and checks its fingerprint.
 
-The file pins the coalition and the newest epoch that a verifier trusts.
-The verifier gets this file through another channel than the bundle. People compare its fingerprint. A bundle can
-replace the file only for a verifier that knows the fingerprint.
+The file pins the coalition and the newest epoch that a verifier trusts. The verifier must get the file through a
+different channel than the bundle, and people compare its fingerprint. A bundle can stand in for the file only if the
+verifier already knows the fingerprint.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ from comity.protocol.serialization.toml_values import (
 
 FINGERPRINT_DIGITS: Final = 64
 FINGERPRINT_DIGITS_MIN: Final = 32
-"""The least that people compare: 128 bits. An attacker could find other roots with a shorter beginning by trying."""
+"""The shortest fingerprint prefix that people may compare, which is 128 bits. With a shorter prefix, an attacker could
+find matching roots by brute force.
+"""
 _HEX: Final = frozenset("0123456789abcdef")
 _FILE_HEADER: Final = """\
 # Roots of a Comity coalition, for `comity verify --roots`.
@@ -38,13 +40,15 @@ _FILE_HEADER: Final = """\
 
 
 class Roots(CanonicalStruct, frozen=True):
-    """A coalition, and the newest of its epochs that the reader trusts.
+    """The identity of a coalition, and the newest of its epochs that a verifier trusts.
 
     Attributes:
-        coalition: id of the genesis epoch record.
-        epoch_number, epoch: number and id of the pinned epoch record.
-        name: what people call the coalition. It identifies nothing.
-        made: when the pinned epoch was drafted, in whole seconds since 1970: all members write the same roots.
+        coalition: the ID of the first (genesis) epoch record.
+        epoch_number: the number of the pinned epoch.
+        epoch: the ID of the pinned epoch record.
+        name: the coalition's display name, which is not an identifier.
+        made: the time when the pinned epoch was drafted, in Unix seconds. Using this time means that all members write
+            identical roots.
     """
 
     coalition: Annotated[
@@ -60,23 +64,27 @@ class Roots(CanonicalStruct, frozen=True):
 
 
 def compute_roots_fingerprint(roots: Roots) -> bytes:
-    """SHA-256 over the canonical encoding. People compare it."""
+    """Return the fingerprint that people compare for a coalition's roots: the SHA-256 of their canonical encoding."""
     return sha256(encode(roots))
 
 
 def build_roots(epochs: Sequence[SignedRecord], number: int) -> Roots:
-    """The roots that pin one epoch of a chain. Nothing is verified. Raises: DecodeError: the record is no epoch."""
+    """Build the roots that pin the epoch at index `number` of a chain, without verifying anything.
+
+    Raises:
+        `DecodeError`: if that record is not an epoch.
+    """
     pinned = epochs[number]
     body = decode_body(pinned, Epoch)
     return Roots(epochs[0].id, pinned.header.number, pinned.id, body.coalition_name, body.started)
 
 
 def require_fingerprint(expected: str, roots: Roots, source: str = "roots.toml") -> None:
-    """Compare roots with the fingerprint that somebody was told. Spaces and capital letters do not matter.
+    """Check that `roots` match a fingerprint that the user provided, ignoring whitespace and letter case.
 
     Raises:
-        ConfigError: the text is not a fingerprint, or too short a part of one.
-        VerificationError: `roots_other`: the fingerprint is that of other roots.
+        `ConfigError`: if `expected` is not a fingerprint or is too short a prefix of a fingerprint.
+        `VerificationError`: with the reason `roots_other`, if the fingerprint doesn't match.
     """
     digits = "".join(expected.split()).lower()
     if not FINGERPRINT_DIGITS_MIN <= len(digits) <= FINGERPRINT_DIGITS or not _HEX.issuperset(digits):
@@ -93,12 +101,12 @@ def require_fingerprint(expected: str, roots: Roots, source: str = "roots.toml")
 
 
 def parse_roots(text: str | bytes, source: str = "roots.toml") -> Roots:
-    """Read a roots file. `source` names it in errors.
+    """Parse a roots file. `source` is the name to show in error messages.
 
     Raises:
-        ConfigError: longer than `ROOTS_BYTES_MAX`, not TOML, a key is missing or unknown, or a value is not
-            what it has to be; the message names line and key. Or the genesis is pinned under another id than the
-            coalition.
+        `ConfigError`: if the text is longer than `ROOTS_BYTES_MAX` or isn't TOML, if a key is missing or unknown, if a
+            value is invalid, or if epoch 0 is pinned with an ID other than the coalition's. The message reports the
+            line and key.
     """
     try:
         document = parse_toml(_decode_if_utf16(text), ROOTS_BYTES_MAX, source)
@@ -116,7 +124,7 @@ def parse_roots(text: str | bytes, source: str = "roots.toml") -> Roots:
 
 
 def _decode_if_utf16(text: str | bytes) -> str | bytes:
-    """Decode a file that `>` of Windows PowerShell wrote. Return any other text unchanged."""
+    """Decode UTF-16 bytes, as written by `>` in Windows PowerShell, and return any other input unchanged."""
     if isinstance(text, str):
         return text
     try:
@@ -126,7 +134,7 @@ def _decode_if_utf16(text: str | bytes) -> str | bytes:
 
 
 def format_roots(roots: Roots) -> str:
-    """The text of a roots file, from which `parse_roots` reads the same."""
+    """Format roots as the text of a `roots.toml` file that `parse_roots` can read back."""
     return (
         f"{_FILE_HEADER}"
         f"# Fingerprint: {compute_roots_fingerprint(roots).hex()}\n\n"

@@ -1,4 +1,4 @@
-"""From an ask with its evidence to a vote, and from votes to a decision.
+"""Evaluates a vote request and its evidence to produce a vote, and tallies votes into a decision.
 
-Begin with `judge`; `tally` counts the votes.
+Start with `attestation/evaluation/evaluator.py`. `attestation/evaluation/tally.py` counts the votes.
 """

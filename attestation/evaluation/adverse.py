@@ -1,12 +1,11 @@
-"""Applies revocations, suspensions, failed checks and other adverse records to an ask, and decides who may revoke.
+"""Applies adverse records, such as revocations, suspensions, and failed checks, to a vote request.
 
-An adverse record counts against an ask as soon as a voter holds it.
-An adverse record counts only if its author is entitled to it for that subject. So one liar's invented failure
-blocks nobody.
+An adverse record counts against a vote request as soon as a voter has it, but only if its author is entitled to issue
+it for that subject. One dishonest member therefore can't block others by inventing a failure.
 
-- The issuer of a credential, or the holder that delegated it, can revoke it.
-- The writer, an owner, or an observer that policy names can report a failed check.
-- A proof of misbehaviour, or a newer epoch of a recognised coalition, needs no trust in its author.
+- A credential can be revoked by its issuer or by the holder that delegated it.
+- A failed check can be reported by the writer, an owner, or an observer that the policy lists.
+- A proof of misbehavior, or a newer epoch of a recognized coalition, requires no trust in its author.
 
 Spec: docs/spec/decision.md section 3.
 """
@@ -64,23 +63,26 @@ _LAPSING_KINDS: Final = list_kinds_with_trait("lapses")
 _REVOCABLE_KINDS: Final = list_kinds_with_trait("revocable")
 
 ANCESTOR_FAILED: Final = "ancestor_failed"
-"""Claim of a report that marks an actuation, because an input of it was found wrong later."""
+"""The claim of a report that taints a version because one of its inputs was later invalidated."""
 OUT_OF_DATE: Final = "out_of_date"
-"""A withdrawal has reached a version: the check of its failed verification, the `cause` of a mark, and the finding."""
+"""The code for a version that is affected by a withdrawal of consent. It is used as the check in the version's failed
+verification, as the `cause` in a taint report, and as the code of the resulting finding.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class AdverseEffects:
-    """The effect of the adverse records that count.
+    """The combined effect of the valid adverse records, such as revocations, on one vote request.
 
     Attributes:
-        ids: the records, sorted; the vote names them.
-        struck: records that no longer count, with the code that says why.
-        against: findings by the id that they concern: the intent or one of its inputs.
-        added: records that take the place of others that were named.
-        overflows: the adverse records that count reach the number that a vote can name. The ask is refused.
-        marked: intents of earlier work whose authority was taken back later, and actuations with an input that was
-            found wrong later. The earlier work remains valid.
+        ids: the sorted IDs of the adverse records, which the vote lists.
+        voided: the records that are no longer valid, each mapped to a reason code.
+        findings_by_id: the findings against the intent or one of its inputs, keyed by that record's ID.
+        replacements: records that supersede records that the vote request listed.
+        overflows: whether the number of valid adverse records has reached the maximum that a vote can list. If so, the
+            request is refused.
+        tainted: the intents of earlier work whose authority was later revoked, and the materialization records that
+            have an input that was later invalidated. The earlier work remains valid.
     """
 
     ids: tuple[bytes, ...] = ()
@@ -100,12 +102,12 @@ NO_ADVERSE_EFFECTS = AdverseEffects()
 
 
 def is_out_of_date(adverse: AdverseEffects, version: bytes) -> bool:
-    """Whether a version was made under a list that has since excluded somebody, or from such a version."""
+    """Check whether a version, or one of its ancestors, was built with a filter list that has since excluded someone."""
     return any(finding.cause.code == OUT_OF_DATE for finding in adverse.findings_by_id.get(version, ()))
 
 
 def is_out_of_date_report(body: object) -> bool:
-    """Whether the body of a report names a withdrawal as its cause."""
+    """Check whether a report's body gives a withdrawal of consent as its cause."""
     if isinstance(body, Observation):
         return body.claim == ANCESTOR_FAILED and body.parameters.get("cause") == OUT_OF_DATE
     return isinstance(body, Verification) and [check.code for check in body.checks] == [OUT_OF_DATE]
@@ -114,10 +116,11 @@ def is_out_of_date_report(body: object) -> bool:
 def collect_relevant_ids(
     records: Iterable[AnyRecord], intent: AnyRecord, vote_request: AnyRecord | None
 ) -> frozenset[bytes]:
-    """The ids that an adverse record must name to concern an ask.
+    """Return the record IDs that an adverse record must be about in order to affect a vote request.
 
-    They are the ids of the records that the ask relies on, of the intent and of the ask. The authorities over the
-    keys of intent and ask are included, too, and those of relied records that stop counting with their authority.
+    These are the IDs of the vote request, its intent, and the records that it depends on. They also include the
+    certificates and credentials that authorize the intent, the vote request, and any dependency that becomes invalid
+    when its authority is revoked.
     """
     relevant_ids = {record.id for record in records}
     authorities = {
@@ -135,7 +138,7 @@ def collect_relevant_ids(
 
 @dataclass(slots=True)
 class _EffectCollector:
-    """The effects of adverse records, collected one record after the other."""
+    """A mutable accumulator for the effects of adverse records, which are applied one at a time."""
 
     ids: list[bytes] = field(default_factory=list[bytes])
     voided: dict[bytes, str] = field(default_factory=dict[bytes, str])
@@ -147,10 +150,11 @@ class _EffectCollector:
 def collect_input_authorities(
     dependency_records: Mapping[bytes, AnyRecord], find: Callable[[bytes], AnyRecord | None]
 ) -> dict[bytes, dict[bytes, AnyRecord]]:
-    """The authorities of each intent that is relied on, by the id of the intent.
+    """Return the certificates and credentials behind each intent in `dependency_records`, keyed by intent ID.
 
-    They are the certificate over its key, its credential and the credentials above, if they are held. The inputs were
-    made under these authorities. If one of the authorities is taken back, the inputs are marked.
+    For each intent, the result contains the certificate for its signing key, its credential, and that credential's
+    ancestors, if they can be found. The step's inputs were written under these authorities, so revoking any of them
+    taints the inputs.
     """
     by_intent: dict[bytes, dict[bytes, AnyRecord]] = {}
     for record in filter_by_body_type(Intent, dependency_records.values()):
@@ -173,23 +177,25 @@ def evaluate_adverse_records(
     reporting_rights: ReportingRights,
     now: int | None = None,
 ) -> AdverseEffects:
-    """Sort out which candidates count, and what they do.
+    """Determine which adverse records apply to an intent, and return their combined effect.
 
-    Revocations, running suspensions and conflicting records *strike* a record, which then no longer counts.
-    Credentials, tickets, observations and evidence under a struck authority are struck, too. An entitled report refuses
-    a version or the intent. Earlier work whose authority or input fell is only *marked*.
+    A revocation, an active suspension, or a conflicting record *voids* a record, which is then ignored. Credentials,
+    tickets, observations, and evidence under a voided authority are also voided. A failure report from an entitled
+    author refuses a version or the intent. Earlier work whose authority was revoked, or whose input was invalidated, is
+    only *tainted*.
 
     Args:
-        candidates: adverse records, rivals and successors that the voter holds, and what takes them back.
-        known: further records by id (authorities that the ask need not name).
-        now: the time to judge at if there is no ask.
+        candidates: the adverse, conflicting, and superseding records that the voter has, plus any records that revoke
+            them.
+        known: additional records by ID, namely authorities that the vote request doesn't have to list.
+        now: the time to evaluate at if there is no vote request.
     """
     records_by_id = {**known, **dependency_records, intent.id: intent}
     if vote_request is not None:
         records_by_id[vote_request.id] = vote_request
     relevant_ids = collect_relevant_ids(dependency_records.values(), intent, vote_request)
-    # Reports about other records have no effect. A member that voted for a permit could otherwise fill later votes
-    # with reports about its own vote.
+    # Ignore reports about any other records. Otherwise, a member that voted for a permit could fill later votes with
+    # reports about its own vote.
     reportable_ids = {
         i for i, r in dependency_records.items() if isinstance(r.body, MaterializationRecord | Observation)
     } | {intent.id}
@@ -199,19 +205,20 @@ def evaluate_adverse_records(
         filter_by_body_type(Voucher, dependency_records.values()),
     )
     input_authorities = collect_input_authorities(dependency_records, records_by_id.get)
-    # The relied records are compared with each other, too: anyone who judges again sees the same pairs.
+    # Also compare the dependency records with each other, so that anyone who re-evaluates the vote sees the same pairs.
     all_records = {**{r.id: r for r in candidates}, **dependency_records}
     t = vote_request.body.t if vote_request is not None else now
     withdrawn = _find_withdrawn_reports(all_records, dependency_records, reporting_rights.links, t)
     ordered = [all_records[i] for i in sorted(all_records) if i not in withdrawn]
     voided_ids: frozenset[bytes] = frozenset()
-    # Reports come last: a report has no effect if it was struck, or rests on an authority that was struck.
+    # Process reports last, because a report has no effect if it or its authority has been voided.
     for reporting in (False, True):
         for record in ordered:
             if is_report(record) is not reporting or record.id in voided_ids:
                 continue
             if record.id not in dependency_records and len(effects.ids) == ADVERSE_PER_VOTE_MAX:
-                # A record that the vote cannot name has no effect: anyone who judges again sees only named records.
+                # Skip a record that the vote has no room to list, because anyone who re-evaluates the vote sees only
+                # listed records.
                 continue
             if has_body_type(record, MisbehaviorProof):
                 had_effect = _apply_misbehavior_proof(record, dependency_records, vote_request, effects)
@@ -250,12 +257,14 @@ def _find_withdrawn_reports(
     links: Mapping[bytes, AnyRecord],
     t: int | None,
 ) -> frozenset[bytes]:
-    """The reports among the candidates that were taken back, or whose author's authority was taken back.
+    """Return the IDs of the candidate reports that were revoked, or whose author's authority was revoked.
 
-    These reports have no effect and no vote names them. Anyone who judges again needs neither the reports nor the
-    records that took them back. A report that the ask itself names is different: it is struck, and the vote names the
-    record that took it back.
-    The organization, the signing key or a key above it may take a record back. A suspension counts until its end.
+    These reports have no effect and aren't listed in votes, so re-evaluating a vote needs neither the reports nor their
+    revocations. A report that the vote request itself lists is handled differently: it is voided, and the vote lists
+    its revocation.
+
+    A record can be revoked by its organization, its signing key, or a key above that key in the chain. A suspension
+    applies until it expires.
     """
     revocations_by_subject: dict[bytes, list[AnyRecord]] = {}
     for record in all_records.values():
@@ -279,12 +288,19 @@ def _find_withdrawn_reports(
 
 
 def _get_governance_sequence_key(record: AnyRecord) -> object | None:
-    """Only governance records have a number key here, so votes that share a name are not rivals."""
+    """Return the unique kind, author, name, and number of a governance record, or `None` for any other record.
+
+    Other records are excluded so that votes that share a name aren't treated as conflicting.
+    """
     return get_sequence_key(record) if record.record.kind.log == "governance" else None
 
 
 class _ConflictIndex:
-    """The relied records by number, by slot and by name of an owner policy. Each of them admits one valid record."""
+    """An index of a vote request's dependency records, for finding records that conflict with or supersede them.
+
+    Records are indexed by sequence number, by version slot, and by owner policy name. Each key can have only one valid
+    record.
+    """
 
     def __init__(self, relied: Iterable[AnyRecord]) -> None:
         self._by_unique_key: dict[object, list[AnyRecord]] = {}
@@ -297,10 +313,10 @@ class _ConflictIndex:
                 self._policies.setdefault((record.member, record.header.name), []).append(record)
 
     def void_conflicting_records(self, record: AnyRecord, effects: _EffectCollector) -> bool:
-        """Strike relied records that conflict with a record. Returns whether the record had an effect.
+        """Void the dependency records that conflict with `record`, and return whether there were any.
 
-        If two records have the same number or the same slot, both are struck. An owner policy with a higher number
-        strikes the lower one and takes its place.
+        If two records have the same sequence number or version slot, both are voided. An owner policy with a higher
+        number voids and replaces the policy with the lower number.
         """
         had_effect = False
         for key, code in (
@@ -330,12 +346,14 @@ def _apply_to_subjects(
     effects: _EffectCollector,
     t: int | None,
 ) -> bool:
-    """Apply an adverse record to the records that it names, if its author is entitled to it.
+    """Apply an adverse record to each subject that its author is entitled to affect, and return whether any changed.
 
-    A revocation or suspension strikes its subject. A report strikes an observation, marks a version whose input was
-    found wrong, and otherwise refuses its subject. Returns whether the adverse record had an effect.
-    The subject's organization, its signing key and the keys above may revoke it, or suspend it until after t. Its
-    member, a version's owners and policy's observers may report: persons and agents only within their credential.
+    A revocation or suspension voids its subject. A failure report voids an observation, taints a version whose input
+    was invalidated, and refuses any other subject.
+
+    A subject can be revoked, or suspended until after `t`, by its organization, its signing key, or a key above that
+    key in the chain. A failure can be reported by the subject's member, a version's owners, or the policy's observers.
+    People and agents can report only within the scope of their credential.
     """
     had_effect = False
     for subject in record.header.subject:
@@ -343,14 +361,15 @@ def _apply_to_subjects(
         if subject not in relevant_ids or target is None:
             continue
         if record.header.kind in REVOKING_KINDS:
-            # A repeated revocation has no effect, so nobody can make a decision overflow by repeating it.
+            # A repeated revocation has no effect, so nobody can overflow a vote's list of adverse records by repeating
+            # it.
             code = "revoked" if record.header.kind == "revocation" else "suspended"
             is_new = effects.voided.get(subject) not in (code, "revoked")
             if is_new and is_effective_revocation(record, target, records_by_id, t):
                 effects.voided[subject] = code
                 had_effect = True
         elif record.header.outcome is not None and may_report(record, target, reporting_rights):
-            # A repeated report on an observation and a repeated mark have no effect, for the same reason.
+            # For the same reason, a repeated report on an observation and a repeated taint report have no effect.
             if isinstance(target.body, Observation):
                 had_effect = had_effect or subject not in effects.voided
                 effects.voided.setdefault(subject, record.header.outcome)
@@ -379,7 +398,7 @@ def _apply_to_subjects(
 
 
 def _get_failed_check_parameter(report: AnyRecord) -> dict[str, Parameter]:
-    """The check that a report names as its source, if it names one. If it names several, the first."""
+    """Return a `check` parameter with the first check that a failure report names, or an empty dict if it names none."""
     name: object = None
     if isinstance(report.body, Verification) and report.body.checks:
         name = report.body.checks[0].code
@@ -389,7 +408,7 @@ def _get_failed_check_parameter(report: AnyRecord) -> dict[str, Parameter]:
 
 
 def is_taint_report(report: AnyRecord, target: AnyRecord) -> bool:
-    """Whether a report only marks an actuation, because an input of the actuation was found wrong later."""
+    """Check whether a report only taints a version because one of the version's inputs was later invalidated."""
     is_ancestor_failure = isinstance(report.body, Observation) and report.body.claim == ANCESTOR_FAILED
     return is_ancestor_failure and isinstance(target.body, MaterializationRecord)
 
@@ -401,9 +420,10 @@ def _taint_affected_intents(
     effects: _EffectCollector,
     t: int | None,
 ) -> bool:
-    """Mark the intents whose authority this record takes back. Returns whether an intent was newly marked.
+    """Taint the intents whose certificate or credential `record` revokes, and return whether any is newly tainted.
 
-    A revocation counts, or a suspension that runs at t, by the authority's organization, signer, or a key above that.
+    The record must be a revocation, or a suspension that is active at `t`. It must come from the authority's
+    organization, its signer, or a key above that signer in the chain.
     """
     subjects = frozenset(record.header.subject)
     newly_tainted = {
@@ -425,13 +445,13 @@ def _apply_misbehavior_proof(
     vote_request: VerifiedRecord[VoteRequest] | None,
     effects: _EffectCollector,
 ) -> bool:
-    """Apply a proof of misbehaviour to the records that it shows. Returns whether the proof had an effect.
+    """Apply a proof of misbehavior to the two records that it contains, and return whether it had an effect.
 
-    The proof was verified together with both records, so it needs no trust in its author. If several proofs show the
-    same thing, the first has the effect.
+    The proof was verified together with both records, so its author doesn't need to be trusted. If several proofs show
+    the same contradiction, only the first has an effect.
 
-    Two contradicting votes have no effect here: certificates that carry them stay valid. The two votes count against
-    the member that cast them, and are looked at before the work begins (docs/spec/decision.md section 7).
+    Two contradictory votes have no effect here, and decisions that include them remain valid. Those votes count against
+    the member that cast them, and are checked before the work begins (docs/spec/decision.md section 7).
     """
     had_effect = False
     for subject in proof.header.subject:
@@ -459,9 +479,10 @@ def _void_superseded_vouchers(
     effects: _EffectCollector,
     t: int | None,
 ) -> bool:
-    """Strike the vouchers from before an epoch of their coalition. Returns whether one was newly struck.
+    """Void the vouchers whose epoch has been replaced by `later`, and return whether any was newly voided.
 
-    Only the verified, direct successor of a voucher's epoch counts. It must have begun at t, unless t is None.
+    `later` must be the verified direct successor of the voucher's epoch, and must have started by `t` unless `t` is
+    `None`.
     """
     superseded = [
         voucher.id
@@ -480,10 +501,10 @@ def _refuse_second_run(
     dependency_records: Mapping[bytes, AnyRecord],
     effects: _EffectCollector,
 ) -> bool:
-    """Refuse an intent if another run used its launch ticket, which is for one run.
+    """Refuse an intent whose single-use launch ticket was used by another run, and return whether it was refused.
 
-    Returns whether a finding was added. One finding per intent is enough.
-    This applies only if the ticket names no run, and both intents are of one member.
+    This applies only if the ticket doesn't specify a run and both intents belong to the same member. If the intent
+    already has this finding, nothing is added and the result is false.
     """
     ticket = dependency_records.get(get_ticket_id(intent) or b"")
     earlier = effects.findings_by_id.get(intent.id, ())
@@ -499,7 +520,7 @@ def _refuse_second_run(
 def _void_records_under_voided_authorities(
     dependency_records: Iterable[AnyRecord], voided: dict[bytes, str]
 ) -> None:
-    """Strike every record whose authority is struck, down the whole chain of authorities."""
+    """Void every record whose certificate or credential is voided, repeating down the whole chain of authority."""
     records = [r for r in dependency_records if r.authority is not None and r.header.kind in _LAPSING_KINDS]
     for _ in range(CHAIN_MAX + 1):
         newly_voided = [r for r in records if r.id not in voided and r.authority in voided]
@@ -510,14 +531,15 @@ def _void_records_under_voided_authorities(
 
 
 def get_allowed_revokers(target: AnyRecord, links: Mapping[bytes, AnyRecord]) -> frozenset[tuple[str, bytes]]:
-    """The keys that may take a record back, as pairs of member and key id.
+    """Return the (member, key ID) pairs that may revoke or suspend `target`.
 
-    `ORGANIZATION` stands for the organization's own key, and `NODES` for the keys of its nodes.
+    `ORGANIZATION_KEYS` represents the organization keys, and `NODE_KEYS` represents the keys of the organization's
+    nodes.
 
     Args:
-        links: records by id, among them the target's chain.
+        links: records by ID, including the target's chain of credentials.
     """
-    # A member must be able to withdraw a voucher or an offer after its node has got a new key.
+    # A member must still be able to withdraw a voucher or an offer after its node's key has been replaced.
     keys = {ORGANIZATION_KEYS, NODE_KEYS if isinstance(target.body, Voucher | Offer) else target.header.key}
     authority_id = target.authority
     while authority_id is not None and (link := links.get(authority_id)) is not None:
@@ -530,14 +552,15 @@ def get_allowed_revokers(target: AnyRecord, links: Mapping[bytes, AnyRecord]) ->
 def is_effective_revocation(
     record: AnyRecord, target: AnyRecord, records_by_id: Mapping[bytes, AnyRecord], t: int | None
 ) -> bool:
-    """Whether a record revokes another record that it names, or suspends it at t, and is entitled to it.
+    """Check whether `record` revokes `target`, or suspends it at time `t`, and is signed by an entitled key.
 
-    The organization itself is entitled, the key that signed the target, and every key above it in its chain.
-    Any node of the member may take back a voucher or an offer. Nobody can take back votes, permits or versions.
+    The entitled keys are the organization key, the key that signed the target, and every key above that key in its
+    chain. Any of a member's nodes may revoke that member's voucher or offer. Votes, permits, and versions can't be
+    revoked.
 
     Args:
-        everything: records by id, among them the target's chain.
-        t: the time to judge at. If it is None, every suspension counts, whenever it ends.
+        records_by_id: records by ID, including the target's chain of credentials.
+        t: the time to evaluate at. If it is `None`, every suspension applies, regardless of when it expires.
     """
     if record.header.kind not in REVOKING_KINDS or target.header.kind not in _REVOCABLE_KINDS:
         return False

@@ -1,10 +1,10 @@
-"""Decides which approvals count for an intent, and why one does not: expired, out of bounds, or a self-approval.
+"""Determines which approvals are valid for an intent, and why others aren't (expired, out of scope, or self-approved).
 
-An approval is a person's own signature under one intent, bound to what was shown.
-An approval counts if all of these are true:
+An approval is a person's own signature on one intent, bound to the content that the person was shown. It is valid if
+all of the following are true:
 
 - The approver's credential allows it.
-- The approver and the requester are different, and neither of them is in the other's chain of delegation.
+- The approver and the requester are different, and neither is in the other's chain of delegation.
 - The approval was given for this intent.
 
 Spec: docs/spec/decision.md section 2.
@@ -28,9 +28,11 @@ from comity.protocol.bodies.outcome import Cause, OutcomeKind
 from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
 DECLINED: Final = "approval_declined"
-"""The claim of a person who declines to give an approval. It counts neither for nor against the intent."""
+"""The claim with which a person declines to approve an intent. It counts neither for nor against the intent."""
 OWN_INTENT: Final = "own_intent"
-"""The reason why an approval does not count if approver and requester share a subject or a key in their chains."""
+"""The reason code for an approval that is invalid because the approver's and the requester's credential chains share a
+subject or a key.
+"""
 
 
 def evaluate_approvals(
@@ -41,10 +43,11 @@ def evaluate_approvals(
     taxonomy: Taxonomy,
     t: int,
 ) -> tuple[frozenset[str], tuple[Finding, ...]]:
-    """The authority classes whose holders approved an intent, and notes on approvals that do not count.
+    """Return the authority classes whose holders validly approved an intent, and findings about invalid approvals.
 
-    An approval must name this intent, have shown its body, and not have expired. Its signer needs a chain that is valid
-    at t, may `approve` every asset in this realm and purpose, and shares no subject or key with the requester's.
+    A valid approval references this intent, was given after the approver saw the intent's body, and hasn't expired. The
+    approver's credential chain must be valid at `t`, must allow `approve` for every asset in the intent's environment
+    and for its purpose, and must not share a subject or key with the requester's chain.
     """
     classes: set[str] = set()
     notes: dict[str, Finding] = {}
@@ -56,7 +59,7 @@ def evaluate_approvals(
             classes.update(chain.classes)
         else:
             cause = Cause(code="approval_not_counted", parameters={"member": record.member, "reason": chain})
-            # One note per member is enough, however many invalid approvals the member sent.
+            # Report only one finding per member, no matter how many invalid approvals the member sent.
             notes.setdefault(record.member, Finding(OutcomeKind.EXECUTE, cause))
     return frozenset(classes), tuple(notes[member] for member in sorted(notes))
 
@@ -70,10 +73,10 @@ def _validate_approval(
     taxonomy: Taxonomy,
     t: int,
 ) -> CredentialChain | str:
-    """The chain of an approval that counts, or the reason why it does not.
+    """Return the approver's credential chain if an approval is valid, or a reason code if it isn't.
 
-    The chain must be valid at t, may not share a subject or key with the requester's, and must allow `approve` for
-    every asset of the intent, in its realm and for its purpose.
+    The chain must be valid at `t`, must not share a subject or key with the requester's chain, and must allow `approve`
+    for every asset in the intent's environment and for its purpose.
     """
     if record.header.outcome != "approved":
         return "not_an_approval"
@@ -87,7 +90,10 @@ def _validate_approval(
 def get_approval_credential(
     record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent], t: int
 ) -> bytes | str:
-    """The id of the credential under which a person has answered an intent, or why the answer does not count at t."""
+    """Return the ID of the credential under which a person approved or declined an intent.
+
+    If the person's response is not valid for this intent at time `t`, return a reason code as a string instead.
+    """
     if record.role != "subject" or record.authority is None:
         return "not_an_approval"
     if intent.id not in record.header.subject:
@@ -108,10 +114,11 @@ def verify_approver_chain(
     taxonomy: Taxonomy,
     t: int,
 ) -> CredentialChain | Finding | str:
-    """The chain under which a credential's holder may approve an intent at t, or why an approval would not count.
+    """Return the credential's chain if its holder may approve the intent at time `t`, or the reason why not.
 
-    A finding comes from `verify_credential_chain`, or says that a bound of the credential would be exceeded. A text is `OWN_INTENT`.
-    That text means that the two chains share a subject or a key, also among their delegators.
+    The reason is a finding if `verify_credential_chain` rejects the chain or if the intent is outside the credential's
+    scope. It is the string `OWN_INTENT` if the approver's and the requester's chains share a subject or a key,
+    including those of delegators.
     """
     chain = verify_credential_chain(credential, dependency_records, epoch, taxonomy, t)
     if isinstance(chain, Finding):

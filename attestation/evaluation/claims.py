@@ -1,13 +1,14 @@
-"""Reads a decision: which claim of a permit allows an output, and what the claim withholds from it.
+"""Interprets a permit: which of its claims allows an output, and what that claim withholds from the output.
 
-This is the only reading. The judgement and the offline check use it for each input, the node before it records work,
-and `why`, `lineage`, `audit` and the formats for what they tell. It verifies nothing: `lineage.py` checks that a
-version, its start, its permit and its intent belong together.
+This is the only code that interprets claims. Evaluation and offline verification use it for each input, and the node
+uses it before recording work. `comity why`, `comity lineage`, `comity audit`, and the output formats also use it. It
+verifies nothing: `attestation/evaluation/lineage.py` checks that a version, its start record, its permit, and its
+intent belong together.
 
-An intent can have several permits, and an asset can be in several of its classes. So the reading of a version begins
-with the permit that the version names, and looks for the version's own item.
+An intent can have several permits, and an asset can appear in several of an intent's partition groups. A lookup
+therefore starts with the permit that the version references, and searches it for the version's own partition.
 
-Columns have the spelling of records (`protocol/serialization/name_escaping.py`).
+Column names are escaped as they are in records (see `protocol/serialization/name_escaping.py`).
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ from comity.protocol.decision_inputs.column_classes import (
 
 
 class ReadableRecord(Protocol):
-    """A record that was verified: just now, or when it was stored."""
+    """A record that has been verified, either just now or when it was stored."""
 
     @property
     def member(self) -> str: ...
@@ -68,7 +69,10 @@ def list_columns_outside_extent(extent: Extent, columns: Sequence[str]) -> list[
 
 @dataclass(frozen=True, slots=True)
 class PermittedGroup:
-    """A class of an intent, with the claim that permits it. The claim has the mode and the obligations."""
+    """One of an intent's partition groups, paired with the permit claim that allows it.
+
+    The claim contains the outcome kind and the obligations.
+    """
 
     group: PartitionGroup
     claim: Claim
@@ -77,16 +81,19 @@ class PermittedGroup:
         return self.group.collect_input_ids()
 
     def list_allowed_columns(self) -> list[str]:
-        """The declared columns that the claim allows, in their order."""
+        """Return the declared columns that the permit allows, in their declared order."""
         return list_columns_in_extent(self.claim.extent, self.group.columns)
 
     def get_withheld_keys(self) -> frozenset[bytes]:
-        """The keys of the columns that the claim withholds by their class. Empty if the output declares its columns."""
+        """Return the keys (short hashes) of the columns that the permit withholds because of their class.
+
+        The result is empty if the output declares its columns.
+        """
         classified = () if self.group.columns else self.claim.state.column_classes
         return get_withheld_keys(classified, self.claim.obligations)
 
     def find_withholding_classes(self, column: str) -> set[str]:
-        """The classes for which the claim withholds a column, also under a name that a join gave it."""
+        """Return the classes that cause the permit to withhold `column`, even if a join has renamed the column."""
         keys, exemption_key = compute_matching_keys(column), compute_exemption_key(self.group.asset, column)
         withheld = (
             (entry, get_withheld_keys([entry], self.claim.obligations))
@@ -99,7 +106,7 @@ class PermittedGroup:
         }
 
     def find_disallowed_columns(self, columns: Iterable[str]) -> list[str]:
-        """Those of some columns that the claim does not allow, ascending."""
+        """Return those of the given columns that the permit doesn't allow, sorted by name."""
         if self.group.listed:
             allowed = set(map(fold_case, self.list_allowed_columns()))
             return sorted({name for name in columns if fold_case(name) not in allowed})
@@ -112,13 +119,14 @@ class PermittedGroup:
         return sorted(filter(self.find_withholding_classes, matching))
 
     def list_withheld_columns(self, find: FindRecord) -> list[str]:
-        """The declared columns that the claim withholds, in their order.
+        """Return the declared columns that the permit withholds, in their declared order.
 
-        If the output declares none, the claim withholds columns by their keys. Its copies, and the inputs that are
-        held, give the names.
+        If the output declares no columns, the permit identifies withheld columns only by hash. Their names are then
+        recovered from the output's copied columns and from the input records that `find` returns.
         """
         if self.group.listed:
-            # A table with a kept personal column gets no record, so nothing took such a column out.
+            # Don't report personal columns as withheld: a table that keeps such a column never gets a record, so Comity
+            # never removed one.
             personal = (entry for entry in self.claim.state.column_classes if entry.column_class == PERSONAL)
             personal_keys = {key for entry in personal for key in entry.to_key_set()}
             outside = list_columns_outside_extent(self.claim.extent, self.group.columns)
@@ -135,7 +143,7 @@ class PermittedGroup:
 
 @dataclass(frozen=True, slots=True)
 class PermittedPartition(PermittedGroup):
-    """One output, with the intent that asks for it and the permit that allows it."""
+    """One output partition, with the intent that requested it and the permit that allows it."""
 
     item: OutputPartition
     intent: Intent
@@ -145,21 +153,22 @@ class PermittedPartition(PermittedGroup):
         return (*self.group.inputs, *self.item.inputs)
 
     def get_vote_outcomes(self, find: FindRecord) -> dict[str, Outcome]:
-        """The outcome for this output in each vote of the permit that is held, by member."""
+        """Return this output's outcome in each of the permit's votes that `find` can locate, keyed by member."""
         return get_outcomes_by_member(self.claim.index, map(find, self.permit.votes))
 
 
 def list_permitted_groups(intent: Intent, claims: Iterable[Claim]) -> list[PermittedGroup]:
-    """The claims of a sound permit, each with its class."""
+    """Pair each claim of a valid permit with the intent's partition group that it allows."""
     return [PermittedGroup(intent.classes[claim.index], claim) for claim in claims]
 
 
 def iter_permitted_partitions(
     intent: Intent, permit: Permit, asset: str, partition: str
 ) -> Iterator[PermittedPartition]:
-    """The items for a partition of an asset that a permit allows. An intent that a node has drafted has at most one.
+    """Yield the intent's entries for one partition of an asset that the permit allows.
 
-    The search ends at a claim that names a class or an item which the intent lacks.
+    An intent that a node drafted has at most one such entry. The search stops at a claim that refers to a partition
+    group or partition that the intent doesn't have.
     """
     for claim in permit.claims:
         if claim.index >= len(intent.classes):
@@ -175,7 +184,10 @@ def iter_permitted_partitions(
 
 
 def _iter_partition_indices(group: PartitionGroup, partition: str) -> Iterator[int]:
-    """The indices of the items for a partition. The search goes through all items only if the first does not serve."""
+    """Yield the indices in `group.items` that have the given partition key.
+
+    After the first match, the remaining items are scanned only if the caller keeps iterating.
+    """
     first = group.find_partition_index(partition)
     if first is not None:
         yield first
@@ -185,7 +197,10 @@ def _iter_partition_indices(group: PartitionGroup, partition: str) -> Iterator[i
 def match_permitted_partition(
     version: MaterializationRecord, intent: Intent, permit: Permit
 ) -> PermittedPartition | None:
-    """The item that a version fills; None if the permit allows no item with its slot."""
+    """Return the permitted output that `version` corresponds to, or `None` if the permit doesn't allow it.
+
+    The asset, partition, generation, and previous version must all match.
+    """
     for permitted in iter_permitted_partitions(intent, permit, version.asset, version.partition):
         if (permitted.item.generation, permitted.item.previous) == (version.generation, version.previous):
             return permitted
@@ -193,7 +208,10 @@ def match_permitted_partition(
 
 
 def find_permitted_partition(version: MaterializationRecord, find: FindRecord) -> PermittedPartition | None:
-    """How a version was permitted; None if its intent or its permit is not held, or does not allow it."""
+    """Look up a version's intent and permit, and return the permitted output that the version corresponds to.
+
+    Return `None` if the intent or the permit can't be found, or if the permit doesn't allow the version.
+    """
     intent, permit = find(version.intent), find(version.permit)
     if intent is None or not isinstance(intent.body, Intent):
         return None
@@ -203,7 +221,7 @@ def find_permitted_partition(version: MaterializationRecord, find: FindRecord) -
 
 
 def get_outcomes_by_member(index: int, votes: Iterable[ReadableRecord | None]) -> dict[str, Outcome]:
-    """The outcome that each of some votes gives to a class, in the order of their members."""
+    """Return each vote's outcome for the partition group at `index`, keyed and sorted by member."""
     outcomes = {
         vote.member: vote.body.judgements[index].outcome
         for vote in votes
@@ -217,7 +235,10 @@ def collect_outcome_causes(outcomes: Iterable[Outcome]) -> tuple[Cause, ...]:
 
 
 def get_unpermitted_outcome_kind(outcomes: Iterable[Outcome]) -> OutcomeKind:
-    """The mode of a class that a decision does not permit: it is refused if a vote refuses it, and waits otherwise."""
+    """Return the outcome kind for a partition group that a decision doesn't permit.
+
+    The group is refused if any vote refuses it, and deferred otherwise.
+    """
     return (
         OutcomeKind.REFUSE
         if any(outcome.mode is OutcomeKind.REFUSE for outcome in outcomes)

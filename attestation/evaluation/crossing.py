@@ -1,8 +1,9 @@
-"""Judges inputs from another coalition (crossings): the tier and owners that rules see, and missing vouchers.
+"""Evaluates inputs from another coalition: the tier and owners that rules see, and any missing vouchers.
 
-Only another coalition of the output's writer has records of such data.
-A crossing is the writer's own word, so it can only add to what voters demand: owners, classes and restrictions. Rules
-see it with tier 0 and weight 0, unless the writer is the only member, or a recognised coalition vouches for it.
+The records of a cross-coalition input exist only in another coalition that the output's writer belongs to. The intent
+describes the input with a `Crossing`, which is the writer's unconfirmed claim, so it can only add to what voters
+require: owners, classes, and restrictions. Rules see the input with tier 0 and weight 0, unless the writer is the only
+member or a recognized coalition vouches for the input.
 
 Spec: docs/spec/crossing.md section 2, and docs/spec/recognition.md section 4.
 """
@@ -35,23 +36,28 @@ from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.serialization.verified import AnyRecord, has_body_type
 
 UNVOUCHED_INPUTS_REPORTED_MAX: Final = 4
-"""Inputs without a voucher that the judgement of one class names. A vote has some 450 bytes for each class."""
+"""Maximum number of inputs without a voucher that are reported per partition group. A vote has about 450 bytes for each
+group.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class CrossingSource:
-    """A crossing as a source of an output. `asset` is its name, or else says that it has none."""
+    """An input from another coalition, represented as a source of an output.
+
+    `asset` is the input's asset name, or a placeholder if the intent doesn't specify a name.
+    """
 
     asset: str
     state: GovernanceState
     marked: bool
     is_named: bool = False
     voucher_key: VoucherKey | None = None
-    """The voucher that would count for it."""
+    """The key that a voucher must cover in order to endorse this input."""
 
 
 class ValidVouchers:
-    """The vouchers that count in one judgement."""
+    """The vouchers that are valid for one evaluation of a vote request."""
 
     def __init__(self, case: EvaluationContext, relied: Mapping[bytes, AnyRecord]) -> None:
         self._context, t = case, case.vote_request.body.t
@@ -67,7 +73,7 @@ class ValidVouchers:
         return key in self.covered_keys or key[2] in self._context.expected_voucher_entries
 
     def find_unvouched_inputs(self, group: PartitionGroup, sources: Sequence[SourceVersion]) -> list[Finding]:
-        """The reasons why `input_vouched` is false for a class; empty if it is true."""
+        """Return the reasons why the rule fact `input_vouched` is false for `group`, or an empty list if it is true."""
         problems = {
             source.asset: problem
             for source in sources
@@ -108,10 +114,12 @@ class ValidVouchers:
 def build_crossing_sources(
     context: EvaluationContext, group: PartitionGroup, vouchers: ValidVouchers
 ) -> list[CrossingSource]:
-    """The crossings of a class as rules see them: with the writer as an owner, and the data class of their name.
+    """Return the cross-coalition inputs of `group` as policy rules see them.
 
-    A recognised coalition's voucher, held or foreseen by a dry run, gives its weight and at most the recognised tier.
-    Otherwise both are 0, except in a coalition of one. Only a named crossing gains the writer as an owner.
+    An input that specifies an asset name gains the writer as an owner, and the data classes that the policies assign to
+    that name. If a recognized coalition's voucher covers the input (or a dry run expects such a voucher), the input
+    gets the vouched weight and the vouched tier, capped at the tier for which that coalition is recognized. Otherwise
+    its tier and weight are 0, except in a single-member coalition.
     """
     governance, sources = context.governance, list[CrossingSource]()
     for crossing in group.crossings:
@@ -142,7 +150,10 @@ def build_crossing_sources(
 def build_declared_crossing_sources(
     context: EvaluationContext, group: PartitionGroup
 ) -> list[CrossingSource]:
-    """The crossings of a class with the tier that their writer states, and the owners that can allow a lower one."""
+    """Return the cross-coalition inputs of `group` with the tier that the writer declared, ignoring vouchers.
+
+    The owners are limited to those that can allow a trust downgrade in this coalition.
+    """
     sources: list[CrossingSource] = []
     for crossing in group.crossings:
         owners = filter_to_member_owners(context.governance, crossing.state.owners)
@@ -152,7 +163,12 @@ def build_declared_crossing_sources(
 
 
 def check_crossings(context: EvaluationContext, group: PartitionGroup) -> Iterator[Finding]:
-    """Refuse a crossing under the name of another member's asset, or with less than a recognised coalition states."""
+    """Yield a refusal for each cross-coalition input of `group` that is described incorrectly.
+
+    An input is refused if it uses the name of another member's asset, if it has a class that the recognition of its
+    coalition doesn't translate, or if its state is less restrictive than the state that the recognized coalition
+    reports.
+    """
     recognitions = (
         context.governance.get_active_recognitions(context.vote_request.body.t) if group.crossings else {}
     )
@@ -170,7 +186,11 @@ def check_crossings(context: EvaluationContext, group: PartitionGroup) -> Iterat
 
 
 def filter_to_member_owners(governance: Governance, owners: tuple[str, ...]) -> tuple[str, ...]:
-    """The owners that a coalition hears. Those that were never its members are heard in another one."""
+    """Return the `owners` whose consent is sought in this coalition.
+
+    From the third protocol edition on, owners that were never members are omitted, because they consent in another
+    coalition.
+    """
     if governance.edition < Edition.THIRD:
         return owners
     return tuple(owner for owner in owners if was_member(governance.epochs.values(), owner))

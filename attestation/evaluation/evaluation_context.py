@@ -1,7 +1,7 @@
-"""Defines the input and result of `judge`: an ask with its records (`EvaluationContext`), the policies in force, and `Evaluation`.
+"""Defines the inputs and results of evaluating a vote request.
 
-A case is complete, and the judgement uses nothing else. Two peers that hold the same case reach the same judgement to
-the byte (law 3).
+An `EvaluationContext` contains the vote request, its records, and the policies in force, and evaluation uses nothing
+else. Two peers with the same context therefore produce a byte-identical `Evaluation` (law 3).
 """
 
 from __future__ import annotations
@@ -33,11 +33,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class CompiledPolicy:
-    """A policy that the epoch names, compiled, and the edition by which it is read.
+    """One of an epoch's policies, with its compiled rules and the edition under which it is interpreted.
 
     Attributes:
-        coalition: the id of its coalition, for a policy with tables. Its entries for answers and pooled figures
-            cover only the questions of that coalition: the members of two studies learn nothing of each other.
+        coalition: the ID of the policy's coalition, if the policy defines tables for pooled queries. Its entries for
+            site responses and pooled results cover only that coalition's queries, so the members of two studies learn
+            nothing about each other.
     """
 
     digest: bytes
@@ -47,7 +48,10 @@ class CompiledPolicy:
     coalition: bytes = b""
 
     def find_asset_rule(self, asset: str) -> AssetRule | None:
-        """The first rule of the classification whose pattern matches. An extract has the rule of its source."""
+        """Return the first policy entry whose pattern matches `asset`, or `None`.
+
+        An extract uses the entry of its source asset.
+        """
         if self.edition >= Edition.THIRD:
             asset = get_extract_source(asset) or asset
         if self.policy.tables and belongs_to_other_coalition(asset, self.coalition):
@@ -58,7 +62,11 @@ class CompiledPolicy:
         return self.policy.find_entry(asset)
 
     def find_export(self, asset: str) -> Export | None:
-        """The export of an asset's entry. Extracts and pooled figures have none: other terms list their columns."""
+        """Return the export settings in the asset's policy entry, or `None` if it has none.
+
+        Extracts and the results of pooled queries never have export settings, because their columns are specified
+        elsewhere.
+        """
         if self.edition < Edition.SIXTH:
             return None
         if get_extract_source(asset):
@@ -69,7 +77,7 @@ class CompiledPolicy:
         return rule.export if rule is not None else None
 
     def get_purpose_columns(self, purpose: str) -> frozenset[str]:
-        """The columns that a purpose names as needed."""
+        """Return the columns that the policy lists as needed for `purpose`."""
         return frozenset(
             column for entry in self.policy.purposes if entry.name == purpose for column in entry.columns
         )
@@ -77,10 +85,10 @@ class CompiledPolicy:
 
 @dataclass(frozen=True, slots=True)
 class Governance:
-    """The governance in force: an epoch with its taxonomy and policies, and the chain of epochs.
+    """The governance in force: an epoch with its taxonomy and compiled policies, and the chain of epochs.
 
     Attributes:
-        engine: the id of the engine that judges, by the rules of `edition`.
+        engine: the ID of the evaluation engine, which implements the rules of `edition`.
     """
 
     epoch: EpochState
@@ -96,7 +104,7 @@ class Governance:
 
     @property
     def rule_explanations(self) -> dict[str, str]:
-        """The sentences for people that the policies give their rules, by the id of the rule."""
+        """The policies' human-readable explanations of their rules, keyed by rule ID."""
         return {rule: text for compiled in self.policies for rule, text in compiled.policy.sentences.items()}
 
     def list_asset_rules(self, asset: str) -> list[AssetRule]:
@@ -108,7 +116,7 @@ class Governance:
         return [export for export in exports if export is not None]
 
     def get_export_allowlist(self, asset: str) -> tuple[str, ...] | None:
-        """The columns that all lists of an export have; None if no policy has a list for the asset."""
+        """Return the columns that are on all export allowlists for `asset`, or `None` if it has no allowlist."""
         allowlists = [
             get_export_settings(export) for export in self.list_exports(asset) if not export.any_column
         ]
@@ -121,11 +129,14 @@ class Governance:
         )
 
     def is_governed(self, asset: str) -> bool:
-        """Whether a policy in force has a rule for an asset."""
+        """Check whether any policy in force has an entry for `asset`."""
         return any(compiled.find_asset_rule(asset) is not None for compiled in self.policies)
 
     def get_active_recognitions(self, t: int) -> dict[bytes, Recognition]:
-        """The coalitions that are recognised at t, by id. If several entries name one, the first counts."""
+        """Return the coalitions that are recognized at time `t`, keyed by coalition ID.
+
+        If several policy entries refer to the same coalition, only the first applies.
+        """
         policies = (compiled.policy for compiled in self.policies if self.edition >= Edition.FOURTH)
         first: dict[bytes, Recognition] = {}
         for recognition in (entry for policy in policies for entry in policy.recognises):
@@ -135,7 +146,7 @@ class Governance:
 
 @dataclass(frozen=True, slots=True)
 class AssumedNeeds:
-    """Suppositions of a dry run: it treats these needs as met, to find out whether that would help."""
+    """The requirements (needs) that a dry run assumes are met, to find out whether meeting them would help."""
 
     approvals: frozenset[str] = frozenset()
     tier: int = 0
@@ -144,12 +155,17 @@ class AssumedNeeds:
     ticket: bool = False
     trust: frozenset[str] = frozenset()
     reviews: frozenset[tuple[str, str]] = frozenset()
-    """Reviews by persons, each with a class and a member. Either may be empty."""
+    """The assumed code reviews by people, as (authority class, member) pairs. Either value may be empty."""
     inputs: tuple[VerifiedInput, ...] = ()
-    """Inputs that every class reads beside those of the intent, as if they had been made under a permit."""
+    """Additional inputs that every partition group is assumed to read, treated as if they had been written under a
+    permit.
+    """
 
     def build_assumed_code_facts(self, writer: str, owners: Iterable[str]) -> CodeFacts:
-        """The facts of the supposed reviews. A review without a member is supposed of the writer and of each owner."""
+        """Build the code review facts that follow from the assumed reviews.
+
+        A review that specifies no member is assumed to come from the writer and from each owner.
+        """
         members = {
             name for _, member in self.reviews for name in ((member,) if member else (writer, *owners))
         }
@@ -162,15 +178,16 @@ class AssumedNeeds:
 
 @dataclass(frozen=True, slots=True)
 class EvaluationContext:
-    """One ask, ready to be judged.
+    """A vote request, together with everything needed to evaluate it.
 
     Attributes:
-        relied: exactly the favourable records that the ask names, by id.
-        candidates: adverse records, rivals and successors that this voter holds.
-        known: records that vouch for keys and that an ask need not name, by id.
-        links: the credentials above the keys of persons and agents among the candidates, by id.
-        granted: suppositions of a dry run; empty in every vote.
-        foreseen: the entries of crossings whose vouchers a dry run expects; empty in every vote.
+        dependency_records: exactly the supporting records that the vote request lists, by ID.
+        candidates: the adverse, conflicting, and superseding records that this voter has.
+        known: certificates and credentials that the vote request doesn't have to list, by ID.
+        links: the credential chains of the people and agents that signed candidates, by ID.
+        assumed_needs: the assumptions of a dry run. Always empty for a real vote.
+        expected_voucher_entries: the voucher entries for cross-coalition inputs that a dry run assumes will be vouched
+            for. Always empty for a real vote.
     """
 
     governance: Governance
@@ -191,14 +208,14 @@ class EvaluationContext:
 
 
 class PolicyTrace(CanonicalStruct, frozen=True):
-    """The outcome that one bundle, or the rules of one owner, gave for one class of items."""
+    """The outcome that one policy, or one owner's rules, produced for one partition group."""
 
     bundle: Digest
     outcome: Outcome
 
 
 class GroupTrace(CanonicalStruct, frozen=True):
-    """How the judgement of one class came about."""
+    """A trace of how the evaluation of one partition group was reached."""
 
     judgement: GroupEvaluation
     supports: tuple[tuple[str, str, Natural], ...] = ()
@@ -209,11 +226,11 @@ class GroupTrace(CanonicalStruct, frozen=True):
     executables: Natural = 0
     freshness: Code = "none"
     statements: tuple[Digest, ...] = ()
-    """The statements about the code that count."""
+    """The IDs of the valid statements about who wrote and reviewed the code."""
 
 
 class EvaluationTrace(CanonicalStruct, frozen=True):
-    """The full working of a vote, whose digest the vote carries."""
+    """The full trace of how a vote was evaluated. The vote contains its digest."""
 
     classes: tuple[GroupTrace, ...]
     adverse: tuple[Digest, ...] = ()
@@ -221,10 +238,11 @@ class EvaluationTrace(CanonicalStruct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """The content of a vote, and the working behind it.
+    """The result of evaluating a vote request: the content of the vote, and the trace behind it.
 
     Attributes:
-        expires: the earliest end of the lease, of a credential, a ticket or an approval that it rests on.
+        expires: the earliest expiry among the vote's own lifetime and the credentials, tickets, and approvals that it
+            depends on.
     """
 
     classes: tuple[GroupEvaluation, ...]
@@ -235,7 +253,10 @@ class Evaluation:
 
 @dataclass(frozen=True, slots=True)
 class EvaluationFault:
-    """The judgement could not be made here: this voter abstains, and abstention supports nothing (law 4)."""
+    """The reason why this node could not evaluate a vote request.
+
+    The voter abstains, and an abstention never counts as support (law 4).
+    """
 
     code: str
     detail: str = ""

@@ -1,9 +1,11 @@
-"""Judges an ask for one member's vote: runs all checks and policies to execute, restrict, defer or refuse.
+"""Evaluates a vote request to decide one member's vote: execute, restrict, defer, or refuse.
 
-The judgement is a pure function of epoch, ask, evidence and the adverse records held.
-An ask is judged once on its own and, if adverse records count, a second time with them. The vote is the meet of both
-judgements: it allows only what both allow. The invariants of the protocol come first, and no policy can switch them
-off. The epoch's policies (`bundles`) and the rules of the owners follow. All outcomes are combined by the meet.
+The evaluation is a pure function of the epoch, the vote request, the evidence, and the adverse records (such as
+revocations) that the member has received.
+
+A request is evaluated once without adverse records and, if any apply, a second time with them. The vote allows only
+what both evaluations allow. The protocol's invariants are checked first, and no policy can disable them. The epoch's
+policies (`bundles`) and the owners' rules follow. All outcomes are combined by their meet (intersection).
 
 Spec: docs/spec/judgement.md section 3, which lists the steps in order.
 """
@@ -116,7 +118,10 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 @dataclass(frozen=True, slots=True)
 class _InputCheckResult:
-    """One input and its state's canonical bytes. If `usable` is None, the findings say what is wrong or missing."""
+    """The result of checking one input, with the canonical encoding of the input's governance state.
+
+    If `usable` is `None`, `findings` reports what is wrong or missing.
+    """
 
     usable: VerifiedInput | None
     state: bytes
@@ -125,7 +130,7 @@ class _InputCheckResult:
 
 @dataclass(frozen=True, slots=True)
 class _RequestFacts:
-    """The facts that apply to every class of a case."""
+    """The facts about a vote request that apply to all of its intent's outputs."""
 
     context: EvaluationContext
     adverse: AdverseEffects
@@ -139,17 +144,19 @@ class _RequestFacts:
     approval_findings: tuple[Finding, ...]
     policies: Mapping[str, VerifiedRecord[OwnerPolicy]]
     statements: Mapping[bytes | None, list[SignedStatement]]
-    """The statements about code, by the digests of code for which they may count."""
+    """The authorship and review statements, grouped by the code digests that they may apply to."""
     vouchers: ValidVouchers
     checked_inputs: dict[bytes, _InputCheckResult] = field(default_factory=dict[bytes, "_InputCheckResult"])
 
 
 def evaluate_vote_request(context: EvaluationContext) -> Evaluation | EvaluationFault:
-    """Judge an ask: execute, restrict, defer or refuse each class (group of like outputs) of its intent.
+    """Evaluate a vote request, deciding whether to execute, restrict, defer, or refuse each group of outputs.
 
-    If adverse records such as revocations count, the ask is judged without and with them, and only what both
-    judgements allow is allowed. A class is refused if its output could not record all its obligations.
-    Returns the content of the vote, or a fault if a policy cannot be evaluated. The voter then abstains.
+    If adverse records such as revocations apply, the request is evaluated both without and with them, and only what
+    both evaluations allow is allowed. A group is refused if its output couldn't record all of its obligations.
+
+    Returns:
+        The content of the vote, or a fault if a policy can't be evaluated, in which case the voter abstains.
     """
     baseline = _evaluate_all_groups(context, NO_ADVERSE_EFFECTS)
     if isinstance(baseline, EvaluationFault):
@@ -171,7 +178,10 @@ def evaluate_vote_request(context: EvaluationContext) -> Evaluation | Evaluation
 
 
 def list_valid_code_statements(context: EvaluationContext) -> list[ValidCodeStatements]:
-    """For each class: the statements about its code that `judge` counts. No rule is evaluated."""
+    """Return the authorship and review statements that an evaluation would accept for each output group's code.
+
+    This selects the same statements as `evaluate_vote_request`, without evaluating any rules.
+    """
     adverse = _compute_adverse_effects(context)
     facts = _build_request_facts(context, adverse if adverse.has_effect() else NO_ADVERSE_EFFECTS)
     return [_select_valid_statements(facts, group) for group in context.intent.body.classes]
@@ -197,7 +207,11 @@ def _select_valid_statements(facts: _RequestFacts, group: PartitionGroup) -> Val
 
 
 def _compute_vote_expiry(context: EvaluationContext, adverse: AdverseEffects) -> int:
-    """A vote ends after `LEASE_S`, or when the intent, its key or a supporting record ends. Past ends are ignored."""
+    """Return the time at which a vote expires.
+
+    A vote expires after `LEASE_S` seconds, or earlier if the intent, its signing key, or a supporting record expires
+    first. Expiry times in the past are ignored.
+    """
     t = context.vote_request.body.t
     records = (*context.dependency_records.values(), *adverse.replacements.values())
     expiry_times = [t + LEASE_S, context.intent.body.expires, context.intent.valid_until]
@@ -212,9 +226,10 @@ def _compute_vote_expiry(context: EvaluationContext, adverse: AdverseEffects) ->
 def _intersect_evaluations(
     without_adverse: GroupTrace, with_adverse: GroupTrace, group: PartitionGroup
 ) -> GroupTrace:
-    """Allow only what is allowed both without adverse records (`alone`) and with them. State and weight ignore them.
+    """Combine the evaluations without and with adverse records, allowing only what both of them allow.
 
-    The owners to be heard are those of both judgements: an owner that withdrew a standing consent is heard again.
+    The governance state and the weight come from `without_adverse`. The owners whose votes are required come from both
+    evaluations, so an owner that withdrew its advance consent must vote again.
     """
     full = build_full_extent(len(group.items), len(group.columns))
     live = tuple(sorted({*without_adverse.judgement.live, *with_adverse.judgement.live}))
@@ -226,7 +241,7 @@ def _intersect_evaluations(
 def _evaluate_all_groups(
     context: EvaluationContext, adverse: AdverseEffects
 ) -> tuple[GroupTrace, ...] | EvaluationFault:
-    """Judge the classes in their order, because a class may be made from the outputs of earlier classes."""
+    """Evaluate the intent's output groups in order, because a group may be derived from earlier groups."""
     facts = _build_request_facts(context, adverse)
     traces: list[GroupTrace] = []
     outputs: list[ParentOutput] = []
@@ -239,10 +254,11 @@ def _evaluate_all_groups(
 
 
 def _build_request_facts(context: EvaluationContext, adverse: AdverseEffects) -> _RequestFacts:
-    """Check the ask, credential chain, requester, evidence and approvals. Records `struck` as invalid do not count.
+    """Check the vote request, credential chain, requester, evidence, and approvals, and return the results.
 
-    The requester needs a launch ticket, unless it is automation under the node's own key. A missing ticket or
-    credential defers; a wrong one refuses. The ask is also deferred if struck records gave it a tier or a voucher.
+    Records that an adverse record, such as a revocation, has disqualified are ignored. The requester needs a launch
+    ticket, unless it is automation that uses the node's own key. A missing ticket or credential defers the request, and
+    an invalid one refuses it. The request is also deferred if its tier or a voucher came from disqualified records.
     """
     governance, intent, t = context.governance, context.intent, context.vote_request.body.t
     disqualified = adverse.voided
@@ -284,7 +300,8 @@ def _build_request_facts(context: EvaluationContext, adverse: AdverseEffects) ->
     )
     findings.add(evidence_problem)
     if disqualified and governance.edition >= Edition.THIRD:
-        # The state follows from the ask alone, so it would have the tier that the struck records have given.
+        # The output's state is derived from the vote request alone, so it would have the tier that the disqualified
+        # records provided.
         baseline_appraisal, _ = appraise_evidence(
             intent, context.dependency_records, governance.epoch, t, governance.edition
         )
@@ -295,7 +312,7 @@ def _build_request_facts(context: EvaluationContext, adverse: AdverseEffects) ->
         disqualified
         and vouchers.covered_keys != ValidVouchers(context, context.dependency_records).covered_keys
     ):
-        # For the same reason, the state would say that the data are vouched for.
+        # For the same reason, the state would claim that the data is vouched for.
         findings.add(defer("voucher_struck"))
     code_statements = _group_statements_by_digest(context, dependency_records, appraisal)
     if context.assumed_needs.tier > appraisal.tier:
@@ -325,7 +342,10 @@ def _build_request_facts(context: EvaluationContext, adverse: AdverseEffects) ->
 def _group_statements_by_digest(
     context: EvaluationContext, dependency_records: Mapping[bytes, AnyRecord], appraisal: EvidenceResult
 ) -> dict[bytes | None, list[SignedStatement]]:
-    """The statements about code, by digest. From tier 1 on, only digests that the evidence binds count."""
+    """Group the authorship and review statements by the digest of the code that they describe.
+
+    At tier 1 and above, only digests that the attestation evidence is bound to are included.
+    """
     if context.governance.edition < Edition.FOURTH:
         return {}
     by_digest: dict[bytes | None, list[SignedStatement]] = {}
@@ -341,7 +361,7 @@ def _group_statements_by_digest(
 def _build_code_facts(
     facts: _RequestFacts, group: PartitionGroup, sources: Iterable[SourceVersion]
 ) -> tuple[CodeFacts, tuple[bytes, ...]]:
-    """The facts about the code of a class, and the ids of the statements that they follow from."""
+    """Return the facts about an output group's code, and the IDs of the statements that they are derived from."""
     context, intent = facts.context, facts.context.intent
     if context.governance.edition < Edition.FOURTH:
         return CodeFacts(authors=intent.body.code.authors, reviewers=intent.body.code.reviewers), ()
@@ -355,7 +375,7 @@ def _build_code_facts(
 
 
 def _check_vote_request(context: EvaluationContext, disqualified: Mapping[bytes, str]) -> list[Finding]:
-    """Refuse unless intent and ask belong together, are in force, and are of this coalition."""
+    """Return refusals unless the intent and vote request match, are currently valid, and belong to this coalition."""
     intent, vote_request, epoch = context.intent, context.vote_request, context.governance.epoch
     t = vote_request.body.t
     findings: list[Finding] = []
@@ -389,7 +409,10 @@ def _check_vote_request(context: EvaluationContext, disqualified: Mapping[bytes,
 def _evaluate_group(
     facts: _RequestFacts, index: int, group: PartitionGroup, outputs: list[ParentOutput]
 ) -> GroupTrace | EvaluationFault:
-    """Judge one class of items, and append its output to `outputs`. The strictest finding or policy decides."""
+    """Evaluate one group of an asset's partitions, and append the resulting output to `outputs`.
+
+    The strictest built-in check or policy determines the outcome.
+    """
     context, governance = facts.context, facts.context.governance
     intent, t = context.intent, context.vote_request.body.t
     findings = FindingCollector(list(facts.findings))
@@ -407,8 +430,8 @@ def _evaluate_group(
         *build_crossing_sources(context, group, facts.vouchers),
     )
     unvouched = facts.vouchers.find_unvouched_inputs(group, sources)
-    # Data stay in their preview (realm), and reach a lower trust tier (slope) only if their owners allow it.
-    # Both checks take data from other coalitions as the writer states them, whatever a voucher says.
+    # Data must stay in its preview environment, and may flow to a lower trust tier only if its owners allow it. Both
+    # checks use cross-coalition inputs as the writer declared them, regardless of any voucher.
     read_sources: tuple[SourceVersion, ...] = (*inputs, *build_declared_crossing_sources(context, group))
     findings.add(find_environment_problem(intent.header.realm, read_sources))
     transitions = find_applicable_transitions(
@@ -435,7 +458,7 @@ def _evaluate_group(
         code=code,
         vouched=not unvouched,
     )
-    # Without a valid credential chain, a finding already stops the class, and no policy is evaluated.
+    # Without a valid credential chain, a finding already blocks this group, so no policy is evaluated.
     evaluations = evaluate_policies(request) if facts.chain is not None else ()
     if isinstance(evaluations, EvaluationFault):
         return evaluations
@@ -452,7 +475,7 @@ def _evaluate_group(
         outcome=outcome,
         weight=weight,
         state=state,
-        # A permit needs the votes of these owners. Owners that were never members are heard in their own coalition.
+        # A permit requires the votes of these owners. Owners that were never members consent in their own coalition.
         live=filter_to_member_owners(governance, list_required_owners(sources, facts.policies, t))[
             :OWNERS_MAX
         ],
@@ -476,7 +499,10 @@ def _check_trust_downgrades(
     read_sources: tuple[SourceVersion, ...],
     transitions: tuple[VerifiedRecord[Transition], ...],
 ) -> Iterator[Finding]:
-    """Defer a flow of data to a lower trust tier, unless their owners allow it, or a dry run supposes so."""
+    """Yield a deferral if data would flow to a lower trust tier without its owners' permission.
+
+    A deferral is skipped if a dry run assumes that the owner has given permission.
+    """
     for finding in find_trust_downgrades(facts.appraisal.tier, group.asset, read_sources, transitions):
         is_assumed = any(
             need.parameters.get("member") in facts.context.assumed_needs.trust for need in finding.needs
@@ -486,9 +512,9 @@ def _check_trust_downgrades(
 
 
 def _check_extract_inputs(edition: Edition, read_assets: tuple[str, ...]) -> list[Finding]:
-    """Refuse an output that is made from an extract, from the third edition on.
+    """Return a refusal for each input that is an extract, from the third protocol edition on.
 
-    An extract has the class of the asset in its name, whatever data it was made from.
+    An extract has the class of the asset in its name, regardless of which data it was actually derived from.
     """
     if edition < Edition.THIRD:
         return []
@@ -503,7 +529,10 @@ def _combine_outcomes(
     unvouched: list[Finding],
     group: PartitionGroup,
 ) -> Outcome:
-    """Allow only what all findings and policies allow. A deferral also says why approvals or vouchers did not count."""
+    """Return the outcome that allows only what every built-in check and every policy allows.
+
+    A deferral also includes the reasons why approvals or vouchers weren't accepted.
+    """
     full = build_full_extent(len(group.items), len(group.columns))
     outcome = findings.to_outcome(full)
     for trace in evaluations:
@@ -521,17 +550,18 @@ def _combine_outcomes(
 def _add_column_classes(
     facts: _RequestFacts, request: PartitionGroupFacts, outcome: Outcome, state: GovernanceState
 ) -> tuple[Outcome, GovernanceState]:
-    """Add the classes that the columns have or inherit to the state.
+    """Add the columns' own and inherited classes to the governance state, and return the outcome and the state.
 
-    Refuse if they are too many, or if the state cannot name the columns of a withheld class. Defer if a release that
-    lowered a class no longer counts (is `struck`).
+    The outcome becomes a refusal if there are too many classes, or if the state can't identify the columns of a
+    withheld class. It becomes a deferral if an adverse record has disqualified a release that removed a class.
     """
     context, group = facts.context, request.group
     classes, problem = compute_classes_to_record(context, group, request.inherited_classes, outcome)
     if facts.adverse.voided and request.inherited_classes != compute_output_classes(
         context, group, request.inputs, context.dependency_records
     ):
-        # The state follows from the ask alone, so it would lack the classes that the struck release has lowered.
+        # The state is derived from the vote request alone, so it would lack the classes that the disqualified release
+        # removed.
         problem = problem or defer("release_struck", asset=group.asset)
     if problem is not None:
         full = build_full_extent(len(group.items), len(group.columns))
@@ -544,7 +574,7 @@ def _add_column_classes(
 def _check_parent_outputs(
     group: PartitionGroup, index: int, parents: list[ParentOutput]
 ) -> Iterator[Finding]:
-    """Pass on the refusal or deferral of a parent: an earlier output of the intent that this output is made from."""
+    """Propagate refusals and deferrals from the intent's earlier outputs that this output is derived from."""
     if any(position >= index for position in group.parents):
         yield refuse("lineage_wrong", asset=group.asset)
     for parent in parents:
@@ -556,7 +586,7 @@ def _check_parent_outputs(
 
 
 def _check_state_limits(owners: tuple[str, ...], inputs: Iterable[SourceVersion]) -> Iterator[Finding]:
-    """Refuse an output that would inherit more owners, classes or restrictions than a governance state can carry."""
+    """Refuse an output that would inherit more owners, classes, or restrictions than a governance state can store."""
     if len(owners) > OWNERS_MAX:
         yield refuse("owners_many", owners_max=OWNERS_MAX)
     states = [source.state for source in inputs]
@@ -569,7 +599,7 @@ def _check_state_limits(owners: tuple[str, ...], inputs: Iterable[SourceVersion]
 
 
 def _refuse_if_too_many_obligations(trace: GroupTrace) -> GroupTrace:
-    """Refuse a class whose output could not be recorded: its state cannot carry the obligations of the decision."""
+    """Turn a permitting outcome into a refusal if the output's governance state can't store its obligations."""
     evaluation = trace.judgement
     permits = evaluation.outcome.mode.rank >= OutcomeKind.RESTRICT.rank
     if not permits or not has_too_many_restrictions(evaluation.state, evaluation.outcome.obligations):
@@ -584,9 +614,10 @@ def _refuse_if_too_many_obligations(trace: GroupTrace) -> GroupTrace:
 
 
 def _compact_outcome(trace: GroupTrace) -> GroupTrace:
-    """Remove the parts of an outcome that mean nothing below *restrict*: extent, obligations, and needs of a refusal.
+    """Clear the extent and obligations of a deferral or refusal, and the needs of a refusal, which are unused.
 
-    This is the last step, because the meet of a deferral and another outcome looks at both extents.
+    This must be the last step, because combining a deferral with another outcome uses the extents (the permitted
+    partitions and columns) of both.
     """
     outcome = trace.judgement.outcome
     if outcome.mode.rank >= OutcomeKind.RESTRICT.rank:
@@ -598,9 +629,11 @@ def _compact_outcome(trace: GroupTrace) -> GroupTrace:
 
 
 def _check_group_declaration(facts: _RequestFacts, index: int, group: PartitionGroup) -> list[Finding]:
-    """Refuse unless the asset's writer makes it, each partition and column once, within the bounds of its credential.
+    """Return the refusals that result from how an intent declares one group of outputs.
 
-    Also refuse a crossing (another coalition's input) that understates its voucher or names another member's asset.
+    The intent must come from the asset's writer, list each partition and column only once, and stay within the scope of
+    its credential. A cross-coalition input is also refused if it understates its voucher or uses the name of another
+    member's asset.
     """
     context = facts.context
     intent = context.intent
@@ -617,7 +650,7 @@ def _check_group_declaration(facts: _RequestFacts, index: int, group: PartitionG
     if len(group.columns) != len(set(group.columns)):
         findings.append(refuse("column_twice", asset=group.asset))
     rules = context.governance.list_asset_rules(group.asset)
-    # If signed policy classes or lists columns, an intent cannot evade it by declaring no columns.
+    # If a signed policy classifies or lists columns, an intent must not evade it by declaring no columns.
     evades_classes = group.may_have_undeclared_columns() and any(rule.columns for rule in rules)
     evades_list = not group.listed and context.governance.get_export_allowlist(group.asset) is not None
     if evades_classes or evades_list:
@@ -634,12 +667,14 @@ def _check_group_declaration(facts: _RequestFacts, index: int, group: PartitionG
 def _check_group_inputs(
     facts: _RequestFacts, group: PartitionGroup
 ) -> tuple[list[VerifiedInput], list[Finding]]:
-    """The usable inputs of a class, and the findings about all its inputs.
+    """Return the usable inputs of an output group, and any reasons to defer or refuse because of its inputs.
 
-    One judgement covers all items of a class. So if one item has inputs of its own, every item must have some, with
-    the same set of governance states.
-    An input is unusable if it is struck, lacks records, was not promoted, or has no sound permit that it kept to. One
-    with a failed check, or with unbound content that this member may not read, is returned, but with a refusal.
+    One evaluation covers all partitions in the group. Therefore, if one partition has its own inputs, every partition
+    must have some, with the same set of governance states.
+
+    An input is unusable if an adverse record disqualifies it, if records are missing, if it wasn't committed, or if it
+    didn't comply with a valid permit. An input is returned together with a refusal if it failed a check, or if its
+    content has no digest and this member may not read such content.
     """
     inputs_by_partition = [output.inputs for output in group.items if output.inputs]
     input_ids = set(group.inputs).union(*inputs_by_partition)
@@ -660,7 +695,7 @@ def _collect_input_states(facts: _RequestFacts, input_ids: Iterable[bytes]) -> f
 
 
 def _check_input_cached(facts: _RequestFacts, version_id: bytes) -> _InputCheckResult:
-    """Read an input, and cache the result: checking its certificate takes up to a millisecond."""
+    """Check an input version and cache the result, because verifying its permit takes up to a millisecond."""
     result = facts.checked_inputs.get(version_id)
     if result is None:
         result = facts.checked_inputs[version_id] = _check_input(facts, version_id)
@@ -668,7 +703,7 @@ def _check_input_cached(facts: _RequestFacts, version_id: bytes) -> _InputCheckR
 
 
 def _check_input(facts: _RequestFacts, version_id: bytes) -> _InputCheckResult:
-    """Check one input. It is unusable if an adverse record strikes it, or if its own records do not check."""
+    """Check one input version, which is unusable if its records are invalid or an adverse record disqualifies it."""
     adverse, governance = facts.adverse, facts.context.governance
     if version_id in adverse.voided:
         names = build_version_parameters(facts.context.dependency_records.get(version_id))
@@ -688,9 +723,9 @@ def _check_input(facts: _RequestFacts, version_id: bytes) -> _InputCheckResult:
 def _check_unbound_content(
     context: EvaluationContext, version: VerifiedRecord[MaterializationRecord]
 ) -> Iterator[Finding]:
-    """Refuse an input whose content no digest binds, unless policy lets this member read it.
+    """Refuse an input whose content isn't bound by a digest, unless a policy lets this member read it.
 
-    The strictest rule for the asset holds. Without a rule, only the writer may read such a version.
+    The strictest rule for the asset applies. If there is no rule, only the writer may read the version.
     """
     if version.body.content.bound_by != "nothing":
         return
@@ -707,10 +742,11 @@ def _check_unbound_content(
 def _compute_weight(
     facts: _RequestFacts, inputs: list[VerifiedInput]
 ) -> tuple[int, tuple[WeightContribution, ...]]:
-    """How well authority, evidence and other members back the intent (its weight), and each contribution.
+    """Return the intent's weight, a score of how well it is supported, and the contributions to that score.
 
-    The heaviest authority class, a continued credential, the tier and each other member with a passed check on the
-    intent or an input combine as 1 - (1-a)(1-b)..., in parts per million.
+    The contributions are the highest-weighted authority class, a credential that continues an earlier credential, the
+    tier, and each other member that reported a passed check on the intent or an input. They combine as 1 -
+    (1-a)(1-b)..., in parts per million.
     """
     if facts.chain is None:
         return 0, ()
@@ -722,7 +758,7 @@ def _compute_weight(
         if record.member != context.intent.member
         and _is_in_force(record, context.governance.epoch, context.vote_request.body.t)
     }
-    # A policy that names no weight leaves it to the other policies. The lowest weight that is named holds.
+    # A policy that sets no weight defers to the other policies. The lowest configured weight applies.
     weights = (bundle.policy.observation_weight for bundle in context.governance.policies)
     configured_weights = [weight for weight in weights if weight]
     return compute_intent_weight(
@@ -737,7 +773,7 @@ def _compute_weight(
 
 
 def _collect_passed_input_checks(facts: _RequestFacts, inputs: list[VerifiedInput]) -> frozenset[str]:
-    """The checks that the inputs passed. Only authors that could also report a failure count."""
+    """Return the asset checks that the inputs passed, counting only authors that may also report failures."""
     governance, t = facts.context.governance, facts.context.vote_request.body.t
     reporting_rights = ReportingRights(
         governance.epoch, governance.taxonomy, governance.observers, facts.dependency_records
@@ -769,9 +805,12 @@ def _check_minimum_weight(facts: _RequestFacts, weight: int) -> list[Finding]:
 def _build_output_state(
     facts: _RequestFacts, request: PartitionGroupFacts, owners: tuple[str, ...], weight: int
 ) -> GovernanceState:
-    """The output's state. It inherits its inputs' restrictions, from the third edition on without replacements."""
+    """Build the governance state of an output, which inherits the restrictions of its inputs.
+
+    From the third protocol edition on, obligations that replace values, such as masking, aren't inherited.
+    """
     intent = facts.context.intent
-    # A replacement that is done says nothing about the data that are made from it.
+    # A replacement that has already been applied implies nothing about data derived from the result.
     not_inherited = REPLACEMENTS if facts.context.governance.edition >= Edition.THIRD else ()
     inherited: tuple[Obligation, ...] = merge_reasons(
         *(source.state.restrictions for source in request.inputs)

@@ -1,7 +1,8 @@
-"""Derives a step's trust tier and freshness from its attestation, reference values and challenges, on every peer.
+"""Derives a step's trust tier and evidence freshness from its attestation, reference values, and challenges.
 
-The roles are those of RFC 9334. Each check gives a line with the highest tier that it allows, and the lowest of these
-is the tier. The verifiers in `evidence/` check the bytes of a device. The checks here need the records of a coalition.
+Every peer runs this appraisal, whose roles follow RFC 9334. Each check produces a result line with the highest tier
+that the check allows, and the step's tier is the lowest of those tiers. The verifiers in `evidence/` check the raw
+bytes from a device, whereas the checks in this module need the coalition's records.
 
 Spec: docs/spec/evidence.md.
 """
@@ -54,16 +55,17 @@ Freshness: TypeAlias = Literal["none", "fresh", "stale"]
 
 @dataclass(frozen=True, slots=True)
 class EvidenceResult:
-    """The result of appraising one piece of evidence.
+    """The result of appraising one piece of attestation evidence.
 
     Attributes:
-        executables: the AR4SI claim: 2 recognised by reference values, 0 nothing to compare with, 33 compared and not
-            recognised.
+        executables: the AR4SI trustworthiness claim: 2 if the code matches reference values, 0 if there is nothing to
+            compare it with, and 33 if it was compared and didn't match.
         freshness: `none` if the evidence contains no challenge.
-        context_key: from tier 2 on, the key that has to sign the output.
-        sources: the digests of code that the evidence binds.
-        lines: the checks, for people.
-        platform, firmware: those of a device whose evidence is sound, for publishers.
+        context_key: for tier 2 and above, the key that must sign the output.
+        sources: the code digests that the evidence is bound to.
+        lines: the human-readable result of each check.
+        platform, firmware: the platform and firmware of a device with valid evidence, for publishers of reference
+            values.
     """
 
     tier: int
@@ -78,7 +80,7 @@ class EvidenceResult:
 
 @dataclass(frozen=True, slots=True)
 class _AppraisalContext:
-    """The records that an ask relies on, and the epoch and time at which they have to count."""
+    """The records that a vote request depends on, with the epoch and time at which they must be valid."""
 
     dependency_records: Mapping[bytes, AnyRecord]
     epoch: EpochState
@@ -98,13 +100,16 @@ class _AppraisalContext:
         ]
 
     def list_endorsements(self, kind: str) -> tuple[bytes, ...]:
-        """The files for a kind of evidence. Their makers have signed them, so anybody may have published them."""
+        """Return the unexpired vendor endorsement files for one kind of evidence.
+
+        The vendors have signed these files, so it doesn't matter which member published them.
+        """
         bodies = (self.dependency_records[i].body for i in sorted(self.dependency_records))
         valid = (b for b in bodies if isinstance(b, Endorsement) and b.not_before <= self.t < b.not_after)
         return tuple(body.blob for body in valid if body.type == kind)[:ENDORSEMENTS_MAX]
 
     def list_challenges(self, evidence: Attestation) -> list[VerifiedRecord[Challenge]]:
-        """The challenges of other members that evidence is bound to."""
+        """Return the valid challenges from members other than the requester that `evidence` is bound to."""
         return [
             record
             for record in filter_by_body_type(
@@ -117,7 +122,10 @@ class _AppraisalContext:
 
 
 def count_required_challengers(epoch: EpochState) -> int:
-    """f+1: so many other members include an honest one."""
+    """Return how many other members must issue a challenge to guarantee that one of them is honest.
+
+    The result is f+1, where f is the number of faulty members that the coalition tolerates.
+    """
     return compute_fault_tolerance(len(epoch.members)) + 1
 
 
@@ -128,23 +136,25 @@ def appraise_evidence(
     t: int,
     edition: Edition,
 ) -> tuple[EvidenceResult, Finding | None]:
-    """Appraise the evidence that an ask names for its intent.
+    """Appraise the attestation evidence that a vote request lists for its intent, and return any refusal too.
 
-    Without evidence the context is self-asserted, tier 0. If evidence is bound to another intent, key or context, the
-    ask is refused: the evidence was spliced in.
-    Software alone reaches tier 1, or 0 if the epoch has publishers and none recognises the code. From the third edition
-    on, the first device's evidence can reach more. The highest tier wins, and then fresh evidence.
+    Without evidence, the step's description of its runtime is self-asserted and has tier 0. If the evidence is bound to
+    a different intent, key, or measured context, it was spliced in, and the request is refused.
+
+    Software evidence alone reaches tier 1, or tier 0 if the epoch has publishers and none of them recognizes the code.
+    From the third protocol edition on, the evidence of the first hardware device can reach a higher tier. The result
+    with the highest tier wins, and fresh evidence breaks ties.
     """
     appraisal_context, results = (
         _AppraisalContext(dependency_records, epoch, t, intent.member, edition),
         list[EvidenceResult](),
     )
     supports_hardware = edition >= Edition.THIRD
-    # One device for each ask: its signatures take milliseconds to check.
+    # Verify only one device per vote request, because checking its signatures takes milliseconds.
     devices_left = int(supports_hardware)
     for record in filter_by_body_type(Attestation, map(dependency_records.get, sorted(dependency_records))):
         body = record.body
-        # Earlier editions do not know the lock file.
+        # Earlier protocol editions don't measure the lock file.
         context = body.context if supports_hardware else msgspec.structs.replace(body.context, lock=None)
         if edition < Edition.FOURTH:
             context = msgspec.structs.replace(context, sources=())
@@ -188,9 +198,10 @@ def matches_software(values: ReferenceValues, context: ContextMeasurement) -> bo
 
 
 def _appraise_software(context: ContextMeasurement, appraisal_context: _AppraisalContext) -> EvidenceResult:
-    """The highest tier that the measurement allows: any if reference values recognise it, 1 if nobody publishes any.
+    """Compare the measured code and packages with reference values to find the highest tier that they allow.
 
-    One unexpired record, under a current key of a publisher, must name both code and packages. Else the tier is 0.
+    A match allows any tier, and a coalition without publishers allows tier 1. To match, a single unexpired record that
+    is signed with a publisher's current key must list both the code and the packages. Without a match, the tier is 0.
     """
 
     def build_result(executables: int, check: Check, tier: int, text: str) -> EvidenceResult:
@@ -239,7 +250,10 @@ def _format_record_ids(references: Sequence[AnyRecord]) -> str:
 def _verify_device_evidence(
     kind: Hardware, blob: bytes, context: VerifierContext
 ) -> tuple[HardwareEvidence, EvidenceVerdict]:
-    """The verdict on the bytes of a device. It is kept, because one ask may be judged hundreds of times."""
+    """Decode and verify the raw attestation evidence from a hardware device.
+
+    The result is cached, because one vote request may be evaluated hundreds of times.
+    """
     try:
         quoted = decode(blob, HardwareEvidence, HARDWARE_EVIDENCE_BYTES_MAX)
     except DecodeError:
@@ -252,10 +266,12 @@ def _verify_device_evidence(
 def _add_device_checks(
     software: EvidenceResult, evidence: Attestation, kind: Hardware, appraisal_context: _AppraisalContext
 ) -> EvidenceResult:
-    """Add the checks of a device. The lowest tier counts; if several publishers name the platform, the mildest does.
+    """Combine the software appraisal with the checks of a hardware device's evidence.
 
-    Unsound evidence has tier 0. More than tier 1 needs a recognised platform, a valid context key, and any image that
-    the publisher demands. A TPM must also have unwrapped the challenges of f+1 other members.
+    The lowest tier of any check applies. If several publishers list the platform, the most lenient publisher's
+    requirements apply. Invalid evidence has tier 0. A tier above 1 requires a recognized platform, a valid context key,
+    and any container image that the publisher requires. A TPM must also have decrypted challenges from f+1 other
+    members, where f is the number of tolerated faulty members.
     """
     references = [record for record in appraisal_context.list_reference_values() if record.body.type == kind]
     roots = frozenset(root for record in references for root in record.body.roots)
@@ -311,7 +327,10 @@ def _add_device_checks(
 def _check_container_image(
     context: ContextMeasurement, verdict: EvidenceVerdict, allowed_images: Sequence[bytes]
 ) -> Iterator[CheckLine]:
-    """An image counts only if a register has it. Without `wanted`, no tier depends on it."""
+    """Check that the step's container image was measured into a hardware register and is in `allowed_images`.
+
+    If `allowed_images` is empty, the result doesn't limit the tier.
+    """
     failure_tier = 1 if allowed_images else TIER_MAX
     if context.image is None:
         if allowed_images:
@@ -342,7 +361,10 @@ def _check_container_image(
 
 
 def _find_image_register(image: bytes, verdict: EvidenceVerdict) -> str:
-    """The register that was extended with an image: by an event of a log, or as its only event. Else empty."""
+    """Return the name of the hardware register that `image` was measured into, or an empty string.
+
+    The image may be an event in the register's event log, or the only value that the register was extended with.
+    """
     image_sha384 = hashlib.sha384(image).digest()
     single_event_values = (
         sha256(bytes(len(image)) + image),
@@ -357,7 +379,10 @@ def _find_image_register(image: bytes, verdict: EvidenceVerdict) -> str:
 def _check_tpm_enrollment(
     quoted: HardwareEvidence, evidence: Attestation, appraisal_context: _AppraisalContext
 ) -> CheckLine:
-    """Whether the key of a quote is in the TPM that the certificate is for: that TPM alone unwraps a challenge."""
+    """Check that a quote's signing key is in the TPM that the endorsement certificate identifies.
+
+    Only that TPM can decrypt the other members' challenges, so the check counts the decrypted challenges.
+    """
     tpm_id = compute_tpm_digest(quoted.certificates[0] if quoted.certificates else b"", quoted.key)
     decrypted_nonces = {sha256(secret) for secret in quoted.secrets}
     count = len(
@@ -377,7 +402,11 @@ def _check_tpm_enrollment(
 def _add_freshness_check(
     result: EvidenceResult, evidence: Attestation, appraisal_context: _AppraisalContext
 ) -> EvidenceResult:
-    """Add whether f+1 other members gave challenges in the last minute. That changes no tier."""
+    """Return `result` with a check of whether enough other members issued challenges in the last minute.
+
+    Fresh evidence needs f+1 members, where f is the number of tolerated faulty members. Freshness doesn't affect the
+    tier.
+    """
     ages = [
         (record.member, appraisal_context.t - record.header.at)
         for record in appraisal_context.list_challenges(evidence)

@@ -1,7 +1,8 @@
-"""Applies the lines of an export to the classes that its columns inherit: `plain` ends them, a mask ends `personal`.
+"""Applies an export's column settings to the classes that its columns inherit.
 
-A line ends a class only if each policy that may have given it agrees, and no other owner of the inputs has rules.
-Otherwise the column keeps its class, and so those rules stay as strict as they are.
+Declaring a column `plain` removes its inherited classes, and masking it removes the class `personal`. A setting removes
+a class only if every policy that may have assigned the class has the same setting, and no other owner of the inputs has
+its own rules. Otherwise the column keeps its class, so that those rules aren't weakened.
 
 Spec: docs/spec/lineage.md section 6.2.
 """
@@ -37,7 +38,7 @@ def compute_output_classes(
     sources: Sequence[SourceVersion],
     dependency_records: Mapping[bytes, AnyRecord],
 ) -> InheritedClasses:
-    """The classes that `follow` gives to an output, after the lines of its exports."""
+    """Return the column classes that an output inherits, after applying the policies' export settings for it."""
     inherited_classes = propagate_column_classes(context, group, sources, dependency_records)
     if not context.governance.list_exports(group.asset):
         return inherited_classes
@@ -64,7 +65,7 @@ def _has_other_owner_with_rules(
 
 
 class _ExportSettings:
-    """The lines that all policies have for one output."""
+    """The export settings, such as `plain` and masked columns, that all policies define for one output."""
 
     def __init__(self, case: EvaluationContext, group: PartitionGroup, *, has_ruling_owner: bool) -> None:
         self._governance, self._group, self._has_other_owner_with_rules = (
@@ -79,7 +80,11 @@ class _ExportSettings:
     def _is_set_by_relevant_policies(
         self, label: Label, has_setting: Callable[[ExportSettings], bool]
     ) -> bool:
-        """Whether some policy has a line, as does each policy that may have given a class."""
+        """Check whether the policies agree on an export setting that would remove the column class in `label`.
+
+        At least one policy must have the setting, as must every policy that may have assigned the class. The result is
+        always false if another owner of an input has its own rules.
+        """
         if self._has_other_owner_with_rules:
             return False
         for bundle, export in zip(self._governance.policies, self._exports, strict=True):
@@ -100,7 +105,11 @@ class _ExportSettings:
         )
 
     def apply_to_declared_columns(self, inherited_classes: InheritedClasses) -> InheritedClasses:
-        """Rules do not see the classes of a plain column. They see those of a replaced one, to find it by them."""
+        """Apply the export settings to the inherited classes of an output that declares its columns.
+
+        Rules don't see the classes of a `plain` column. They do see the classes of a column whose values are replaced
+        (masked), because they may select that column by class.
+        """
         listed = get_listed_column_classes(self._governance, self._group.asset)
         evaluated, recorded, stopping = (dict[str, tuple[Label, ...]]() for _ in range(3))
         for column in self._group.columns:
@@ -124,7 +133,11 @@ class _ExportSettings:
         return InheritedClasses(columns=evaluated, recorded=recorded, withheld_labels=stopping)
 
     def apply_to_undeclared_columns(self, inherited_classes: InheritedClasses) -> InheritedClasses:
-        """A state may merge the labels of one class. So a name is exempt from all of them, or from none."""
+        """Apply the export settings to the inherited classes of an output that declares no columns.
+
+        A governance state may merge the same class from several origin assets, so a column is exempted from a class
+        either for all of its origins or for none.
+        """
         by_class = defaultdict[str, list[Label]](list)
         for label in inherited_classes.keys_by_label:
             by_class[label[0]].append(label)

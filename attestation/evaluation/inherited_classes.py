@@ -1,10 +1,12 @@
-"""Classes follow a column from the inputs into the output: by its name, and by the sources that the intent names.
+"""Propagates column classes from a step's inputs to its output, by column name and by declared source columns.
 
-A class that follows is added to the class that a policy gives the column. Rules judge the column once for each class,
-so following only withholds more. A class ends if a policy's entry lists the column, or the owners release the output.
-The `column_classes` of the output's own entry count as if an input had brought them.
+An inherited class is added to the class that a policy assigns to the column. Rules evaluate the column once for each
+class, so inheritance can only withhold more. A class stops propagating if a policy entry lists the column, or if the
+owners release the output. The `column_classes` of the output's own entry are treated as if they came from an input.
 
-An asset's *listing* is the `columns` of its entries, by exact name. Its *naming* is their `column_classes`.
+In this module, a *label* is a class together with the asset in which it was assigned, and a column's *key* is a short
+hash of its name. An asset's *listing* is the `columns` setting of its policy entries, which matches exact names. Its
+*patterns* (the specification's *naming*) are the `column_classes` setting, which allows wildcards.
 
 Spec: docs/spec/lineage.md section 6.
 """
@@ -44,32 +46,39 @@ from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import AnyRecord
 
 ALL_COLUMNS_KEY: Final = b""
-"""Among the keys of a class: every column has the class. No name has this key."""
+"""A sentinel key meaning that every column has the class. No column name hashes to this key."""
 INLINE_LISTING_KEYS_MAX: Final = 32
-"""A listing stands for more keys than these. Fewer keys take no more room than its digest and origin."""
+"""A listing's digest replaces its keys only above this count. Fewer keys take no more space than the digest and origin.
+"""
 CACHED_LISTINGS_MAX: Final = 1_024
-"""Entries of policies whose keys are cached: as many as one policy has."""
+"""The number of policy entries whose column keys are cached, which is as many as one policy can have."""
 
 Label: TypeAlias = tuple[str, str]
-"""A class, and the asset in which it was given. The asset is empty if a state had no room for it."""
+"""A column class and the asset in which it was assigned. The asset is empty if it didn't fit in a governance state."""
 ColumnsByLabel: TypeAlias = defaultdict[Label, set[bytes]]
-"""The keys of the columns that have each label."""
+"""A mapping from each label to the keys of the columns that have it."""
 
 
 @dataclass(frozen=True, slots=True)
 class InheritedClasses:
-    """The classes that the columns of one output have beyond those that the policies list under their exact names."""
+    """The classes that an output's columns have in addition to those that policies assign by exact column name."""
 
     keys_by_label: Mapping[Label, set[bytes]] = field(default_factory=dict[Label, set[bytes]])
     columns: Mapping[str, tuple[Label, ...]] = field(default_factory=dict[str, tuple[Label, ...]])
-    """The labels of each declared column that has some. If no column is declared, `classed` has the labels."""
+    """The labels of each declared column that has any. If no columns are declared, the labels are in `keys_by_label`.
+    """
     recorded: Mapping[str, tuple[Label, ...]] | None = None
-    """The labels that the state gives to each permitted column, if an export's lines end some of `columns`."""
+    """The labels to record for each permitted column, if export settings remove some of the labels in `columns`."""
     withheld_labels: Mapping[str, tuple[Label, ...]] = field(default_factory=dict[str, tuple[Label, ...]])
-    """The personal labels for which an export withholds a listed column. With them, a step can say why."""
+    """The `personal` labels that cause an export to withhold an allowlisted column. They let a step report the reason.
+    """
 
     def build_undeclared_column_facts(self, purpose_columns: frozenset[str]) -> tuple[ColumnFacts, ...]:
-        """The kinds of classed columns of an output that declares none. `needed` are the purpose's columns."""
+        """Return placeholder column facts, by class, so that rules can evaluate an output that declares no columns.
+
+        Args:
+            purpose_columns: the columns that the policy lists for the intent's purpose.
+        """
         purpose_keys = (
             {compute_column_key(name) for name in purpose_columns} if self.keys_by_label else set[bytes]()
         )
@@ -88,11 +97,11 @@ def propagate_column_classes(
     sources: Sequence[SourceVersion],
     dependency_records: Mapping[bytes, AnyRecord],
 ) -> InheritedClasses:
-    """The classes that follow into an output, and those that its own definition adds. None before the third edition.
+    """Return the column classes that an output inherits from its inputs or gets from its own definition.
 
-    Columns inherit by name in any letter case, and from the sources in their notes. An input passes on nothing if all
-    its owners have released this output. A declared column loses a class if each policy that may have given it lists
-    it.
+    Columns inherit by case-insensitive name, and from the source columns that the intent declares for them. An input
+    passes on nothing if all of its owners have released this output. A declared column loses a class if every policy
+    that may have assigned the class lists that column. The result is empty before the third protocol edition.
     """
     governance = context.governance
     if governance.edition < Edition.THIRD:
@@ -130,7 +139,8 @@ def propagate_column_classes(
     for key, origin_keys in source_keys.items():
         for label in {label for origin in (ALL_COLUMNS_KEY, *origin_keys) for label in labels[origin]}:
             input_labels[label].add(key)
-    # A state may merge the labels of one class. So a name is exempt only if nothing else gives it that class.
+    # A governance state may merge the labels of one class, so a column is exempt only if nothing else gives it that
+    # class.
     others = [
         *noted_labels.items(),
         *((label, keys) for label, keys in input_labels.items() if label not in output_patterns),
@@ -148,7 +158,10 @@ def propagate_column_classes(
 
 
 def list_exempt_columns(governance: Governance, asset: str) -> list[str]:
-    """The columns that an asset's naming leaves out: each policy with a naming has them as plain in it."""
+    """Return the columns that are exempt from the `column_classes` patterns of `asset`.
+
+    A column is exempt if every policy that has such patterns for the asset declares it `plain` there.
+    """
     if governance.edition < Edition.FIFTH:
         return []
     rules = (
@@ -161,7 +174,7 @@ def list_exempt_columns(governance: Governance, asset: str) -> list[str]:
 
 
 def _get_inheritance_keys(governance: Governance, name: str) -> frozenset[bytes]:
-    """The keys under which a column inherits classes."""
+    """Return the keys (hashed forms of `name`) under which a column inherits classes."""
     return (
         compute_matching_keys(name)
         if governance.edition >= Edition.FOURTH
@@ -176,18 +189,21 @@ def _compute_declared_column_labels(
     source_keys: Mapping[bytes, set[bytes]],
     noted_labels: ColumnsByLabel,
 ) -> dict[str, tuple[Label, ...]]:
-    """The labels that each declared column inherits, by its name or its sources, and those that the intent states.
+    """Return the labels (class and origin asset) of each column that an output declares.
 
-    A column that a policy lists loses an inherited label if every policy that may have given the label lists it.
-    From the fourth edition on, a name also matches without a join's suffix, and by wildcards. From the fifth on, a
-    column escapes the asset's own `column_classes` if all policies that have some call it plain there.
+    A column inherits labels by its name or from its source columns, and also gets those that the intent specifies. It
+    loses an inherited label if every policy that may have assigned the label lists the column.
+
+    From the fourth protocol edition on, a name also matches without a join suffix, and by wildcards. From the fifth
+    edition on, a column is exempt from the asset's own `column_classes` if every policy with that setting declares it
+    `plain` there.
     """
     own_listing = get_listed_column_classes(governance, group.asset)
     if not (input_labels or noted_labels or own_listing):
         return {}
     rules = [bundle.find_asset_rule(group.asset) for bundle in governance.policies]
     listed = [{column.name for column in rule.columns} if rule is not None else set[str]() for rule in rules]
-    # One policy does not lower a class that another policy has given.
+    # One policy must not remove a class that another policy assigned.
     assigning_listings = {
         label: [
             names
@@ -233,7 +249,10 @@ def _group_labels_by_key(keys_by_label: ColumnsByLabel) -> defaultdict[bytes, li
 
 
 def may_have_assigned_class(bundle: CompiledPolicy, label: Label) -> bool:
-    """Whether a policy may have given a class: it classes columns of the origin, or the origin is not known."""
+    """Check whether a policy may have assigned the column class in `label`.
+
+    This is true if the policy classifies any columns of the label's origin asset, or if the origin is unknown.
+    """
     rule = bundle.find_asset_rule(label[1]) if label[1] else None
     return not label[1] or (
         rule is not None and bool(rule.columns or _group_pattern_keys_by_class(bundle, label[1]))
@@ -241,7 +260,11 @@ def may_have_assigned_class(bundle: CompiledPolicy, label: Label) -> bool:
 
 
 def find_plain_column_keys(governance: Governance, asset: str, label: Label) -> set[bytes]:
-    """The columns of an asset that a policy calls plain by name, as does each policy that may have given a class."""
+    """Return the keys of the columns of `asset` that the policies agree to declare `plain` by name.
+
+    At least one policy must declare the column `plain`, as must every policy that may have assigned the class in
+    `label`.
+    """
 
     def get_plain_keys(bundle: CompiledPolicy) -> set[bytes]:
         rule = bundle.find_asset_rule(asset)
@@ -260,14 +283,15 @@ def collect_input_column_classes(
     dependency_records: Mapping[bytes, AnyRecord],
     output_patterns: Mapping[Label, set[bytes]] | None = None,
 ) -> ColumnsByLabel:
-    """The classes of the columns that the inputs have.
+    """Return the column classes that the inputs in `sources` pass on to an output.
 
-    A version has the classes of its state, and those that the policies now give its asset. They are limited to its
-    permitted columns, or else its recorded ones, if any are known. A parent passes on no class that it withholds.
+    An input version has the classes in its governance state, plus those that the current policies assign to its asset.
+    The classes are limited to the version's permitted columns or, failing that, to its recorded columns, if any are
+    known. An earlier output of the same intent doesn't pass on the classes that its permit withholds.
 
     Args:
-        own: the naming of the output. The columns of inputs that it matches get its labels under their own keys, so
-            that a state says which of them a wildcard has withheld.
+        output_patterns: the output's `column_classes` patterns. Input columns that match get the patterns' labels under
+            their own keys, so that the governance state shows which columns a wildcard withheld.
     """
     input_labels: ColumnsByLabel = defaultdict(set)
     seen: set[object] = set()
@@ -290,7 +314,7 @@ def collect_input_column_classes(
                 keys_by_label, get_policy_column_classes(governance, source.asset) if source.is_named else {}
             )
         elif version is not None and version.permit in dependency_records:
-            # The version may be older than the entry of its asset, or than this edition.
+            # The version may predate its asset's policy entry or this protocol edition.
             _merge_labels_into(keys_by_label, get_listed_column_classes(governance, version.asset))
             pattern_labels = get_pattern_column_classes(governance, version.asset)
             declared = (
@@ -301,7 +325,7 @@ def collect_input_column_classes(
             names = declared or version.content.columns
             if keys_by_label and names:
                 present_keys = {compute_column_key(name) for name in names}
-                # The state of declared columns has judged each by its own name already.
+                # If the columns were declared, each was already evaluated under its own name when the state was built.
                 is_open = not declared and governance.edition >= Edition.FOURTH
                 keys_by_column = (
                     {compute_column_key(name): compute_matching_keys(name) for name in names}
@@ -343,11 +367,11 @@ def _match_column_patterns(
     names: Collection[str],
     asset: str = "",
 ) -> dict[Label, set[bytes]]:
-    """The keys of those of some columns that a naming matches.
+    """Return, for each label, the keys of the columns in `names` that match the label's name patterns.
 
     Args:
-        asset: if it is given, a column is left out if all policies that name columns of this asset list it,
-            or exempt it.
+        asset: if given, a column is omitted if every policy with patterns for this asset lists the column explicitly or
+            exempts it.
     """
     pattern_policies = (
         b for b in governance.policies if pattern_labels and asset and _group_pattern_keys_by_class(b, asset)
@@ -373,7 +397,10 @@ def _match_column_patterns(
 def _get_permitted_columns(
     version: MaterializationRecord, dependency_records: Mapping[bytes, AnyRecord]
 ) -> set[str]:
-    """The declared columns of a version's asset that its permit allows. Empty if some of the versions declare none."""
+    """Return the declared columns that a version's permit allows for its asset.
+
+    The result is empty if any of the asset's permitted partition groups declares no columns.
+    """
     intent, permit = (
         dependency_records[version.intent].as_type(Intent).body,
         dependency_records[version.permit].as_type(Permit).body,
@@ -393,7 +420,7 @@ def _merge_labels_into(keys_by_label: ColumnsByLabel, more: Mapping[Label, set[b
 
 
 def get_listed_column_classes(governance: Governance, asset: str) -> ColumnsByLabel:
-    """The classes that the policies list for the columns of an asset."""
+    """Return the classes that the policies assign to columns of `asset` by exact name (the `columns` setting)."""
     keys_by_label: ColumnsByLabel = defaultdict(set)
     for bundle in governance.policies:
         rule = bundle.find_asset_rule(asset)
@@ -413,7 +440,10 @@ def _group_listed_keys_by_class(rule: AssetRule) -> Mapping[str, set[bytes]]:
 
 
 def get_pattern_column_classes(governance: Governance, asset: str) -> ColumnsByLabel:
-    """The classes that `column_classes` give to an asset's columns. Some keys are those of wildcards."""
+    """Return the classes that the policies' `column_classes` patterns assign to columns of `asset`.
+
+    Some of the returned keys represent wildcards rather than single columns.
+    """
     keys_by_label: ColumnsByLabel = defaultdict(set)
     for bundle in governance.policies:
         for name, keys in _group_pattern_keys_by_class(bundle, asset).items():
@@ -432,14 +462,18 @@ def _group_pattern_keys_by_class(bundle: CompiledPolicy, asset: str) -> Mapping[
 
 
 def get_policy_column_classes(governance: Governance, asset: str) -> ColumnsByLabel:
-    """The listing and the naming of an asset together."""
+    """Return all classes that the policies assign to columns of `asset`, whether by exact name or by pattern."""
     keys_by_label = get_listed_column_classes(governance, asset)
     _merge_labels_into(keys_by_label, get_pattern_column_classes(governance, asset))
     return keys_by_label
 
 
 def unpack_column_classes(governance: Governance, entries: Iterable[ClassifiedColumns]) -> ColumnsByLabel:
-    """The classes of a state. If the policies no longer have a listing that it names, every column has that class."""
+    """Expand the column class entries of a governance state into a mapping from label to column keys.
+
+    An entry may refer to a policy's column list by its digest. If the policies no longer contain that list, every
+    column gets the entry's class.
+    """
     keys_by_label: ColumnsByLabel = defaultdict(set)
     for entry in entries:
         label = (entry.column_class, entry.origin or "")
@@ -458,10 +492,12 @@ def get_column_labels(
     *,
     state_asset: str = "",
 ) -> dict[str, tuple[Label, ...]]:
-    """The labels that a state gives to each of some columns, and those of the naming of an asset if one is given.
+    """Return the labels (class and origin asset) that a governance state's `entries` assign to each of `columns`.
 
     Args:
-        of: the asset of the state, if its naming is not wanted. Without any asset, no column is exempt.
+        asset: if given, the labels from this asset's `column_classes` patterns are included.
+        state_asset: the asset that the state belongs to, for use when its patterns shouldn't be included. If neither
+            asset is given, no column is exempt.
     """
     state_labels = _group_labels_by_key(unpack_column_classes(governance, entries))
     pattern_labels = _group_labels_by_key(
@@ -489,7 +525,10 @@ def get_column_labels(
 def _build_output_class_entries(
     context: EvaluationContext, group: PartitionGroup, inherited_classes: InheritedClasses, outcome: Outcome
 ) -> tuple[ClassifiedColumns, ...]:
-    """The classes of an output's columns, for its state. Withheld declared ones have only `stopping` ones."""
+    """Return the column class entries for an output's governance state.
+
+    A declared column that is withheld has only its labels from `withheld_labels`.
+    """
     governance = context.governance
     permitted_columns = [group.columns[i] for i in convert_ranges_to_indices(outcome.extent.columns)]
     keys_by_label = get_listed_column_classes(governance, group.asset)
@@ -503,7 +542,7 @@ def _build_output_class_entries(
     ):
         for label in labels:
             keys_by_label[label].add(compute_column_key(name))
-    # Half of a vote is for the classes of columns. The outputs of an intent share it.
+    # Half of a vote's size is reserved for column classes, and is shared among the intent's outputs.
     return pack_column_classes(
         governance, keys_by_label, VOTE_BYTES_MAX // 2 // len(context.intent.body.classes)
     )
@@ -514,11 +553,12 @@ def pack_column_classes(
     keys_by_label: Mapping[Label, set[bytes]],
     budget_bytes: int = COLUMN_CLASSES_BYTES_MAX,
 ) -> tuple[ClassifiedColumns, ...]:
-    """Classes in the form of a state. If they need too much room, they become less exact, and no column loses a class.
+    """Encode column classes as governance state entries, reducing their precision if they are too large.
 
-    Beyond `share` bytes, origins are left out. The entries are still too many if a state cannot hold all classes.
-    If they then exceed a state's own limit, a digest replaces long lists of columns that a policy has. At last, the
-    largest classes are given to every column.
+    No column ever loses a class. Above `budget_bytes`, the origin assets are dropped. If the entries still exceed the
+    state's own size limit, long column lists that also appear in a policy are replaced by a digest. As a last resort,
+    the largest classes are assigned to every column. The result can still be too large if there are more classes than a
+    state can store.
     """
     remaining = {label: keys for label, keys in keys_by_label.items() if keys}
     entries = _build_state_entries(remaining, {})
@@ -551,7 +591,10 @@ def _sort_labels_by_size(keys_by_label: Mapping[Label, set[bytes]]) -> list[Labe
 def _merge_labels_by_class(
     keys_by_label: Mapping[Label, set[bytes]], listing_digests: Mapping[Label, bytes]
 ) -> dict[Label, set[bytes]]:
-    """One label for each class, beside those with a listing. It keeps its origin if it has only one."""
+    """Merge the labels of each class into one label, except for the labels in `listing_digests`.
+
+    A merged label keeps its origin asset only if the class has a single origin.
+    """
     origins = Counter(label[0] for label in keys_by_label if label not in listing_digests)
     merged: ColumnsByLabel = defaultdict(set)
     for label, keys in keys_by_label.items():
@@ -581,7 +624,7 @@ def _fits_in_state(entries: Sequence[ClassifiedColumns], bytes_max: int = COLUMN
 def compute_classes_to_record(
     context: EvaluationContext, group: PartitionGroup, inherited_classes: InheritedClasses, outcome: Outcome
 ) -> tuple[tuple[ClassifiedColumns, ...], Finding | None]:
-    """The classes for the state of an output, and a refusal if a state cannot hold what the outcome needs."""
+    """Return the column class entries to record for an output, and a refusal if its state can't represent them."""
     if context.governance.edition < Edition.THIRD:
         return (), None
     entries = _build_output_class_entries(context, group, inherited_classes, outcome)
@@ -589,6 +632,6 @@ def compute_classes_to_record(
         return (), refuse("classes_many", classes_max=STATE_ENTRIES_MAX)
     withheld = get_withheld_classes(outcome.obligations)
     if any(entry.column_class in withheld and (entry.every or entry.listing) for entry in entries):
-        # Nobody could tell from the state which columns the output must not have.
+        # The state wouldn't show which columns the output must not contain.
         return entries, refuse("columns_undeclared", asset=group.asset)
     return entries, None

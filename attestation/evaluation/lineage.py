@@ -1,8 +1,8 @@
-"""Checks an input against its permit and start, gives its governance state, and refuses inputs of another preview.
+"""Verifies an input version against its permit and start record, and returns its governance state.
 
-An input counts if its actuation was promoted exactly as its permit allowed, and the certificate of the permit is
-valid. The governance state then comes from the voters, not from the writer. By induction no ancestor needs to be read
-(docs/spec/lineage.md section 3).
+An input is valid if it was committed exactly as its permit allowed, and valid votes justify that permit. Its governance
+state then comes from the voters rather than from the writer. By induction, no earlier ancestor needs to be read
+(docs/spec/lineage.md section 3). This module also refuses inputs from another preview environment.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ PermitChecker: TypeAlias = Callable[
 
 @dataclass(frozen=True, slots=True)
 class ParentOutput:
-    """A version that the same work makes first, under the same permit, if `outcome` allows it."""
+    """An earlier output of the same step, which is written under the same permit if `outcome` allows it."""
 
     asset: str
     outcome: Outcome
@@ -63,12 +63,14 @@ class ParentOutput:
 
 @dataclass(frozen=True, slots=True)
 class VerifiedInput:
-    """An input whose actuation and certificate check."""
+    """An input version whose materialization record and permit have been verified."""
 
     actuation: VerifiedRecord[MaterializationRecord]
     state: GovernanceState
     marked: bool = False
-    """An authority under which the input was made was taken back later, or one of its own inputs was found wrong."""
+    """Whether an authority under which the input was written was later revoked, or one of its own inputs was
+    invalidated.
+    """
 
     @property
     def asset(self) -> str:
@@ -76,7 +78,10 @@ class VerifiedInput:
 
 
 class PermitCheckCache:
-    """Checks permits against a fixed set of records, each permit once: it may cover thousands of versions."""
+    """A cache that checks each permit once against a fixed set of records.
+
+    One permit may cover thousands of versions.
+    """
 
     def __init__(self, held: DependencyRecords) -> None:
         self.records = held
@@ -89,7 +94,10 @@ class PermitCheckCache:
         records: Mapping[bytes, AnyRecord],
         epoch: EpochState,
     ) -> Finding | None:
-        """As `find_permit_problem`. The permit names its epoch."""
+        """Return the reason why the votes don't justify `permit`, or `None`, caching the result of `find_permit_problem`.
+
+        The epoch isn't part of the cache key, because the permit specifies its epoch.
+        """
         if records is not self.records:
             raise LocalProtocolError("the certificate cache was built for a different set of records")
         cache_key = (permit.id, intent.id)
@@ -101,11 +109,11 @@ class PermitCheckCache:
 def verify_input(
     materialization_id: bytes, permit_cache: PermitCheckCache, epochs: Epochs, edition: Edition
 ) -> VerifiedInput | Finding:
-    """Check one input through the records that an ask relies on.
+    """Verify one input version using the records that the vote request depends on.
 
-    If a record is missing, the input is deferred, and the finding names the record. If the input contradicts its own
-    permit, it is refused.
-    It is also refused if its permit lacks valid votes, or was given too long after the next epoch was drafted.
+    Return the verified input, or a reason to defer or refuse. A missing record causes a deferral that identifies the
+    record. The input is refused if it contradicts its own permit, if the permit lacks valid votes, or if the permit was
+    issued too long after the next epoch was drafted.
     """
     dependency_records = permit_cache.records
     materialization = dependency_records.get(materialization_id)
@@ -161,13 +169,14 @@ def find_materialization_problem(
     epochs: Epochs,
     check_permit: PermitChecker = find_permit_problem,
 ) -> Finding | None:
-    """Why an actuation is not what a sound permit allowed, or None.
+    """Return a refusal if a materialization record doesn't comply with a valid permit, or `None` if it does.
 
-    The work must have started before the permit expired, within the intent's attempts. The version must fill a
-    permitted slot, with allowed columns and inputs, the claim's state, and the signature of an attested context.
+    The step must have started before the permit expired, and within the intent's maximum number of attempts. The
+    version must be one that the permit covers, use only allowed columns and inputs, have the governance state that the
+    permit specifies, and be signed with the attested context key if there is one.
 
     Args:
-        certificate_problem: `find_permit_problem`, or a function that asks more, or remembers its answers.
+        check_permit: `find_permit_problem`, or a replacement that adds checks or caches its results.
     """
     if not has_body_type(permit, Permit) or not has_body_type(intent, Intent):
         return refuse("lineage_wrong", asset=materialization.body.asset)
@@ -194,7 +203,10 @@ def _find_start_problem(
     intent: Intent,
     records: DependencyRecords,
 ) -> Finding | None:
-    """Why an actuation's start does not carry it, or None: same work, under the permit, before its end."""
+    """Return a refusal if a materialization record has no valid start record, or `None` if it has one.
+
+    The start record must describe the same work under the same permit, and must precede the permit's expiry.
+    """
     body = materialization.body
     start = records.get(body.start)
     if start is None:
@@ -223,7 +235,7 @@ def _is_parent_version(
     intent: Intent,
     group: PartitionGroup,
 ) -> bool:
-    """Whether a record is a version that the same work made, of an asset that the child's class is made from."""
+    """Check whether `version` is a committed output that `child` is derived from under the same permit."""
     if not has_body_type(version, MaterializationRecord) or version.header.outcome != "promoted":
         return False
     parents = {intent.classes[i].asset for i in group.parents if i < len(intent.classes)}
@@ -235,10 +247,10 @@ def _find_content_problem(
     permitted: PermittedPartition,
     records: Mapping[bytes, AnyRecord],
 ) -> Finding | None:
-    """Why the content, inputs or governance state of an actuation differ from what the claim allows, or None.
+    """Return a refusal if a version's columns, inputs, or governance state violate its permit, or else `None`.
 
-    An input that the intent does not list must be a promoted version of a parent class, under the same permit. A
-    signature is needed only if the claim names a context key.
+    An input that the intent doesn't list must be a committed version of a parent output under the same permit. The
+    content must be signed only if the permit specifies a context key.
     """
     body, group, claim = materialization.body, permitted.group, permitted.claim
     if extra_columns := permitted.find_disallowed_columns(body.content.columns):
@@ -261,7 +273,7 @@ def _find_content_problem(
 
 
 def lacks_output_signature(body: MaterializationRecord, claim: Claim) -> bool:
-    """Whether the voters have attested the key of a context, and that key has not signed the content."""
+    """Check whether the permit specifies an attested context key that hasn't signed the version's content."""
     if not claim.state.context_key:
         return False
     content, key = body.content, PublicKey(suite=ED25519, value=claim.state.context_key)
@@ -272,19 +284,22 @@ def lacks_output_signature(body: MaterializationRecord, claim: Claim) -> bool:
 
 
 def compute_output_state(claim: Claim) -> GovernanceState:
-    """The governance state of an output under a claim: the obligations are added to the restrictions."""
+    """Return the governance state of an output written under `claim`, with its obligations added as restrictions."""
     return add_obligations_to_state(claim.state, claim.obligations)
 
 
 def add_obligations_to_state(state: GovernanceState, obligations: tuple[Obligation, ...]) -> GovernanceState:
-    """A governance state whose restrictions have these obligations, too, as an output has it."""
+    """Return a copy of `state` as an output records it, with `obligations` added to the restrictions."""
     return msgspec.structs.replace(
         state, restrictions=merge_reasons(state.restrictions, obligations), context_key=b""
     )
 
 
 def find_environment_problem(realm: str, inputs: Iterable[SourceVersion]) -> Finding | None:
-    """Refuse inputs from another preview: outputs of a preview reach neither production nor another preview."""
+    """Return a refusal if an input comes from a preview environment other than `realm`, or else `None`.
+
+    A preview's outputs must not reach production or another preview.
+    """
     for source in inputs:
         if source.state.realm not in (PRODUCTION, realm):
             return refuse("preview_input", asset=source.asset, realm=source.state.realm)

@@ -1,4 +1,4 @@
-"""Decides who owns an output after waivers, whose consent it needs, and whether owners allow a lower trust tier."""
+"""Determines an output's owners, whose consent it needs, and whether the owners allow a lower trust tier."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from comity.protocol.serialization.verified import VerifiedRecord, filter_by_bod
 
 
 class SourceVersion(Protocol):
-    """A version that an output is made from."""
+    """An asset version that an output is derived from."""
 
     @property
     def asset(self) -> str: ...
@@ -33,7 +33,7 @@ def find_trust_downgrades(
     inputs: Iterable[SourceVersion],
     transitions: tuple[VerifiedRecord[Transition], ...],
 ) -> list[Finding]:
-    """Defer an output with a lower trust tier than an input, unless every owner of the input allowed that."""
+    """Return deferrals for inputs with a higher trust tier than the output, unless their owners allow the downgrade."""
     findings: list[Finding] = []
     consenting_owners = {r.member for r in transitions if r.body.type == "trust" and r.body.tier_to <= tier}
     for version in inputs:
@@ -55,7 +55,7 @@ def find_trust_downgrades(
 def find_applicable_transitions(
     asset: str, purpose: str, dependency_records: DependencyRecords, epoch: EpochState, t: int
 ) -> tuple[VerifiedRecord[Transition], ...]:
-    """The transitions named in the ask that hold for one output at t."""
+    """Return the transitions in `dependency_records` that apply to `asset` and `purpose` at time `t`."""
     return tuple(
         record
         for record in filter_by_body_type(Transition, map(dependency_records.get, sorted(dependency_records)))
@@ -69,21 +69,21 @@ def find_applicable_transitions(
 def compute_output_owners(
     writer: str, inputs: Iterable[SourceVersion], transitions: tuple[VerifiedRecord[Transition], ...]
 ) -> tuple[str, ...]:
-    """The writer, and the owners of the inputs that have not released their say over this output."""
+    """Return an output's owners: its writer, plus the inputs' owners that haven't waived their right to consent."""
     released = {record.member for record in transitions if record.body.type == "release"}
     inherited = {owner for source in inputs for owner in source.state.owners}
     return tuple(sorted({writer} | (inherited - released)))
 
 
 def was_member(epochs: Iterable[EpochState], organization: str) -> bool:
-    """Whether an organization is a member in any of some epochs."""
+    """Check whether `organization` is a member in any of `epochs`."""
     return any(organization in epoch.members for epoch in epochs)
 
 
 def find_latest_owner_policies(
     dependency_records: DependencyRecords, epoch: EpochState
 ) -> dict[str, VerifiedRecord[OwnerPolicy]]:
-    """The newest owner policy of each member among the records named."""
+    """Return each member's newest validly signed owner policy in `dependency_records`."""
     newest: dict[str, VerifiedRecord[OwnerPolicy]] = {}
     for record in filter_by_body_type(OwnerPolicy, map(dependency_records.get, sorted(dependency_records))):
         if record.header.key not in epoch.get_organization_key_ids(record.member):
@@ -95,7 +95,10 @@ def find_latest_owner_policies(
 
 
 def is_owner_vote_required(policy: OwnerPolicy | None, data_classes: tuple[str, ...], t: int) -> bool:
-    """Whether an owner's own supporting vote is needed for data of these classes. Live unless it says otherwise."""
+    """Check whether an owner must cast a supporting vote before its data of `data_classes` can be used.
+
+    The vote is required unless the owner's policy gives unexpired advance (`standing`) consent for every class.
+    """
     if policy is None:
         return True
     by_class = {consent.data_class: consent for consent in policy.consents}
@@ -109,7 +112,7 @@ def is_owner_vote_required(policy: OwnerPolicy | None, data_classes: tuple[str, 
 def list_required_owners(
     inputs: Iterable[SourceVersion], policies: Mapping[str, VerifiedRecord[OwnerPolicy]], t: int
 ) -> tuple[str, ...]:
-    """The owners of the inputs whose supporting vote a permit needs."""
+    """Return the owners of `inputs` whose supporting votes a permit requires."""
     required_owners: set[str] = set()
     for source in inputs:
         for owner in source.state.owners:

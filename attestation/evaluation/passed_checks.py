@@ -16,9 +16,11 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 ASSET_CHECK: Final = "asset_check"
-"""The claim of an observation with the result of an orchestrator's check. Its parameter `check` names the check."""
+"""The `claim` value of an observation that reports an orchestrator's check result. Its `check` parameter is the check's
+name.
+"""
 _CHECK_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9_]+")
-"""Names of checks, as Dagster allows them. A name in this form cannot look like the check of another asset."""
+"""The check names that Dagster allows. A name that matches can't be mistaken for a check of another asset."""
 
 
 def collect_passed_checks(
@@ -26,14 +28,16 @@ def collect_passed_checks(
     reports: Iterable[AnyRecord],
     reporting_rights: ReportingRights,
 ) -> frozenset[str]:
-    """The checks that were passed, each as `<path of the asset>:<name of the check>`.
+    """Return the asset checks that `inputs` passed, each formatted as `<asset path>:<check name>`.
 
-    If several versions of an asset are read, such as partitions, a check is listed only if each version passed it. The
-    same applies if several members write an asset of the same path.
-    Only the version's writer, its owners and policy's observers count: persons and agents within their credential.
+    If several versions of an asset are read, such as partitions, a check is included only if every version passed it.
+    The same applies if several members write an asset with the same path.
+
+    Results are accepted only from the version's writer, its owners, and the observers that a policy lists. People and
+    agents must also be within the scope of their credentials.
 
     Args:
-        heard: relied records whose authors sign with keys in force.
+        reports: the records that the vote request depends on, limited to those signed with currently valid keys.
     """
     passed: dict[bytes, set[str]] = {version.id: set() for version in inputs}
     versions = {version.id: version for version in inputs}

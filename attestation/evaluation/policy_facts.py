@@ -1,7 +1,8 @@
-"""Fills in the facts that Cedar rules read about a class of items, and evaluates each policy and each owner's rules.
+"""Builds the facts that Cedar rules read about a group of outputs, and evaluates policies and owners' rules.
 
-Each bundle of the epoch classes the asset and its columns by its own table. An owner's rules see the same facts as the
-first bundle that classes the asset. The outcomes are combined by the meet (law 6).
+Each policy bundle in the epoch classifies the asset and its columns with its own classification table. An owner's rules
+see the same facts as the first bundle that classifies the asset. The outcomes are combined by their meet, which allows
+only what all of them allow (law 6).
 
 Spec: docs/spec/judgement.md step 8.
 """
@@ -39,12 +40,12 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.verified import VerifiedRecord
 
 CACHED_COLUMN_FACTS_MAX: Final = 256
-"""Size of the cache for facts about columns. One entry per asset is enough for one round of pipelines."""
+"""The size of the column facts cache. One entry per asset is enough for one round of pipeline runs."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartitionGroupFacts:
-    """The input for the bundles: one class of items with all facts that the earlier steps found."""
+    """The input to policy evaluation: one group of an asset's partitions, with the facts gathered about it."""
 
     context: EvaluationContext
     group: PartitionGroup
@@ -62,7 +63,7 @@ class PartitionGroupFacts:
     vouched: bool = False
 
     def compute_data_classes(self) -> tuple[str, ...]:
-        """The data classes that the bundles give the output. If no bundle classes it, the classes of its inputs."""
+        """Return the data classes that policies assign to the output or, if there are none, those of its inputs."""
         assigned_classes = {
             rule.data_class for rule in self.context.governance.list_asset_rules(self.group.asset)
         }
@@ -72,10 +73,10 @@ class PartitionGroupFacts:
 
 
 def evaluate_policies(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] | EvaluationFault:
-    """Evaluate every bundle of the epoch, and the rules of every owner of an input.
+    """Evaluate every policy bundle in the epoch, and the rules of every owner of an input.
 
-    Owners' rules see the classes of the first bundle that covers the asset, or else of the first bundle. If any
-    evaluation fails, the result is one fault, and the voter abstains.
+    Owners' rules see the classes from the first bundle that covers the asset, or from the first bundle if none covers
+    it. If any evaluation fails, the result is a single fault, and the voter abstains.
     """
     traces: list[PolicyTrace] = []
     bundles = request.context.governance.policies
@@ -94,9 +95,9 @@ def evaluate_policies(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] |
         try:
             rules = compile_rules(policy.body.rules)
         except DecodeError:
-            # These rules compiled when the policy was admitted, but an earlier engine did that.
+            # These rules compiled when the policy was admitted, but with an earlier version of the engine.
             return EvaluationFault("policy_fault", f"the owner policy of {owner} does not compile")
-        # No line of an export lifts an owner's rule.
+        # Export settings never override an owner's rule.
         outcome = evaluate_rules(
             rules, replace(build_policy_request(classifying_bundle, request), export=None)
         )
@@ -110,7 +111,10 @@ def evaluate_policies(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] |
 def _build_column_facts(
     columns: tuple[str, ...], column_classes: tuple[ColumnClass, ...], purpose_columns: frozenset[str]
 ) -> tuple[ColumnFacts, ...]:
-    """The columns of a class as a bundle classes them. Cached: intents for one asset declare the same columns."""
+    """Return the facts that rules read about `columns`, as one policy bundle classifies them.
+
+    The result is cached, because intents for the same asset declare the same columns.
+    """
     classes = {column.name: column.column_class for column in column_classes}
     return tuple(
         ColumnFacts(name=name, column_class=classes.get(name, ""), named=name in purpose_columns)
@@ -119,7 +123,7 @@ def _build_column_facts(
 
 
 def build_policy_request(bundle: CompiledPolicy, request: PartitionGroupFacts) -> PolicyRequest:
-    """The facts, as one bundle classes them."""
+    """Build the Cedar evaluation request for a group of outputs, using the classification in `bundle`."""
     context, group, chain = request.context, request.group, request.chain
     intent = context.intent
     rule = bundle.find_asset_rule(group.asset)

@@ -1,4 +1,4 @@
-"""Decides which vouchers of a recognised coalition count, and translates its classes and owners into this one's.
+"""Validates vouchers from a recognized coalition, and translates its classes and owners into local terms.
 
 Spec: docs/spec/recognition.md sections 3 and 4.
 """
@@ -35,12 +35,12 @@ from comity.protocol.serialization.verified import (
 )
 
 VoucherKey = tuple[str, bytes, bytes]
-"""A carrier, the coalition that it carries from, and an entry."""
+"""Identifies what a voucher covers: the carrier, the source coalition, and one entry of the voucher."""
 
 
 @dataclass(frozen=True, slots=True)
 class AcceptedVoucher:
-    """A voucher that counts, with the recognition under which it does."""
+    """A valid voucher, with the recognition of its source coalition under which it was accepted."""
 
     record: VerifiedRecord[Voucher]
     recognition: Recognition
@@ -54,7 +54,10 @@ class AcceptedVoucher:
 def accept_voucher(
     record: VerifiedRecord[Voucher], governance: Governance, find: Callable[[bytes], AnyRecord | None], t: int
 ) -> AcceptedVoucher | None:
-    """A voucher as it counts at t, before adverse records are weighed; None if it does not."""
+    """Return the voucher with its recognition and quorum if it is valid at time `t`, or else `None`.
+
+    Adverse records, such as revocations, aren't considered.
+    """
     statement = record.body.statement
     recognition = governance.get_active_recognitions(t).get(statement.coalition)
     if recognition is None or (statement.to, statement.carrier) != (
@@ -71,7 +74,7 @@ def accept_voucher(
 def index_valid_vouchers(
     records: Mapping[bytes, AnyRecord], governance: Governance, t: int
 ) -> dict[VoucherKey, AcceptedVoucher]:
-    """The vouchers among some records that count at t, by the crossings that they cover."""
+    """Return the vouchers in `records` that are valid at time `t`, keyed by the cross-coalition inputs they cover."""
     candidates = sorted(
         filter_by_body_type(Voucher, records.values()),
         key=lambda voucher: (voucher.body.not_after, voucher.id),
@@ -85,7 +88,7 @@ def index_valid_vouchers(
 def compute_voucher_key(
     intent: VerifiedRecord[Intent], group: PartitionGroup, crossing: Crossing
 ) -> VoucherKey | None:
-    """The key of the voucher that a crossing needs; None if it names no coalition."""
+    """Return the key that a voucher must cover for `crossing`, or `None` if it specifies no source coalition."""
     if crossing.vouched is None:
         return None
     entry = compute_voucher_entry(crossing.origin, crossing.vouched.state, group.asset, intent.body.purpose)
@@ -93,7 +96,7 @@ def compute_voucher_key(
 
 
 def collect_voucher_keys(intent: VerifiedRecord[Intent], groups: Iterable[PartitionGroup]) -> set[VoucherKey]:
-    """The keys of the vouchers that the crossings of some classes need."""
+    """Return the voucher keys that the cross-coalition inputs of `groups` require."""
     return {
         key
         for group in groups
@@ -103,7 +106,7 @@ def collect_voucher_keys(intent: VerifiedRecord[Intent], groups: Iterable[Partit
 
 
 def list_groups_with_ancestors(intent: Intent, asset: str) -> list[PartitionGroup]:
-    """The classes of an asset in an intent, and the classes that the same work makes them from."""
+    """Return the intent's output groups for `asset`, and the groups in the same intent that they are derived from."""
     indices = {index for index, group in enumerate(intent.classes) if group.asset == asset}
     for index in reversed(range(max(indices, default=0) + 1)):
         indices.update(intent.classes[index].parents if index in indices else ())
@@ -115,9 +118,9 @@ def iter_crossings_needing_vouchers(
     groups: Sequence[PartitionGroup],
     find: Callable[[bytes], AnyRecord | None],
 ) -> Iterator[tuple[str, bytes, VoucherKey]]:
-    """The crossings that need a voucher for some classes: their own, and those of their inputs.
+    """Yield the cross-coalition inputs that need a voucher for `groups`, including those of the groups' inputs.
 
-    Each comes with the asset that it has crossed into, and its origin.
+    Each item is a tuple of the asset that the data was imported into, the data's origin, and the voucher key.
     """
     inputs = filter_by_body_type(
         MaterializationRecord, map(find, sorted({i for group in groups for i in group.collect_input_ids()}))
@@ -144,7 +147,7 @@ def iter_crossings_needing_vouchers(
 
 @dataclass(frozen=True, slots=True)
 class VouchedOrigins:
-    """What a quorum has vouched for: the data behind some origins, as they crossed into an asset."""
+    """The origins of cross-coalition data that a quorum vouched for, and the asset that the data was imported into."""
 
     asset: str
     origins: tuple[bytes, ...]
@@ -157,10 +160,14 @@ def list_vouched_origins(
     find: Callable[[bytes], AnyRecord | None],
     governance: Governance,
 ) -> list[VouchedOrigins]:
-    """The vouchers that a permit rests on for some classes of its intent. `governance` is that of its epoch.
+    """Return the vouchers that a permit depends on for `groups`, each with the data origins that it covers.
 
-    A voucher counts if, at the permit's time, it had not expired, its coalition was recognised, and a quorum there had
-    signed it. The crossings behind vouched inputs are included. Revocations are not looked at.
+    A voucher is included if, at the permit's time, it hadn't expired, its coalition was recognized, and a quorum of
+    that coalition had signed it. The cross-coalition data upstream of vouched inputs is included. Revocations aren't
+    considered.
+
+    Args:
+        governance: the governance of the permit's epoch.
     """
     vote_request, intent = find(permit.ask), find(permit.intent)
     if (
@@ -183,7 +190,7 @@ def list_vouched_origins(
 
 
 def list_untranslated_classes(state: GovernanceState, recognition: Recognition) -> list[str]:
-    """The classes in a state that a recognition does not translate."""
+    """Return the classes in `state` for which `recognition` defines no equivalent in this coalition."""
     names = {*state.data_classes, *(entry.column_class for entry in state.column_classes)}
     return sorted(names - recognition.classes.keys())
 
@@ -191,7 +198,10 @@ def list_untranslated_classes(state: GovernanceState, recognition: Recognition) 
 def translate_state(
     state: GovernanceState, recognition: Recognition, members: Collection[str]
 ) -> GovernanceState:
-    """A recognised coalition's state in the names of this one. One owner stands for those that are not members here."""
+    """Translate a governance state from a recognized coalition into this coalition's class and owner names.
+
+    A single placeholder owner represents the owners that aren't members of this coalition.
+    """
     names = recognition.classes
     columns = (
         msgspec.structs.replace(entry, column_class=names.get(entry.column_class, entry.column_class))
@@ -210,7 +220,7 @@ def translate_state(
 
 
 def is_at_least_as_restrictive(state: GovernanceState, other: GovernanceState) -> bool:
-    """Whether a state demands all that another one does."""
+    """Check whether the governance state `state` imposes every requirement that `other` does."""
     classes_on_all_columns = {entry.column_class for entry in state.column_classes if entry.every}
     keys = defaultdict[str, set[bytes]](set)
     for entry in state.column_classes:

@@ -1,8 +1,9 @@
-"""Decides whose failed check, dispute or quarantine counts against a version or another record.
+"""Decides whose failed checks, disputes, and quarantines count against a version or another record.
 
-A report is an adverse record with an outcome: a failed check, a dispute, a quarantine. A report by an organization or
-its node counts as the organization's word. A person or an agent can report only within its credential. If its authority
-is taken back, its reports stop counting. Otherwise one lost key could block an asset for ever.
+A report is an adverse record that has an outcome: a failed check, a dispute, or a quarantine. A report by an
+organization or its node is attributed to the organization. A person or an agent can report only within the scope of
+their credential. If that credential is revoked, their reports stop counting, because otherwise one lost key could block
+an asset forever.
 
 Spec: docs/spec/decision.md section 3.
 """
@@ -25,12 +26,12 @@ from comity.protocol.serialization.verified import AnyRecord
 
 @dataclass(frozen=True, slots=True)
 class ReportingRights:
-    """The facts that decide whether a report counts.
+    """The facts that determine whether an author may report a failed check, a dispute, or a quarantine.
 
     Attributes:
-        observers: members whose reports policy admits for assets that are not theirs.
-        links: the credentials above the keys of persons and agents that report, by id.
-        edition: that of a judgement. A node's own checks follow the newest.
+        observers: the members that a policy allows to report on assets that aren't theirs.
+        links: the credentials in the chains of the reporting people and agents, by ID.
+        edition: the protocol edition of the evaluation. A node's own checks use the newest rules.
     """
 
     epoch: EpochState
@@ -41,16 +42,20 @@ class ReportingRights:
 
 
 def is_report(record: AnyRecord) -> bool:
-    """Whether a record is adverse by its outcome. A revocation has no outcome, so it is not a report."""
+    """Check whether `record` reports an adverse outcome, such as a failed check or a dispute.
+
+    A revocation has no outcome, so it isn't a report.
+    """
     return record.header.outcome is not None and record.is_adverse()
 
 
 def collect_reporter_credentials(
     records: Iterable[AnyRecord], find: Callable[[bytes], AnyRecord | None]
 ) -> dict[bytes, AnyRecord]:
-    """The credentials above the keys of the persons and agents that report, by id.
+    """Return the credentials in the chains of the people and agents who wrote the reports in `records`, by ID.
 
-    A credential is verified before the records that it vouches for. So a node that holds a report holds these, too.
+    A credential is verified before the records that it authorizes, so a node that stores a report also stores these
+    credentials.
     """
     return collect_author_credentials((r for r in records if is_report(r) and r.role == "subject"), find)
 
@@ -58,7 +63,7 @@ def collect_reporter_credentials(
 def collect_author_credentials(
     records: Iterable[AnyRecord], find: Callable[[bytes], AnyRecord | None]
 ) -> dict[bytes, AnyRecord]:
-    """The credentials above the keys of the authors of records, by id, if they are held."""
+    """Return the credentials in the chains of the authors of `records`, by ID, as far as `find` can locate them."""
     links: dict[bytes, AnyRecord] = {}
     for record in records:
         credential_id = record.authority
@@ -74,7 +79,10 @@ def collect_author_credentials(
 
 
 def trace_report_credentials(report: AnyRecord, links: Mapping[bytes, AnyRecord]) -> tuple[AnyRecord, ...]:
-    """A report and the credentials that it rests on. Reports by organizations and nodes rest on no credential."""
+    """Return `report` followed by the chain of credentials that authorizes its author.
+
+    Reports by organizations and nodes don't depend on a credential.
+    """
     path = [report]
     while report.role == "subject" and len(path) <= CHAIN_MAX:
         link = links.get(path[-1].authority or b"")
@@ -85,9 +93,10 @@ def trace_report_credentials(report: AnyRecord, links: Mapping[bytes, AnyRecord]
 
 
 def may_report(record: AnyRecord, target: AnyRecord, reporting_rights: ReportingRights) -> bool:
-    """Whether a report counts for a record: its member is entitled, and its author's credential covers the report.
+    """Check whether the author of the report `record` is entitled to report on `target`.
 
-    Entitled are the record's own member, the owners of an actuation, and the observers that policy names.
+    The entitled members are the target's own member, the owners if the target is a materialization record, and the
+    observers that a policy lists. A person or an agent also needs a credential that covers the report.
     """
     entitled = {target.member} | reporting_rights.observers
     state = target.header.governance
@@ -99,10 +108,10 @@ def may_report(record: AnyRecord, target: AnyRecord, reporting_rights: Reporting
 
 
 def _is_within_credential(record: AnyRecord, target: AnyRecord, reporting_rights: ReportingRights) -> bool:
-    """Whether the author's chain was sound at the time that the report states, and covers the assets concerned.
+    """Check whether the report's author had a valid credential chain, at the report's time, that covers `target`.
 
-    A credential that allows to observe or make all these assets covers the report. The key that signed a record may
-    always report on that record.
+    A credential covers the target if it allows observing or materializing all of the affected assets. With a valid
+    chain, the key that signed a record may always report on that record.
     """
     if record.authority is None:
         return False
@@ -126,7 +135,7 @@ def _is_within_credential(record: AnyRecord, target: AnyRecord, reporting_rights
 
 
 def _list_affected_assets(target: AnyRecord) -> tuple[str, ...]:
-    """The assets that a record is about: the asset of an actuation, or all assets that an intent would make."""
+    """Return the asset of a materialization record, or all the assets that an intent would write."""
     if isinstance(target.body, MaterializationRecord):
         return (target.body.asset,)
     return tuple(group.asset for group in target.body.classes) if isinstance(target.body, Intent) else ()

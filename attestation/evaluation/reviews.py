@@ -1,7 +1,8 @@
-"""Decides which code reviews and statements of authorship in an ask count, and whether the code is an agent's.
+"""Decides which code reviews and authorship statements are valid, and whether an AI agent wrote the code.
 
-A requester can leave statements out, and an agent need not sign. So code counts as an agent's unless a person of the
-writer has signed as its author, and each review names the authors that its signer knew.
+A requester can omit statements from a vote request, and an agent doesn't have to sign its work. Code is therefore
+treated as an agent's unless a person in the writer's organization has signed as its author, and each review lists the
+authors that its signer knew about.
 
 Spec: docs/spec/reviews.md.
 """
@@ -33,14 +34,14 @@ from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 OWN_CODE: Final = "own_code"
-"""The reason why a review does not count if its signer is an author, or shares a subject or a key with one."""
+"""The reason code for ignoring a review whose signer is an author, or shares a subject or key with an author."""
 BY_AGENT: Final = "by_agent"
-"""The reason why a review does not count if an agent is in its signer's chain."""
+"""The reason code for ignoring a review whose signer has an agent in their credential chain."""
 
 
 @dataclass(frozen=True, slots=True)
 class SignedStatement:
-    """A statement about code that is in force, and the sound chain of its signer."""
+    """An unexpired code review or authorship statement, with its signer's valid credential chain."""
 
     record: VerifiedRecord[Observation]
     chain: CredentialChain
@@ -56,14 +57,17 @@ class SignedStatement:
 
 @dataclass(frozen=True, slots=True)
 class ValidCodeStatements:
-    """The statements that count for the code of one asset. A review that is not by a person is the word of CI."""
+    """The authorship statements and reviews that are valid for one asset's code.
+
+    A review that isn't signed by a person is treated as a statement from CI.
+    """
 
     writer: str
     authorships: tuple[SignedStatement, ...] = ()
     reviews: tuple[SignedStatement, ...] = ()
 
     def to_code_facts(self) -> CodeFacts:
-        """The facts that rules read."""
+        """Return the facts about the code's authors and reviewers that policy rules read."""
         human_reviews = [review for review in self.reviews if review.by_person]
         listed_authors = {
             author for review in self.reviews for author in get_review_authors(review.record.body)
@@ -79,12 +83,15 @@ class ValidCodeStatements:
 
 
 def is_person(chain: CredentialChain) -> bool:
-    """Whether all links of a chain are persons. An agent that may delegate could otherwise call a key a person."""
+    """Check whether every credential in `chain` belongs to a person.
+
+    All links are checked because an agent that may delegate could otherwise declare a key to be a person's.
+    """
     return all(link.body.subject_kind == "person" for link in chain.links)
 
 
 def is_unexpired_code_statement(record: AnyRecord, t: int) -> bool:
-    """Whether a record is a statement about code that has not ended at t."""
+    """Check whether `record` is a code review or authorship statement that hasn't expired at time `t`."""
     body = record.body
     return (
         isinstance(body, Observation)
@@ -98,7 +105,7 @@ def is_unexpired_code_statement(record: AnyRecord, t: int) -> bool:
 def list_code_statements(
     dependency_records: DependencyRecords, governance: Governance, t: int
 ) -> list[SignedStatement]:
-    """The statements among some records that are in force at t, in the order of their ids."""
+    """Return the code reviews and authorship statements that are valid at time `t`, sorted by record ID."""
     signed_statements: list[SignedStatement] = []
     for record in filter_by_body_type(Observation, map(dependency_records.get, sorted(dependency_records))):
         if record.authority is not None and is_unexpired_code_statement(record, t):
@@ -116,10 +123,13 @@ def select_code_statements(
     group: PartitionGroup,
     requester: CredentialChain,
 ) -> ValidCodeStatements:
-    """The statements that count for one class of an intent. The caller checks that evidence has its source.
+    """Return the reviews and authorship statements that apply to the code of one of the intent's output groups.
 
-    A review does not count if its signer's chain has an agent, or shares a subject or key with the requester's or an
-    author's. Nor does it if a statement of the signer's own organization names someone in that chain as an author.
+    The caller must check that the attestation evidence includes the group's code digest.
+
+    A review is ignored if its signer's credential chain contains an agent, or shares a subject or key with the chain of
+    the requester or an author. It is also ignored if a statement from the signer's own organization lists someone in
+    that chain as an author.
     """
     names, realm, purpose = list_matchable_names(group.asset), intent.header.realm, intent.body.purpose
     relevant_statements = [
@@ -154,11 +164,11 @@ def find_reviewer_problem(
     relevant_statements: Sequence[SignedStatement],
     requester: CredentialChain | None,
 ) -> str | None:
-    """The reason why a holder cannot review some code, whatever its credential allows; None if it can.
+    """Return why `reviewer` can't review the code, regardless of their credential's scope, or `None` if they can.
 
     Args:
-        about: the statements about the code. Only the reviews of a holder's own organization can name it as an author,
-            so that no partner can keep it from reviewing.
+        relevant_statements: the statements about the code. Only reviews from the reviewer's own organization can list
+            the reviewer as an author, so that a partner can't prevent them from reviewing.
     """
     if any(link.body.subject_kind == "agent" for link in reviewer.links):
         return BY_AGENT

@@ -1,10 +1,11 @@
-"""Counts votes into a permit, a refusal or a deferral, and verifies that votes justify a given permit or refusal.
+"""Tallies votes into a permit, a refusal, or a deferral, and verifies the votes behind a permit or refusal.
 
-- A permit is a claim with a quorum of votes that each support all of it.
-- A refusal is a quorum of votes that each refuse every class.
-- Otherwise the ask is deferred. A deferral has no certificate.
+- A permit is a set of claims (what each group of outputs may write) with a quorum of votes that each support all of it.
+- A refusal is a quorum of votes that each refuse every group of outputs.
+- Otherwise the vote request is deferred. A deferral has no certificate of votes.
 
-The node that assembles a permit may choose the votes. It gains nothing by that: each vote alone approves the claim.
+The node that assembles a permit may choose which votes to include. That gives it no advantage, because each vote on its
+own approves the claims.
 
 Spec: docs/spec/decision.md section 5.
 """
@@ -42,7 +43,7 @@ VoteRecord: TypeAlias = VerifiedRecord[Vote]
 
 @dataclass(frozen=True, slots=True)
 class PermitTally:
-    """A claim and the votes that carry it."""
+    """A tally that results in a permit: what each group of outputs may write, and the supporting votes."""
 
     claims: tuple[Claim, ...]
     votes: tuple[VoteRecord, ...]
@@ -51,7 +52,7 @@ class PermitTally:
 
 @dataclass(frozen=True, slots=True)
 class RefusalTally:
-    """A quorum of votes, each of which refuses every class."""
+    """A tally that results in a refusal: a quorum of votes that each refuse all of the intent's outputs."""
 
     votes: tuple[VoteRecord, ...]
     causes: tuple[Cause, ...]
@@ -59,7 +60,7 @@ class RefusalTally:
 
 @dataclass(frozen=True, slots=True)
 class UndecidedTally:
-    """Neither a permit nor a refusal: the causes that the votes in hand state, and the needs that would help."""
+    """A tally that is neither a permit nor a refusal, with the causes so far and the needs that would help."""
 
     votes: tuple[VoteRecord, ...]
     causes: tuple[Cause, ...]
@@ -70,7 +71,7 @@ Tally: TypeAlias = PermitTally | RefusalTally | UndecidedTally
 
 
 class _PermitRank(NamedTuple):
-    """How much a permit allows. Ranks compare field by field, and the greater rank is the better one."""
+    """A sort key for how much a permit allows. Fields are compared in order, and a greater rank is better."""
 
     items: int
     modes: int
@@ -97,9 +98,9 @@ def select_countable_votes(
     intent: VerifiedRecord[Intent],
     epoch: EpochState,
 ) -> tuple[VoteRecord, ...]:
-    """The votes that may count for an ask: one per organization and per key, well-formed, in force at t.
+    """Return the well-formed votes that are valid at the request's time, at most one per organization and key.
 
-    If an organization cast several votes, the vote with the smallest id counts. A second vote proves misbehaviour.
+    If an organization cast several votes, the vote with the smallest ID counts. A second vote is proof of misbehavior.
     """
     by_member: dict[str, VoteRecord] = {}
     for vote in sorted(votes, key=lambda vote: vote.id):
@@ -114,9 +115,10 @@ def select_countable_votes(
 def find_vote_problem(
     vote: AnyRecord, vote_request_id: bytes, intent: VerifiedRecord[Intent], t: int, epoch: EpochState
 ) -> Finding | None:
-    """Why a record is not a valid vote for this ask under this epoch, or None. Its outcomes are not checked.
+    """Return why `vote` isn't a valid vote for this request and epoch, or `None` if it is valid.
 
-    The epoch must have begun at t and accept the vote's engine. The voter must be a member, with a key in force at t.
+    The epoch must have started by time `t` and must accept the vote's evaluation engine. The voter must be a member
+    whose key is valid at `t`. The vote's outcomes aren't checked.
     """
     if not has_body_type(vote, Vote):
         return refuse("vote_wrong", id=shorten_record_id(vote.id))
@@ -136,7 +138,7 @@ def find_vote_problem(
 
 
 def is_cast_under(vote: VoteRecord, epoch: EpochState) -> bool:
-    """Whether a member cast a vote under an epoch, with a key in force. The content of the vote does not matter."""
+    """Check whether a member cast `vote` under `epoch` with a valid key, regardless of the vote's content."""
     return _find_epoch_problem(vote, epoch) is None
 
 
@@ -160,15 +162,17 @@ def tally_votes(
     epoch: EpochState,
     double_voters: frozenset[str] = frozenset(),
 ) -> Tally:
-    """Decide what the votes in hand allow. Deterministic in the set of votes.
+    """Tally the votes received so far into a permit, a refusal, or an undecided result.
 
-    A quorum that refuses every class (group of outputs) is a refusal. Otherwise the result permits the most that one
-    quorum supports, together with the owners who must consent. If that is nothing, the ask is undecided.
-    One valid vote counts for each member and key. Supporters of a class must agree on the output's governance state.
+    The result depends only on the set of votes. It is a refusal if a quorum refuses every group of outputs. Otherwise
+    it permits the most that a single quorum supports, together with the owners who must consent. If that is nothing,
+    the request is undecided.
+
+    One valid vote counts per member and key. The supporters of an output group must agree on its governance state.
 
     Args:
-        discounted: members shown to have cast two votes. A permit carries a quorum of votes by other members, so
-            nobody who holds the proof stops it. As owners these members are still heard.
+        double_voters: the members that are proven to have cast two votes. A permit includes a quorum of votes from
+            other members, so that no node with the proof blocks it. These members must still consent as owners.
     """
     valid_votes = select_countable_votes(votes, vote_request, intent, epoch)
     refusing_votes = [vote for vote in valid_votes if _refuses_all_groups(vote)]
@@ -188,7 +192,7 @@ def _refuses_all_groups(vote: VoteRecord) -> bool:
 
 
 def find_refused_groups(votes: Iterable[VoteRecord]) -> frozenset[int]:
-    """The indices of the classes that at least one of these votes refuses."""
+    """Return the indices of the intent's output groups that at least one of `votes` refuses."""
     return frozenset(
         index
         for vote in votes
@@ -205,9 +209,9 @@ def find_pending_needs(
     epoch: EpochState,
     double_voters: frozenset[str] = frozenset(),
 ) -> UndecidedTally | None:
-    """The causes and needs to wait for, if outputs must be made together and a permit leaves out some classes of them.
+    """Return the causes and needs to wait for when outputs must be written together but a permit omits some.
 
-    None if the permit covers all classes, or if one of its votes refuses a class that is left out.
+    Return `None` if the permit covers all output groups, or if one of its votes refuses an omitted group.
     """
     omitted_groups = set(range(len(intent.body.classes))) - {claim.index for claim in permitted.claims}
     if not omitted_groups or omitted_groups & find_refused_groups(permitted.votes):
@@ -225,11 +229,13 @@ def can_permit_improve(
     pending_voters: frozenset[str],
     double_voters: frozenset[str] = frozenset(),
 ) -> bool:
-    """Whether the votes of members that have not answered could carry a better claim than the one in hand.
+    """Check whether the members that haven't voted yet could still produce a better permit than `permitted`.
 
-    Without this check the first quorum would decide. One liar that answers quickly could then narrow a claim that all
-    others would have permitted in full.
-    Better means, in this order: more items, higher modes, more columns, fewer obligations, a later end.
+    Without this check, the first quorum would decide. One dishonest member that responds quickly could then narrow a
+    permit that all the others would have granted in full.
+
+    Permits are compared by these criteria, in order: more partitions, more permissive outcomes, more columns, fewer
+    obligations, and a later expiry.
     """
     valid_votes = select_countable_votes(votes, vote_request, intent, epoch)
     outstanding = len(pending_voters - double_voters)
@@ -237,16 +243,16 @@ def can_permit_improve(
         valid_votes, intent.body, max(epoch.quorum - outstanding, 1), pending_voters, double_voters
     )
     if outstanding >= epoch.quorum:
-        # The silent members are a quorum by themselves, and could support any claim.
+        # The members that haven't voted form a quorum on their own, so they could support any claim.
         return True
     return best is not None and _rank_permit(best) > _rank_permit(permitted)
 
 
 def find_contradicted_voters(votes: Sequence[VoteRecord], epoch: EpochState) -> frozenset[str]:
-    """The members whose votes may be lies.
+    """Return the members whose votes may be dishonest because they differ from a provably honest vote.
 
-    At most `epoch.faults` members lie, so a larger group with equal votes includes an honest member. A vote is
-    contradicted if it belongs to no such group, while such a group exists for the same engine.
+    At most `epoch.faults` members are dishonest, so any larger group of identical votes includes an honest member. A
+    vote is contradicted if it isn't in such a group, although such a group exists for the same evaluation engine.
     """
     voters: dict[_VoteContent, list[str]] = {}
     for vote in votes:
@@ -270,14 +276,17 @@ def _find_best_permit(
     pending_voters: frozenset[str] = frozenset(),
     double_voters: frozenset[str] = frozenset(),
 ) -> PermitTally | None:
-    """The widest claim that some quorum supports, or None: by items, mode, columns, fewest obligations, latest end.
+    """Return the most permissive permit that some quorum of `votes` supports, or `None` if there is none.
 
-    A class is claimed only if all supporters permit it with the same state, and include the owners who must consent.
+    Permits are ranked by partitions, outcome, columns, fewest obligations, and latest expiry. An output group is
+    permitted only if all supporters permit it with the same governance state, and the supporters include the owners who
+    must consent.
 
     Args:
-        quorum: how many of these votes are needed.
-        silent: members without a vote. They count as supporting any claim, to show what their answers could change.
-        discounted: members whose votes do not count towards the quorum.
+        quorum: how many of `votes` are required.
+        pending_voters: members that haven't voted. They are assumed to support anything, to show what their votes could
+            change.
+        double_voters: members whose votes don't count toward the quorum.
     """
     if len(votes) < quorum:
         return None
@@ -285,7 +294,8 @@ def _find_best_permit(
     votes_by_evaluations: dict[bytes, list[VoteRecord]] = {}
     for vote in votes:
         votes_by_evaluations.setdefault(encode_evaluations(vote.body), []).append(vote)
-    # Equal votes are tried together, as a bloc: honest voters mostly agree, and each liar adds one bloc.
+    # Identical votes are tried together as a bloc, because honest voters mostly agree and each dishonest voter adds one
+    # bloc.
     largest_first = sorted(
         votes_by_evaluations, key=lambda evaluations: (-len(votes_by_evaluations[evaluations]), evaluations)
     )
@@ -311,7 +321,7 @@ def _find_best_permit(
 
 
 def encode_evaluations(vote: Vote) -> bytes:
-    """The judgements of a vote in canonical bytes. They are equal if the voters agree."""
+    """Return the canonical encoding of a vote's evaluations, which is identical for voters that agree."""
     return b"".join(encode(evaluation) for evaluation in vote.judgements)
 
 
@@ -323,15 +333,17 @@ def _build_joint_permit(
     pending_voters: frozenset[str],
     double_voters: frozenset[str],
 ) -> PermitTally | None:
-    """The claim that all of these votes support together; None if they support no class together.
+    """Return the permit that all of `votes` support, or `None` if they jointly support no output group.
 
-    A class (group of outputs) is claimed if all votes permit it with the same state, and its `live` owners, who must
-    consent, are among the voters. The claim has the items and columns that all allow, and the obligations of each.
+    A group is permitted if every vote permits it with the same governance state, and the owners who must consent
+    (`live`) are among the voters. The permit covers the partitions and columns that all votes allow, and has the
+    obligations of every vote.
 
     Args:
-        distinct_votes: one vote from each bloc of votes with equal judgements.
-        fulls: the full extent of each class.
-        silent, discounted: members that are assumed to agree, and members that do not count towards the quorum.
+        distinct_votes: one vote from each bloc of votes with identical evaluations.
+        group_extents: all partitions and columns of each output group.
+        pending_voters: members that are assumed to agree.
+        double_voters: members that don't count toward the quorum.
     """
     voters = {vote.member for vote in votes} | pending_voters
     claims: list[Claim] = []
@@ -341,7 +353,7 @@ def _build_joint_permit(
         states_differ = any(evaluation.state != first.state for evaluation in evaluations)
         if states_differ:
             continue
-        # An owner has to be among the voters if any supporter names it as live.
+        # An owner must be among the voters if any supporter lists it in `live`.
         live = tuple(sorted({owner for evaluation in evaluations for owner in evaluation.live}))
         owners_have_voted = set(live) <= voters
         if not owners_have_voted or len(live) > OWNERS_MAX:
@@ -350,7 +362,7 @@ def _build_joint_permit(
         for evaluation in evaluations:
             outcome = combine_outcomes(outcome, evaluation.outcome, full)
         if has_too_many_restrictions(first.state, outcome.obligations):
-            # Each vote can carry its own obligations, but the output cannot carry the obligations of all votes.
+            # Each vote's obligations fit on their own, but the output's state can't store the obligations of all votes.
             continue
         if outcome.mode.rank >= OutcomeKind.RESTRICT.rank:
             claims.append(Claim(index, outcome.mode, outcome.extent, first.state, outcome.obligations, live))
@@ -365,9 +377,10 @@ def _build_joint_permit(
 def _select_minimal_votes(
     votes: Sequence[VoteRecord], required_owners: set[str], quorum: int, double_voters: frozenset[str]
 ) -> list[VoteRecord]:
-    """The votes of all live owners, and as many others as the quorum needs: those that expire last, then by name.
+    """Return the votes of all `required_owners`, plus only as many other votes as the quorum needs.
 
-    The vote of a discounted owner is included, but does not count towards the quorum.
+    The other votes are chosen by latest expiry and then by member name. The vote of an owner in `double_voters` is
+    included, but doesn't count toward the quorum.
     """
     ordered = sorted(votes, key=lambda vote: (-vote.body.expires, vote.member))
     owner_votes = [vote for vote in ordered if vote.member in required_owners]
@@ -379,7 +392,7 @@ def _select_minimal_votes(
 
 
 def has_too_many_restrictions(state: GovernanceState, obligations: tuple[Obligation, ...]) -> bool:
-    """Whether an output under these obligations has more restrictions than a governance state can carry."""
+    """Check whether adding `obligations` would give a governance state more restrictions than it can store."""
     if len(state.restrictions) + len(obligations) <= STATE_ENTRIES_MAX:
         return False
     return len(merge_reasons(state.restrictions, obligations)) > STATE_ENTRIES_MAX
@@ -398,9 +411,10 @@ def _rank_permit(permitted: PermitTally) -> _PermitRank:
 def _collect_causes_and_needs(
     votes: tuple[VoteRecord, ...], epoch: EpochState, double_voters: frozenset[str]
 ) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
-    """Why an ask is undecided, and what would help: as the votes state it, and as follows from who has voted.
+    """Return the causes of an undecided vote request, and the needs that would help to decide it.
 
-    Members that voted twice (`discounted`) are named only if the other voters are fewer than a quorum.
+    They come from the content of the votes and from which members have voted. Members that voted twice
+    (`double_voters`) are reported only if the other voters don't form a quorum.
     """
     evaluations = [evaluation for vote in votes for evaluation in vote.body.judgements]
     causes = [cause for evaluation in evaluations for cause in evaluation.outcome.causes]
@@ -411,7 +425,7 @@ def _collect_causes_and_needs(
             causes.append(Cause(code="owner_silent", parameters={"member": name}))
             needs.append(Need(code="consent", parameters={"member": name}))
         else:
-            # A member that has left casts no more votes. It can only be heard again once it is a member again.
+            # A member that has left no longer votes, so it can consent only after it rejoins.
             causes.append(Cause(code="owner_departed", parameters={"member": name}))
             needs.append(Need(code="membership", parameters={"member": name}))
     if _has_too_many_joint_obligations(votes):
@@ -425,7 +439,7 @@ def _collect_causes_and_needs(
 
 
 def _has_too_many_joint_obligations(votes: tuple[VoteRecord, ...]) -> bool:
-    """Whether votes that permit a class have, all together, more obligations than its state can carry."""
+    """Check whether the votes that permit an output group have more combined obligations than its state can store."""
     for index in range(max((len(vote.body.judgements) for vote in votes), default=0)):
         permitting = [
             evaluation
@@ -442,10 +456,10 @@ def _has_too_many_joint_obligations(votes: tuple[VoteRecord, ...]) -> bool:
 def find_decisive_double_voters(
     votes: Sequence[VoteRecord], epoch: EpochState, double_voters: frozenset[str]
 ) -> tuple[str, ...]:
-    """The members shown to have cast two votes, if a permit has no quorum without them; otherwise empty.
+    """Return the members that voted twice if `votes` has no quorum without them, or else an empty tuple.
 
-    Such a permit is still valid (docs/spec/decision.md section 7). But a node that holds the proof does not start work
-    under it.
+    A permit that depends on such members is still valid (docs/spec/decision.md section 7), but a node that has proof of
+    the double vote doesn't start work under it.
     """
     voters = {vote.member for vote in votes}
     return tuple(sorted(voters & double_voters)) if len(voters - double_voters) < epoch.quorum else ()
@@ -457,11 +471,14 @@ def find_permit_problem(
     records: Mapping[bytes, AnyRecord],
     epoch: EpochState,
 ) -> Finding | None:
-    """Why a permit's votes do not justify it, or None (docs/spec/decision.md section 5.4).
+    """Return why a permit's votes don't justify it, or `None` if they do.
 
-    Each vote must support every claim and last as long as the permit. A quorum and all live owners must have voted.
-    A vote supports a claim with the same state that allows no more, and has all its obligations and live owners. It
-    must be for this ask and epoch, by an accepted engine, under a member's key that was in force at the ask's time.
+    A quorum, and all owners whose consent is required, must have voted. Each vote must support every claim in the
+    permit and must not expire before the permit. A vote supports a claim if the claim has the same governance state,
+    allows no more than the vote, and includes all of the vote's obligations and required owners.
+
+    Each vote must also be for the same vote request and epoch, come from an accepted evaluation engine, and be signed
+    with a member's key that was valid at the request's time. See docs/spec/decision.md section 5.4.
     """
     body = permit.body
     if body.intent != intent.id or permit.member != intent.member:
@@ -493,7 +510,11 @@ def find_permit_problem(
 def _find_permit_terms_problem(
     permit: VerifiedRecord[Permit], voters: Mapping[str, VoteRecord]
 ) -> Finding | None:
-    """Refuse unsorted or repeated claims, a needed owner's missing vote, an end after a vote's, excess restrictions."""
+    """Return a refusal if the permit's own terms are invalid, or else `None`.
+
+    The terms are invalid if claims are unsorted or repeated, a required owner's vote is missing, the permit expires
+    after one of its votes, or an output would have too many restrictions.
+    """
     body = permit.body
     indices = [claim.index for claim in body.claims]
     if indices != sorted(set(indices)):
@@ -510,10 +531,11 @@ def _find_permit_terms_problem(
 
 
 def is_superseded(permit: Permit, successor: EpochState | None, late_s: int = LEASE_S) -> bool:
-    """Whether a permit was given more than `late_s` seconds after the next epoch was drafted.
+    """Check whether `permit` was issued more than `late_s` seconds after the next epoch was drafted.
 
-    The permit is still sound lineage: members may sign the next epoch slowly, and work under the old epoch meanwhile.
-    Votes refuse its outputs as inputs if that took longer than their edition allows.
+    Such a permit is still valid in a lineage, because members may be slow to sign the next epoch and work under the old
+    epoch in the meantime. However, voters refuse its outputs as inputs if the delay exceeds what their protocol edition
+    allows.
     """
     return successor is not None and permit.t > successor.body.started + late_s
 
@@ -535,9 +557,11 @@ def find_refusal_problem(
     records: Mapping[bytes, AnyRecord],
     epoch: EpochState,
 ) -> Finding | None:
-    """Why a refusal's votes do not justify it, or None. It needs a quorum, and each vote must refuse every class.
+    """Return why a refusal's votes don't justify it, or `None` if they do.
 
-    Votes must be for this ask and epoch, by an accepted engine, under members' keys in force at the ask's time.
+    A refusal needs a quorum of votes that each refuse every output group. The votes must be for the same vote request
+    and epoch, come from an accepted evaluation engine, and be signed with members' keys that were valid at the
+    request's time.
     """
     body = refusal.body
     if body.intent != intent.id or body.scope != epoch.coalition or body.epoch != epoch.id:

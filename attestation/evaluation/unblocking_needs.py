@@ -1,7 +1,8 @@
-"""Judges an ask, and finds the smallest sets of needs, such as approvals, that would let a deferred step go on.
+"""Evaluates a vote request, and finds the smallest sets of needs, such as approvals, that unblock a deferral.
 
-A lift is a minimal set of needs. If all of them are met, every deferred class of the intent is permitted. Each lift is
-confirmed by judging the case again as if its needs were met. The texts of the rules are not interpreted.
+An unblocking set is a minimal set of needs that, if all of them are met, permits every deferred output of the intent.
+Each set is confirmed by evaluating the request again as if its needs were met. The source text of the rules isn't
+analyzed.
 
 Spec: docs/spec/judgement.md section 5.
 """
@@ -30,13 +31,13 @@ _TIERS: Final = range(1, 4)
 
 @dataclass(frozen=True, slots=True)
 class DeferralExplanation:
-    """The judgement of an ask, and the sets of needs that would lift a deferral.
+    """The evaluation of a vote request, with the sets of needs (such as approvals) that would unblock a deferral.
 
     Attributes:
-        lifts: minimal sets of needs, the smallest first. Empty if no class is deferred, or if no need that can be
-            supposed would help.
-        complete: whether all sets of up to `UNBLOCK_SET_MAX` needs were looked at within `UNBLOCK_SEARCH_MAX`
-            judgements.
+        unblocking_sets: minimal sets of needs, smallest first. Empty if nothing is deferred, or if no need that can be
+            simulated would help.
+        complete: whether all sets of up to `UNBLOCK_SET_MAX` needs were tried within the limit of `UNBLOCK_SEARCH_MAX`
+            evaluations.
     """
 
     evaluation: Evaluation | EvaluationFault
@@ -45,9 +46,9 @@ class DeferralExplanation:
 
 
 def explain_deferral(context: EvaluationContext) -> DeferralExplanation:
-    """Judge a case, and find the smallest sets of needs that would lift its deferral.
+    """Evaluate a vote request, and find the smallest sets of needs that would unblock it if it is deferred.
 
-    The suppositions that the case already contains apply to every judgement.
+    Any dry-run assumptions that are already in `context` apply to every evaluation.
     """
     evaluation = evaluate_vote_request(context)
     if isinstance(evaluation, EvaluationFault) or not _list_deferred_groups(evaluation):
@@ -67,7 +68,11 @@ def _list_deferred_groups(evaluation: Evaluation) -> tuple[int, ...]:
 
 
 class _UnblockingSearch:
-    """Tries small sets of needs first, and then in the order of their bytes, so every peer finds the same lifts."""
+    """A search for the minimal sets of needs, such as approvals, that would unblock a deferred step.
+
+    Sets are tried by increasing size and then in the order of their encoded bytes, so every peer finds the same
+    results.
+    """
 
     def __init__(self, case: EvaluationContext, deferred: tuple[int, ...]) -> None:
         self.unblocking_sets: list[tuple[Need, ...]] = []
@@ -78,7 +83,7 @@ class _UnblockingSearch:
         self._tried: set[frozenset[bytes]] = set()
 
     def collect_needs(self, evaluation: Evaluation) -> None:
-        """Add the needs of a judgement to the known needs: meeting one need may lead to another."""
+        """Add the needs that `evaluation` reports to the search, because meeting one need may reveal another."""
         needs = merge_reasons(*(group_evaluation.outcome.needs for group_evaluation in evaluation.classes))
         self._known_needs = merge_reasons(
             self._known_needs, tuple(need for need in needs if assume_need_met(need) is not None)
@@ -91,18 +96,22 @@ class _UnblockingSearch:
             for candidate in combinations(before, size):
                 if not self._try_need_set(candidate):
                     return
-            # New needs have smaller sets, too, that were not looked at.
+            # Restart from size 1 if new needs were found, because the smaller sets that contain them haven't been
+            # tried.
             size = 1 if self._known_needs != before else size + 1
 
     def _try_need_set(self, candidate: tuple[Need, ...]) -> bool:
-        """Look at one set, once. Returns whether the search may go on."""
+        """Evaluate the request as if the needs in `candidate` were met, and return whether the search may continue.
+
+        A set is skipped if it was already tried or contains a known unblocking set.
+        """
         key = frozenset(encode(need) for need in candidate)
         if key in self._tried or any(
             {encode(n) for n in need_set} <= key for need_set in self.unblocking_sets
         ):
             return True
         if len(self._tried) == UNBLOCK_SEARCH_MAX - 1:
-            # The first judgement is one of them.
+            # The initial evaluation also counts toward the limit.
             self.exhausted = True
             return False
         self._tried.add(key)
@@ -124,7 +133,7 @@ class _UnblockingSearch:
         return True
 
     def _add_unblocking_set(self, candidate: tuple[Need, ...], key: frozenset[bytes]) -> None:
-        """Keep a lift, and drop those that it makes superfluous."""
+        """Record a set of needs that unblocks the step, and drop any recorded supersets of it."""
         self.unblocking_sets = [
             need_set for need_set in self.unblocking_sets if not key <= {encode(need) for need in need_set}
         ]
@@ -133,7 +142,10 @@ class _UnblockingSearch:
 
 
 def assume_need_met(need: Need) -> AssumedNeeds | None:
-    """The supposition that meets a need; None if the need cannot be supposed (a record, an owner's vote)."""
+    """Return the dry-run assumption that satisfies `need`.
+
+    Return `None` if the need can't be simulated, as with a missing record or an owner's vote.
+    """
     parameters = need.parameters
     match need.code:
         case "approval" if isinstance(parameters.get("class"), str):
@@ -156,12 +168,12 @@ def assume_need_met(need: Need) -> AssumedNeeds | None:
 
 
 def assume_needs_met(needs: Iterable[Need]) -> AssumedNeeds:
-    """The suppositions that meet all of these needs."""
+    """Return the dry-run assumptions that satisfy all of `needs`."""
     return reduce(merge_assumed, filter(None, map(assume_need_met, needs)), AssumedNeeds())
 
 
 def merge_assumed(first: AssumedNeeds, second: AssumedNeeds) -> AssumedNeeds:
-    """Merge two sets of suppositions. If the tiers differ, the higher one holds."""
+    """Merge two sets of dry-run assumptions, using the higher of their tiers."""
     return AssumedNeeds(
         approvals=first.approvals | second.approvals,
         tier=max(first.tier, second.tier),

@@ -1,8 +1,8 @@
-"""Computes an intent's weight, which `weight_min` and rules compare, in parts per million and with its contributions.
+"""Computes an intent's weight: a score of how well it is supported, which `weight_min` and rules compare.
 
-Independent supports combine as a noisy-or: w = 1 - (1-a)(1-b)..., floored at each step over a sorted list, so
-that every peer reaches the same integer. An intent weighs what its authority class weighs; continuity of the
-credential, attested context and what other members found good add to it.
+Weights are in parts per million. Independent contributions combine as a noisy-or, w = 1 - (1-a)(1-b)..., rounded down
+at each step over a sorted list so that every peer computes the same integer. An intent starts with the weight of its
+authority class. Credential continuity, attestation evidence, and passed checks from other members add to it.
 
 Spec: docs/spec/weighting.md.
 """
@@ -22,15 +22,16 @@ from comity.protocol.serialization.verified import AnyRecord
 FULL_WEIGHT: Final = 1_000_000
 
 CONTINUITY_WEIGHT: Final = 100_000
-"""For a credential that continues an earlier one of the same subject, relied on beside it."""
+"""The weight for a credential that continues the same subject's earlier credential, if the vote request includes both.
+"""
 TIER_WEIGHTS: Final = (0, 100_000, 300_000, 500_000)
-"""For the trust tier of the context: measured software adds little, a hardware root more."""
+"""The weight for each trust tier. Measured software adds little, and a hardware root of trust adds more."""
 OBSERVATION_WEIGHT_MAX: Final = 250_000
-"""The word of one member adds at most this, whatever policy says: corroboration needs several voices."""
+"""The most that one member's report can add, regardless of policy, so that corroboration requires several members."""
 
 
 class WeightContribution(CanonicalStruct, frozen=True, order=True):
-    """One contribution to the weight of an intent: its kind, its source and its amount."""
+    """One contribution to an intent's weight (its support score), with its kind, source, and amount."""
 
     code: Code
     source: ShortText
@@ -38,7 +39,7 @@ class WeightContribution(CanonicalStruct, frozen=True, order=True):
 
 
 def combine_weights(weights: list[int]) -> int:
-    """1 - prod(1 - w) over the ascending list, floored at each step."""
+    """Combine `weights` as 1 - prod(1 - w) in parts per million, in ascending order and rounding at each step."""
     doubt = FULL_WEIGHT
     for weight in sorted(weights):
         doubt = doubt * (FULL_WEIGHT - weight) // FULL_WEIGHT
@@ -54,15 +55,17 @@ def compute_intent_weight(
     subjects: frozenset[bytes],
     observation_weight: int,
 ) -> tuple[int, tuple[WeightContribution, ...]]:
-    """The weight of an intent and its working.
+    """Return an intent's weight, a score of how well it is supported, and the contributions to that score.
 
-    Supports combine as 1 - (1-a)(1-b)..., in parts per million. They are the heaviest authority class, an earlier
-    credential of the subject that this one continues, the tier, and once each member with a passed check on a subject.
+    The contributions are the highest-weighted authority class, an earlier credential of the same subject that the
+    current credential continues, the tier, and one for each member that reported a passed check on one of `subjects`.
+    They combine as 1 - (1-a)(1-b)..., in parts per million.
 
     Args:
-        heard: the relied records that count as corroboration: by other members, under keys in force at t.
-        subjects: the ids that can be corroborated: the intent and its inputs.
-        observation_weight: the weight that signed policy gives to the word of one member, in parts per million.
+        corroborating_records: the dependency records that other members signed with keys that are valid at the
+            request's time.
+        subjects: the IDs of the records that can be corroborated, which are the intent and its inputs.
+        observation_weight: the weight that the signed policy gives to one member's report, in parts per million.
     """
     contributions: list[WeightContribution] = []
     class_weights = {entry.name: entry.weight for entry in taxonomy.classes}
@@ -90,9 +93,10 @@ def compute_intent_weight(
 def _find_corroborating_members(
     corroborating_records: Mapping[bytes, AnyRecord], subjects: frozenset[bytes]
 ) -> set[str]:
-    """The members that reported a passed check for one of the subjects. Each member counts once.
+    """Return the members that reported a passed check on one of `subjects`, counting each member once.
 
-    A weight that such a record states for itself is not read: authors do not decide how much their word is worth.
+    Any weight that a report specifies for itself is ignored, because authors don't decide how much their own reports
+    are worth.
     """
     return {
         record.member

@@ -1,4 +1,5 @@
-"""Verifiers of hardware evidence. They are pure: bytes, endorsements and a time go in, and a verdict comes out.
+"""Verifiers for hardware attestation evidence.
 
-They know no records. `evaluation/evidence.py` compares a verdict with the reference values of a coalition.
+Each verifier is a pure function that takes evidence, endorsements, and a time, and produces a verdict. Verifiers know
+nothing about records. `attestation/evaluation/evidence.py` compares a verdict with a coalition's reference values.
 """

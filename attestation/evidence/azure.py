@@ -1,4 +1,4 @@
-"""The verifier of Azure's evidence: an SEV-SNP report vouches for the key of a virtual TPM, which quotes the nonce.
+"""Verifies Azure evidence, in which an SEV-SNP report attests the key of a virtual TPM that quotes the nonce.
 
 Spec: docs/spec/tpm.md.
 """
@@ -19,7 +19,7 @@ from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidence
 from comity.protocol.decision_inputs.evidence import HardwareEvidence
 
 _BRACKETS_MAX: Final = 64
-"""Bounds the depth of JSON, so that no result depends on the size of a stack."""
+"""A limit on JSON nesting, so that results never depend on the available stack size."""
 
 
 class _Quote(msgspec.Struct, frozen=True):
@@ -61,7 +61,7 @@ def _parse_attestation_key(runtime: bytes) -> RsaKey:
 
 
 def extract_snp_report(evidence: bytes) -> bytes:
-    """The SEV-SNP report in Azure's evidence, unverified; empty if there is none."""
+    """Return the unverified SEV-SNP report in Azure's evidence, or empty bytes if there is none."""
     with suppress(msgspec.DecodeError, ValueError):
         return _decode_base64url(
             msgspec.json.decode(_require_shallow_json(evidence), type=_AzureEvidence).hcl_report
@@ -101,7 +101,7 @@ def _verify_report_and_quote(
         hcl.read_bytes(16),
         hcl.read_bytes(hcl.read_uint_le(4)),
     )
-    # The header names the hash, but nobody signs the header.
+    # The header specifies the hash algorithm, but it isn't signed, so try each algorithm instead.
     digests = [hashlib.new(name, runtime).digest() for name in ("sha256", "sha384", "sha512")]
     digest = next((hashed for hashed in digests if report.startswith(hashed, 0x50)), digests[0])
     snp.verify_report(report, (vcek, *quoted.certificates), digest, context, verdict)

@@ -1,6 +1,6 @@
-"""Reads the bytes of evidence with a bounded cursor or as DER, and compares the evidence's nonce.
+"""Parses attestation evidence with a bounds-checked cursor or as DER, and checks the evidence's nonce.
 
-The readers raise `InvalidEvidenceError` and nothing else.
+The only exception that these readers raise is `InvalidEvidenceError`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ _OID_BYTES_MAX: Final = 32
 
 
 class ByteCursor:
-    """Reads `data` from its start. `name` is the subject of the errors, such as "The quote"."""
+    """A bounds-checked sequential reader over `data`.
+
+    `name` describes the data in error messages, such as "The quote".
+    """
 
     def __init__(self, data: bytes, name: str) -> None:
         self.data, self.name, self.at = data, name, 0
@@ -47,7 +50,7 @@ class ByteCursor:
 
 @dataclass(slots=True)
 class DerValue:
-    """One value of DER: its tag, its content, and its whole encoding."""
+    """One DER value, with its tag, its content, and its complete encoding."""
 
     tag: int
     body: bytes
@@ -55,7 +58,7 @@ class DerValue:
 
 
 def read_der_value(data: bytes, at: int = 0) -> DerValue:
-    """Read the value that starts at `at`. More may follow it."""
+    """Read the DER value that starts at offset `at`, ignoring any bytes after it."""
     start = at + 2
     size = first = data[at + 1] if start <= len(data) else _LONG
     if first > _LONG:
@@ -67,7 +70,7 @@ def read_der_value(data: bytes, at: int = 0) -> DerValue:
 
 
 def split_der_values(data: bytes, *tags: int) -> list[DerValue]:
-    """Split `data` into values. If tags are given, the values have exactly these."""
+    """Split `data` into consecutive DER values. If `tags` is given, require the values to have exactly those tags."""
     values: list[DerValue] = []
     at = 0
     while at < len(data):
@@ -79,13 +82,13 @@ def split_der_values(data: bytes, *tags: int) -> list[DerValue]:
 
 
 def unwrap_der_value(data: bytes, tag: int = SEQUENCE) -> bytes:
-    """Return the content of the only value in `data`."""
+    """Return the content of the single DER value in `data`, which must have the given tag."""
     return split_der_values(data, tag)[0].body
 
 
 @lru_cache(maxsize=256)
 def format_oid(oid: bytes) -> str:
-    """Spell the content of an object identifier, such as `2.5.29.19`."""
+    """Format the content of a DER object identifier in dotted notation, such as `2.5.29.19`."""
     if not 0 < len(oid) <= _OID_BYTES_MAX or oid[-1] & _LONG:
         raise InvalidEvidenceError("form", "An identifier in a certificate is malformed.")
     arcs = [0]
@@ -98,12 +101,12 @@ def format_oid(oid: bytes) -> str:
 
 
 def quote_evidence_text(text: bytes | str) -> str:
-    """Quote text from evidence for a line: in ASCII, escaped, and at most 64 characters of it."""
+    """Quote untrusted text from evidence for a message, truncated to 64 characters and escaped as ASCII."""
     return ascii(text[:64] if isinstance(text, str) else text[:64].decode("latin-1"))
 
 
 def compare_nonce(actual: bytes, nonce: bytes | None, verdict: EvidenceVerdict, size: int = 0) -> None:
-    """Check that `actual` is the nonce, followed by zeros up to `size` bytes."""
+    """Check that `actual` is the expected nonce, zero-padded to `size` bytes, and add the result to `verdict`."""
     if nonce is not None and actual != nonce.ljust(size, b"\0"):
         raise InvalidEvidenceError(
             "nonce", f"The evidence was generated for a different request. Its nonce is {actual[:64].hex()}."

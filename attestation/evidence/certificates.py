@@ -1,7 +1,9 @@
-"""Parses X.509 certificates and revocation lists from DER or PEM, and checks the signature of each.
+"""Parses X.509 certificates and revocation lists from DER or PEM, and checks their signatures.
 
-It uses the project's own DER reader, so that all peers agree.
-`chains.py` walks from a certificate to a root. Spec: docs/spec/hardware.md.
+It uses Comity's own DER parser, so that all peers get the same result. `attestation/evidence/chains.py` builds the
+chain from a certificate to a root.
+
+Spec: docs/spec/hardware.md.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ _SHA2: Final = {"2.16.840.1.101.3.4.2.1": 256, "2.16.840.1.101.3.4.2.2": 384, "2
 _EC, _RSA, _PSS = "1.2.840.10045.2.1", "1.2.840.113549.1.1.1", "1.2.840.113549.1.1.10"
 _GENERAL_TIME, _VERSION, _EXTENSIONS = 0x18, 0xA0, 0xA3
 _STRING_TAGS: Final = (0x0C, 0x13, 0x16)
-"""UTF8String, PrintableString and IA5String."""
+"""The DER tags of UTF8String, PrintableString, and IA5String."""
 _PEM: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]{1,32}-----([A-Za-z0-9+/\s]*+)[=\s]*+-----END")
 _PERCENT, _TIME = re.compile(rb"%([0-9A-Fa-f]{2})"), re.compile(rb"\d{8}(?:[01]\d|2[0-3])\d{4}Z")
 _PARSE_ERRORS: Final = (InvalidEvidenceError, ValueError, LookupError)
@@ -45,7 +47,10 @@ _PARSE_ERRORS: Final = (InvalidEvidenceError, ValueError, LookupError)
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SignedX509:
-    """The common part of certificates and revocation lists. Names are in DER, and both times are included."""
+    """The fields that X.509 certificates and revocation lists have in common.
+
+    Names are DER-encoded, and the validity period includes both `not_before` and `not_after`.
+    """
 
     der: bytes
     issuer: bytes
@@ -82,7 +87,11 @@ class SignedX509:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Certificate(SignedX509):
-    """`key_digest` is the SHA-256 of the SubjectPublicKeyInfo. `extensions` has the values by dotted identifier."""
+    """A parsed X.509 certificate.
+
+    `key_digest` is the SHA-256 of the SubjectPublicKeyInfo. `extensions` maps each dotted object identifier to its
+    value.
+    """
 
     serial: int
     subject: bytes
@@ -91,7 +100,7 @@ class Certificate(SignedX509):
     extensions: Mapping[str, bytes]
 
     def may_issue(self, intermediates: int = 0) -> bool:
-        """Say whether this is an authority that may have `below` more authorities between itself and a leaf."""
+        """Check whether this is a CA certificate that allows `intermediates` more CAs between itself and a leaf."""
         with suppress(*_PARSE_ERRORS):
             authority, *limit = split_der_values(unwrap_der_value(self.extensions["2.5.29.19"]))
             usage = self.extensions.get("2.5.29.15")
@@ -107,7 +116,7 @@ class RevocationList(SignedX509):
 
 
 def get_common_name(name: bytes) -> bytes:
-    """Return the common name in a subject or an issuer, or nothing."""
+    """Return the common name in a DER-encoded subject or issuer, or empty bytes if there is none."""
     with suppress(*_PARSE_ERRORS):
         for part in split_der_values(unwrap_der_value(name)):
             kind, value = split_der_values(read_der_value(part.body).body)
@@ -118,7 +127,7 @@ def get_common_name(name: bytes) -> bytes:
 
 @lru_cache(maxsize=1024)
 def normalize_x509_name(name: bytes) -> tuple[tuple[bytes, ...], ...]:
-    """A name as RFC 5280 compares it: without the kind of string, letter case in ASCII, and repeated spaces."""
+    """Normalize an X.509 name for comparison under RFC 5280, ignoring string type, ASCII case, and extra spaces."""
     with suppress(*_PARSE_ERRORS):
         return tuple(
             tuple(sorted(map(_normalize_name_attribute, split_der_values(part.body))))
@@ -135,7 +144,7 @@ def _normalize_name_attribute(attribute: byte_readers.DerValue) -> bytes:
 
 
 def quote_common_name(name: bytes) -> str:
-    """Spell a subject or an issuer for a line."""
+    """Return the common name of an X.509 subject or issuer, quoted for use in a message."""
     return quote_evidence_text(get_common_name(name))
 
 
@@ -184,7 +193,7 @@ def _parse_certificate_or_crl(der: bytes) -> Certificate | RevocationList:
 
 
 def iter_der_documents(data: bytes) -> Iterator[Certificate | RevocationList]:
-    """Read certificates and lists in DER that follow each other, up to the first bytes that are neither."""
+    """Yield concatenated DER certificates and revocation lists, stopping at the first bytes that are neither."""
     at = 0
     with suppress(*_PARSE_ERRORS):
         while at < len(data):
@@ -194,9 +203,10 @@ def iter_der_documents(data: bytes) -> Iterator[Certificate | RevocationList]:
 
 @lru_cache(maxsize=256)
 def parse_x509_file(data: bytes) -> tuple[Certificate | RevocationList, ...]:
-    """Read all that is readable in a file of DER or PEM, in its order.
+    """Parse all readable certificates and revocation lists in a DER or PEM file, in file order.
 
-    PEM may have text around it, be in UTF-16, or be percent-encoded as in the headers of Intel's service.
+    PEM blocks may be surrounded by other text, encoded as UTF-16, or percent-encoded as in the HTTP headers from
+    Intel's service.
     """
     documents = list(iter_der_documents(data))
     if not documents:
@@ -212,7 +222,7 @@ def parse_certificates(data: bytes) -> list[Certificate]:
 
 
 class CertificatePool:
-    """The certificates and revocation lists of some files: each once, in an order that ignores that of the files."""
+    """The distinct certificates and revocation lists in a set of files, sorted independently of file order."""
 
     def __init__(self, files: Iterable[bytes], more: Iterable[SignedX509] = ()) -> None:
         unique = {

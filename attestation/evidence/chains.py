@@ -1,6 +1,7 @@
-"""Finds the chain from a device's certificate to a trusted root, and checks its length, dates and revocation.
+"""Builds the chain from a device's certificate to a trusted root, and checks its length, dates, and revocation.
 
-A root is a trusted key. Its certificate only supplies the key and a name, so its dates and signature are not checked.
+A root is a trusted key. Its certificate supplies only the key and a name, so that certificate's dates and signature are
+not checked.
 
 Spec: docs/spec/hardware.md.
 """
@@ -25,12 +26,12 @@ from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidence
 from comity.protocol.decision_inputs.editions import Edition
 
 AUTHORITIES_MAX: Final = 8
-"""Authorities between a leaf and its root. Intel's TPMs have five."""
+"""The maximum number of intermediate CAs between a leaf and its root. Intel's TPMs have five."""
 THIRD_EDITION_AUTHORITIES_MAX: Final = 4
 _UPGRADE_HINT: Final = "This is supported after you run `comity coalition upgrade`."
 
 STEPS_MAX: Final = 128
-"""Certificates and signatures that one verification tries."""
+"""The maximum number of certificates and signatures that one verification tries."""
 
 
 def format_utc_time(t: int) -> str:
@@ -39,7 +40,10 @@ def format_utc_time(t: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class CertificateChain:
-    """Certificates from the leaf to the root. `unlisted` are those whose issuer has no current revocation list."""
+    """A chain of certificates from a leaf to a root.
+
+    `without_crl` contains the certificates whose issuer has no current revocation list.
+    """
 
     certificates: tuple[Certificate, ...]
     without_crl: tuple[Certificate, ...]
@@ -49,7 +53,7 @@ class CertificateChain:
         return self.certificates[-1]
 
     def report_root(self, verdict: EvidenceVerdict, vendor: str, pinned: Container[bytes]) -> None:
-        """Add the line that names the root."""
+        """Add a line to `verdict` that identifies the chain's root, and says whether it is the vendor's or was added."""
         root_description = (
             f"{vendor}'s root certificate"
             if self.root.key_digest in pinned
@@ -62,7 +66,10 @@ class CertificateChain:
 
 
 class ChainSearch:
-    """Finds chains in a pool at the time `t`. It checks no signature twice, and stops after `STEPS_MAX` steps."""
+    """A search for certificate chains that are valid at time `t`, within a pool of certificates.
+
+    It checks each signature at most once, and gives up after `STEPS_MAX` steps.
+    """
 
     def __init__(
         self, pool: CertificatePool, roots: Container[bytes], t: int, edition: Edition = Edition.FOURTH
@@ -81,7 +88,7 @@ class ChainSearch:
             )
 
     def find_chain(self, leaf: Certificate) -> CertificateChain:
-        """Return the first chain that is valid and not revoked, or raise the reason why there is none."""
+        """Return the first valid, unrevoked chain from `leaf` to a root, or raise `InvalidEvidenceError` with the reason."""
         self.count_search_step()
         problems: list[str] = []
         failures: list[InvalidEvidenceError] = []
@@ -109,7 +116,10 @@ class ChainSearch:
     def _iter_paths_to_root(
         self, child: Certificate, intermediates: int, problems: list[str]
     ) -> Iterator[tuple[Certificate, ...]]:
-        """Yield the signed paths to a root. A key checks a signature only after it has a path itself."""
+        """Yield each correctly signed path from `child` to a trusted root.
+
+        An issuer's key is used to check a signature only after the issuer itself has a path to a root.
+        """
         limit = AUTHORITIES_MAX if self.has_fourth_edition else THIRD_EDITION_AUTHORITIES_MAX
         pool = self.pool.certificates
         for issuer in [other for other in pool if self._is_same_name(other.subject, child.issuer)]:
@@ -154,7 +164,10 @@ class ChainSearch:
         )
 
     def _check_validity(self, child: Certificate, issuer: Certificate) -> bool:
-        """Raise if the certificate is revoked or not valid. Say whether a current list of its issuer is given."""
+        """Raise `InvalidEvidenceError` if `child` is revoked or outside its validity period.
+
+        Return whether the pool contains a current revocation list from its issuer.
+        """
         crls = [crl for crl in self.pool.revocation_lists if self._is_same_name(crl.issuer, child.issuer)]
         if any(child.serial in crl.serials and self._is_signed_by(crl, issuer) for crl in crls):
             raise InvalidEvidenceError(

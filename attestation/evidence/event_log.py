@@ -1,4 +1,4 @@
-"""The replay of the event log of Intel TDX (CCEL), which has the format of a TCG 2 log.
+"""Replays the Intel TDX event log (CCEL), which uses the TCG 2 log format.
 
 Spec: docs/spec/hardware.md.
 """
@@ -16,7 +16,7 @@ _DIGEST_BYTES: Final = {0x04: 20, 0x0B: 32, _SHA384: 48, 0x0D: 64, 0x12: 32}
 
 
 def replay_event_log(log: bytes, registers: list[bytes], verdict: EvidenceVerdict) -> None:
-    """Compare the log with RTMR 0 to 3, and fill `verdict.events`."""
+    """Replay a TDX event log, check the result against registers RTMR 0 to 3, and fill in `verdict.events`."""
     cursor = ByteCursor(log, "The event log")
     cursor.read_bytes(28)
     if not cursor.read_bytes(cursor.read_uint_le(4)).startswith(b"Spec ID Event03\0"):
@@ -46,7 +46,7 @@ def replay_event_log(log: bytes, registers: list[bytes], verdict: EvidenceVerdic
             )
         values[index] = sha384(values[index] + digests[_SHA384]).digest()
         verdict.events.setdefault(digests[_SHA384], f"rtmr{index}")
-    # Linux lets software extend RTMR 3 without an entry in the log of the firmware.
+    # Linux lets software extend RTMR 3 without adding an entry to the firmware's log.
     covered = 4 if any(values[3]) else 3
     for index in range(covered):
         if values[index] != registers[index]:

@@ -1,6 +1,6 @@
-"""Selects the endorsements (certificates, revocation lists, collateral) that one piece of evidence needs.
+"""Selects the endorsements (certificates, revocation lists, and vendor collateral) that given evidence needs.
 
-The requester chooses, and no judgement depends on how.
+Only the requester makes this selection, and evaluation doesn't depend on how it was made.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ from comity.protocol.serialization.encoding import decode
 
 
 def select_needed_endorsements(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:
-    """The places of the files that bring the evidence something which no earlier file has. The newest come first."""
+    """Return the indices of the endorsement files that supply something for the evidence that no earlier file does.
+
+    `files` must be ordered newest first.
+    """
     quoted = HardwareEvidence(b"")
     with suppress(DecodeError):
         quoted = decode(blob, HardwareEvidence, HARDWARE_EVIDENCE_BYTES_MAX)
@@ -57,7 +60,7 @@ def select_needed_endorsements(kind: str, blob: bytes, files: Sequence[bytes]) -
 def _collect_tpm_issuer_names(
     quoted: HardwareEvidence, files: Sequence[bytes]
 ) -> set[tuple[tuple[bytes, ...], ...]]:
-    """The names of all authorities above a TPM's own certificates."""
+    """Return the normalized names of all certificate authorities above a TPM's own certificates."""
     names = {normalize_x509_name(leaf.issuer) for leaf in CertificatePool(quoted.certificates).certificates}
     authorities = CertificatePool(files).certificates
     while (

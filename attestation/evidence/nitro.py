@@ -1,4 +1,4 @@
-"""The verifier of attestation documents of AWS Nitro Enclaves: COSE_Sign1 around a map in CBOR.
+"""Verifies AWS Nitro Enclaves attestation documents, which are CBOR maps wrapped in COSE_Sign1.
 
 Spec: docs/spec/hardware.md.
 """
@@ -18,9 +18,9 @@ from comity.protocol.decision_inputs.evidence import HardwareEvidence
 
 ROOTS: Final = (bytes.fromhex("f2caf5ecc6190b4a8399b78bc58a2bbcd0382375db8a1bfd78a82743874fd225"),)
 AGE_MAX: Final = 3 * 3600
-"""Seconds that a document counts after it was made. Its certificate lives as long."""
+"""The number of seconds for which a document is valid after it is created. Its certificate has the same lifetime."""
 AHEAD_MAX: Final = 300
-"""Seconds that the clock of an enclave may be ahead."""
+"""The number of seconds by which an enclave's clock may be ahead."""
 
 _ES384: Final = b"\xa1\x01\x38\x22"
 _NUMBER, _BYTES, _TEXT, _ARRAY, _MAP = 0, 2, 3, 4, 5
@@ -38,7 +38,7 @@ class _Document(msgspec.Struct, frozen=True):
 
 
 def _read_cbor(cursor: ByteCursor, depth: int = 0) -> Any:
-    """Read the part of CBOR that documents use: naturals, bytes, text, null, arrays and maps."""
+    """Read one value in the CBOR subset that Nitro uses: unsigned integers, bytes, text, null, arrays, and maps."""
     if (first := cursor.read_uint_be(1)) == _NULL:
         return None
     kind, size = divmod(first, 32)
@@ -74,7 +74,7 @@ def _decode_cbor_as(data: bytes, schema: Any) -> Any:
 
 
 def _parse_signed_document(report: bytes) -> tuple[_Document, bytes, bytes]:
-    """Return the document, the bytes that are signed, and the signature."""
+    """Parse a Nitro attestation, and return the document, the bytes that were signed, and the signature."""
     header, unsigned, payload, signature = _decode_cbor_as(report.removeprefix(b"\xd2"), _Envelope)
     document: _Document = _decode_cbor_as(payload, _Document)
     if (header, unsigned) != (_ES384, {}) or len(payload) >> 16 or not {0, 1, 2} <= set(document.pcrs):
@@ -83,13 +83,13 @@ def _parse_signed_document(report: bytes) -> tuple[_Document, bytes, bytes]:
             "This is not a Nitro attestation document signed with ES384 and containing registers 0 to 2."
             " Those registers store the measurements of the AWS enclave's software.",
         )
-    # A document is longer than 255 bytes, so its length always takes two bytes.
+    # A document is always longer than 255 bytes, so its length is always encoded in two bytes.
     signed = b"\x84\x6aSignature1\x44%b\x40\x59%b%b" % (header, len(payload).to_bytes(2), payload)
     return document, signed, signature
 
 
 def read_document_timestamp(report: bytes) -> int | None:
-    """Return the time that a document claims, in seconds, or None if it is unreadable. Nothing is verified."""
+    """Return the unverified timestamp of a Nitro document in Unix seconds, or `None` if it can't be parsed."""
     try:
         return _parse_signed_document(report)[0].timestamp // 1000
     except InvalidEvidenceError:

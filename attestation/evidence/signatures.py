@@ -1,6 +1,6 @@
-"""Checks the ECDSA and RSA signatures of hardware evidence, and limits curves and key sizes.
+"""Checks the ECDSA and RSA signatures in hardware evidence, and restricts the allowed curves and key sizes.
 
-Only this module calls `cryptography`, and only for its primitives.
+This is the only module in its package that calls `cryptography`, and it uses only the primitives.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _RSA_EXPONENTS: Final = range(3, 2**32, 2)
 
 @dataclass(frozen=True, slots=True)
 class EcKey:
-    """A key on the NIST curve of so many bits. The point is the byte 4, then x and y."""
+    """A public key on the NIST curve of size `bits`. `point` is uncompressed: the byte 4, followed by x and y."""
 
     bits: int
     point: bytes
@@ -43,7 +43,7 @@ class RsaKey:
     exponent: int = 65_537
 
     def is_valid_signature(self, signature: bytes, data: bytes, sha: int, salt: int | None = None) -> bool:
-        """Check a signature of PKCS #1 v1.5, or of PSS if the length of its salt is given."""
+        """Check an RSA signature over `data`, using PSS if the `salt` length is given and PKCS #1 v1.5 otherwise."""
         bits = self.modulus.bit_length()
         if bits not in _RSA_BITS or self.exponent not in _RSA_EXPONENTS or not self.modulus & 1:
             return False
@@ -59,11 +59,14 @@ class RsaKey:
 
 
 EvidenceKey: TypeAlias = EcKey | RsaKey | None
-"""None is a key of another algorithm. It verifies nothing."""
+"""A public key from hardware evidence. `None` represents a key of an unsupported algorithm, which verifies nothing."""
 
 
 def is_valid_raw_ecdsa(key: EvidenceKey, signature: bytes, data: bytes, bits: int) -> bool:
-    """Check an ECDSA signature of joined big-endian r and s. Curve and hash both have `bits` bits."""
+    """Check an ECDSA signature that is encoded as big-endian `r` followed by `s`.
+
+    `bits` is the size of both the curve and the hash.
+    """
     if not isinstance(key, EcKey) or key.bits != bits or len(signature) != bits // 4:
         return False
     r, s = int.from_bytes(signature[: bits // 8]), int.from_bytes(signature[bits // 8 :])

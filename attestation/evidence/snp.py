@@ -1,4 +1,4 @@
-"""The verifier of AMD SEV-SNP reports, signed by the key of a chip (VCEK) or of a cloud provider (VLEK).
+"""Verifies AMD SEV-SNP reports that are signed with a chip's key (VCEK) or a cloud provider's key (VLEK).
 
 Spec: docs/spec/hardware.md.
 """
@@ -20,14 +20,14 @@ ROOTS: Final = {
     bytes.fromhex("4f125410563a2ab9a50356f9243f6fe0b6f73de98603f53f90339c70e9d7ad08"): "turin",
 }
 _AMD: Final = "1.3.6.1.4.1.3704.1."
-# For each number of the firmware: its extension in the certificate, and its byte in the report.
+# Each firmware version component's certificate extension, mapped to its byte offset in the report.
 _TCB: Final = {"3.1": 0x180, "3.2": 0x181, "3.3": 0x186, "3.8": 0x187}
 _TCB_TURIN: Final = {"3.1": 0x181, "3.2": 0x182, "3.3": 0x183, "3.8": 0x187, "3.9": 0x180}
 _MIGRATION, _DEBUG, _ALIAS_CHECK = 1 << 18, 1 << 19, 1 << 5
 _LAUNCH_TCB_OFFSET: Final = 0x1F0 - 0x180
-"""From the reported firmware to the firmware at the launch of the guest, which has the same layout."""
+"""The offset from the reported firmware version to the version at guest launch, which has the same layout."""
 CHIP_ID_EXTENSION: Final = _AMD + "4"
-"""The extension of a VCEK that names its chip."""
+"""The VCEK certificate extension that identifies the chip."""
 
 
 def verify(quoted: HardwareEvidence, context: VerifierContext, verdict: EvidenceVerdict) -> None:
@@ -42,7 +42,10 @@ def verify_report(
     context: VerifierContext,
     verdict: EvidenceVerdict,
 ) -> None:
-    """Check all of a report but the nonce. If `report_data` is given, the report has it, followed by zeros."""
+    """Verify everything in an SEV-SNP report except the nonce.
+
+    If `report_data` is given, the report must contain it, padded with zeros.
+    """
     cursor = ByteCursor(report, "The report")
     version, _, policy, _, vmpl, algorithm = (cursor.read_uint_le(size) for size in (4, 4, 8, 32, 4, 4))
     _, r, s, reserved = (cursor.read_uint_le(size) for size in (0x268, 72, 72, 368))
@@ -105,16 +108,17 @@ def verify_report(
     if search.has_fourth_edition:
         if any(host_data := report[0xC0:0xE0]):
             verdict.boot["host_data"] = host_data
-        # A guest that was launched under older firmware may have been attacked then.
+        # Use the older of the two versions, because a guest that launched on older firmware may have been attacked
+        # then.
         numbers = [min(report[at], report[at + _LAUNCH_TCB_OFFSET]) for at in _get_tcb_layout(leaf).values()]
         verdict.alias_check = bool(report[0x40] & _ALIAS_CHECK)
     verdict.firmware = f"{product.lower()}:" + ".".join(map(str, numbers))
 
 
 def matches_report_chip(leaf: Certificate, report: bytes) -> bool:
-    """Whether a VCEK may be that of a report's chip. A host may hide the chip."""
+    """Check whether a VCEK certificate could belong to the report's chip. If the host hid the chip ID, any can."""
     chip = report[0x1A0:0x1E0]
-    # Some certificates have two bytes of DER before the 64 bytes of the chip. Turin has 8 bytes.
+    # Some certificates have two bytes of DER before the 64-byte chip ID. Turin's chip ID is 8 bytes.
     return not any(chip) or leaf.extensions[CHIP_ID_EXTENSION][-64:] in (chip, chip[:8])
 
 
@@ -128,7 +132,10 @@ def _get_tcb_layout(leaf: Certificate) -> dict[str, int]:
 
 
 def _find_signing_chain(report: bytes, r: int, s: int, signer: str, search: ChainSearch) -> CertificateChain:
-    """Choose the certificate by chip and firmware. A host may hide the chip: then the signature chooses."""
+    """Return the chain of the certificate that signed the report, selected by chip ID and firmware version.
+
+    If the host hid the chip ID, the signature determines which certificate is selected.
+    """
     extension_id, chip = _AMD + ("4" if signer == "VCEK" else "5"), report[0x1A0:0x1E0]
     leaves = [leaf for leaf in search.pool.certificates if extension_id in leaf.extensions]
     if not leaves:

@@ -1,4 +1,6 @@
-"""The verifier of Intel TDX quotes of versions 4 and 5. `tdx_collateral.py` judges the firmware.
+"""Verifies Intel TDX quotes of versions 4 and 5.
+
+`attestation/evidence/tdx_collateral.py` evaluates the firmware.
 
 Spec: docs/spec/hardware.md.
 """
@@ -18,8 +20,9 @@ from comity.protocol.serialization.identifiers import sha256
 
 ROOTS: Final = (bytes.fromhex("a0af031289f5d5d4132f9186068a7fc13628633ba235777472e29b6b6c67a49e"),)
 ENCLAVE_SIGNER: Final = bytes.fromhex("dc9e2a7c6f948f17474e34a7fc43ed030f7c1563f1babddf6340c82e0e54a8c5")
-"""The signer of Intel's quoting enclave. A host can have its own enclave certified, so this is checked even without
-collateral."""
+"""The signer of Intel's quoting enclave. A host can get its own enclave certified, so the signer is checked even when
+no collateral is available.
+"""
 
 _BODY_BYTES: Final = {2: 584, 3: 648, 4: 885}
 _ENCLAVE_DATA, _PCK_CHAIN = 6, 5
@@ -39,7 +42,7 @@ def _read_final_section(cursor: ByteCursor, kind: int) -> ByteCursor:
 
 
 def _check_quoting_enclave(enclave: bytes, key: bytes, auth_data: bytes) -> None:
-    """Check that the report covers the attestation key and comes from Intel's production enclave."""
+    """Check that the quoting enclave's report covers the attestation key and comes from Intel's production enclave."""
     if enclave[320:] != sha256(key + auth_data) + bytes(32):
         raise InvalidEvidenceError(
             "machine",

@@ -1,6 +1,8 @@
-"""Judges a TDX quote's firmware by Intel's signed collateral: TCB info and the quoting enclave's identity.
+"""Evaluates the firmware in a TDX quote against Intel's signed TCB info and quoting enclave identity.
 
-The files are those of Intel's service, or the bundle in JSON that dcap-qvl makes of them. Spec: docs/spec/hardware.md.
+These files, called collateral, come either from Intel's service or from the JSON bundle that dcap-qvl builds from them.
+
+Spec: docs/spec/hardware.md.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ class _TcbLevel(_Json, frozen=True):
 
 
 class _Identity(_Json, frozen=True):
-    """The fields of a TDX module. The quoting enclave has them too."""
+    """The identity fields that Intel publishes for a TDX module, and also for the quoting enclave."""
 
     id: str = ""
     mrsigner: str = ""
@@ -71,7 +73,7 @@ class _Identity(_Json, frozen=True):
 
 
 class _CollateralContent(_Identity, frozen=True, kw_only=True, rename="camel"):
-    """The TCB info of a kind of machine, with the id `TDX`, or the identity of the quoting enclave, `TD_QE`."""
+    """Intel's TCB info for one type of machine (ID `TDX`), or the identity of the quoting enclave (ID `TD_QE`)."""
 
     version: Literal[2, 3]
     issue_date: Annotated[datetime, msgspec.Meta(tz=True)]
@@ -101,11 +103,12 @@ class CollateralStatement(NamedTuple):
 
 @lru_cache(maxsize=64)
 def _parse_endorsement(data: bytes) -> tuple[list[bytes], list[CollateralStatement]]:
-    """Return the files of certificates and the statements that one endorsement contains."""
+    """Return the certificate files and the signed Intel statements that one endorsement file contains."""
     text = data.removeprefix(b"\xef\xbb\xbf").lstrip()
     unquoted = text.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2] if text[:1] == b"{" else []
     brackets = b"".join(unquoted).translate(None, _NO_BRACKETS)
-    # The decoder's own limit depends on the free stack, which differs between peers.
+    # Check the depth here, because the decoder's own limit depends on the free stack space, which differs between
+    # peers.
     if not brackets or max(accumulate(1 if byte in b"[{" else -1 for byte in brackets)) > _DEPTH_MAX:
         return [data], []
     with suppress(msgspec.MsgspecError, ValueError, KeyError):
@@ -137,7 +140,10 @@ def evaluate_tdx_firmware(
     qe: bytes,
     verdict: EvidenceVerdict,
 ) -> None:
-    """Add the lines on the firmware of the platform, the TDX module and the quoting enclave, whose report is `qe`."""
+    """Evaluate the firmware of the platform, TDX module, and quoting enclave, and add the results to `verdict`.
+
+    `qe` is the quoting enclave's report.
+    """
     fmspc, pce, numbers = _parse_pck_platform(chain.certificates[0])
     signers: list[EvidenceKey] = []
     root = chain.root.key
@@ -149,7 +155,8 @@ def evaluate_tdx_firmware(
     expected = f"TDX {fmspc} {pce}".upper()
     matching = [statement for statement in statements if statement.content.format_platform_id() == expected]
     if info := _select_signed_statement(matching, signers, search, f"TCB info for FMSPC {fmspc}", verdict):
-        # If the module has a major version, its own identity judges the first two numbers.
+        # If the module has a major version, the first two version numbers are checked against the module's own
+        # identity.
         start = 2 if body[1] else 0
         _check_tcb_level("The platform", info, [*numbers, *body[start:16], 0], search, verdict, start)
         modules = {module.id.upper(): module for module in info.tdx_module_identities if start}
@@ -185,7 +192,10 @@ def _parse_sgx_fields(data: bytes) -> dict[str, bytes]:
 
 
 def _parse_pck_platform(pck: Certificate) -> tuple[str, str, list[int]]:
-    """Return the FMSPC and the PCE id of a PCK certificate, and its 16 SGX components followed by the PCESVN."""
+    """Return the FMSPC, the PCE ID, and the security versions in an Intel PCK certificate.
+
+    The versions are the 16 SGX components, followed by the PCESVN.
+    """
     with suppress(KeyError, ValueError):
         sgx = _parse_sgx_fields(unwrap_der_value(pck.extensions[_SGX]))
         tcb = _parse_sgx_fields(sgx[".2"])
@@ -204,7 +214,10 @@ def _select_signed_statement(
     name: str,
     verdict: EvidenceVerdict,
 ) -> _CollateralContent | None:
-    """Return the newest signed statement, and prefer those valid now. An expired one can still say `Revoked`."""
+    """Return the newest validly signed Intel statement, preferring those that are currently valid.
+
+    An expired statement is still useful, because it can report that firmware is `Revoked`.
+    """
     ranked = sorted(
         statements,
         key=lambda statement: (statement.content.get_sort_key(search.t), statement[1:]),
@@ -242,7 +255,7 @@ def _check_tcb_level(
     verdict: EvidenceVerdict,
     start: int = 0,
 ) -> None:
-    """Add the status of the highest level whose numbers are all reached."""
+    """Add the status of the highest Intel TCB level that `actual_versions` satisfies to `verdict`."""
     levels = [(level.tcb.list_security_versions(start), level.tcb_status) for level in identity.tcb_levels]
     satisfied = [
         level

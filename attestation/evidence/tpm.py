@@ -1,6 +1,6 @@
-"""Verifies TPM 2.0 quotes and their registers, and tells hardware TPMs from software TPMs by their maker.
+"""Verifies TPM 2.0 quotes and their registers, and distinguishes hardware TPMs from software TPMs by vendor.
 
-The judgement adds whether the attestation key is in the certified TPM.
+Whether the attestation key is in the certified TPM is checked later, during evaluation.
 
 Spec: docs/spec/tpm.md.
 """
@@ -26,29 +26,34 @@ from comity.protocol.serialization.identifiers import sha256
 
 MAGIC: Final = b"\xffTCG"
 
-# Numbers from part 2 of the TPM 2.0 Library.
+# Constants from part 2 of the TPM 2.0 Library specification.
 _RSA, _SHA256, _NULL, _RSASSA, _RSAPSS, _ECDSA, _ECC, _QUOTE = 0x1, 0xB, 0x10, 0x14, 0x16, 0x18, 0x23, 0x8018
 _SHA2: Final = {_SHA256: 256, 0xC: 384, 0xD: 512}
 _BANK_BYTES: Final = {0x4: 20, _SHA256: 32, 0xC: 48, 0xD: 64, 0x12: 32}
 _CURVES: Final = {3: 256, 4: 384, 5: 521}
 _ENDORSEMENT: Final = bytes.fromhex("4000000b")
 _ATTRIBUTES: Final = 0x50032
-"""fixedTPM, fixedParent, sensitiveDataOrigin, restricted and sign."""
+"""The required key attributes: fixedTPM, fixedParent, sensitiveDataOrigin, restricted, and sign."""
 _DECRYPT: Final = 0x20000
 _SELECTION_BYTES_MAX: Final = 8
 
 HARDWARE_VENDORS: Final = frozenset(
     "amd atml brcm csco flys hisi hpe hpi ifx intc len nsg nsm ntc ntz qcom rocc seal sece smsc smsn sns stm txn wec".split()  # noqa: E501, SIM905
 )
-"""The makers of chips and of TPMs in processors, by TCG's vendor id."""
+"""The TCG vendor IDs of the makers of TPM chips and of TPMs that are built into processors."""
 SOFTWARE_VENDORS: Final = frozenset({"amzn", "goog", "ibm", "msft", "qemu", "vmw"})
 _VENDOR_ID: Final = re.compile(rb"\x06\x05\x67\x81\x05\x02\x01[\x0c\x13]\x0bid:([0-9A-Fa-f]{8})")
 _DATE_VERSION: Final = re.compile(r"20[1-3]\d(0\d|1[0-2])[0-3]\d")
-"""TCG's reference code, and so libtpms and the simulators of IBM and Microsoft, has a date as its firmware version."""
+"""Matches a firmware version that is a date. TCG's reference code uses such versions, and therefore so do libtpms and
+the IBM and Microsoft simulators.
+"""
 
 
 class TpmQuote(NamedTuple):
-    """A `TPMS_ATTEST` of a quote. `selected` has the bank and the number of each register, in the digest's order."""
+    """The parsed `TPMS_ATTEST` structure of a TPM quote.
+
+    `selected` contains the bank and number of each quoted register, in the order in which the digest covers them.
+    """
 
     signer: bytes
     nonce: bytes
@@ -90,7 +95,7 @@ def parse_tpm_quote(message: bytes) -> TpmQuote:
 
 
 def verify_registers(attest: TpmQuote, values: bytes, sha: int, verdict: EvidenceVerdict) -> None:
-    """Check the values of the registers against a signed quote, and add them to the facts."""
+    """Check register values against the digest in a signed TPM quote, and record them in `verdict`."""
     cursor = ByteCursor(values, "The list of register values")
     quoted = {(bank, number): cursor.read_bytes(_BANK_BYTES[bank]) for bank, number in attest.selected}
     cursor.require_end()
@@ -110,7 +115,7 @@ def verify_registers(attest: TpmQuote, values: bytes, sha: int, verdict: Evidenc
 
 
 def _parse_attestation_key(public: bytes) -> tuple[EcKey | RsaKey, int, int]:
-    """Read a `TPMT_PUBLIC`. Return the key, its scheme of signatures, and the scheme's hash."""
+    """Parse a `TPMT_PUBLIC` structure, and return the key, its signature scheme, and the scheme's hash algorithm."""
     cursor = ByteCursor(public, "The attestation key")
     kind, _name, attributes, _policy = (
         cursor.read_uint_be(2),
@@ -140,7 +145,10 @@ def _parse_attestation_key(public: bytes) -> tuple[EcKey | RsaKey, int, int]:
 
 
 def _check_signature(quoted: HardwareEvidence) -> int:
-    """Return the size of the hash in bits. A TPM uses the same hash for the registers."""
+    """Verify a TPM quote's signature, and return the size in bits of the hash that it uses.
+
+    The TPM uses the same hash for the digest of the registers.
+    """
     key, scheme, digest = _parse_attestation_key(quoted.key)
     cursor, sha = ByteCursor(quoted.signature, "The signature"), _SHA2[digest]
     if (cursor.read_uint_be(2), cursor.read_uint_be(2)) != (scheme, digest):
@@ -154,7 +162,7 @@ def _check_signature(quoted: HardwareEvidence) -> int:
             int.from_bytes(parts[0]), int.from_bytes(parts[1]), quoted.report, sha
         )
     else:
-        # A TPM's salt is as long as the hash, or as long as the key allows.
+        # A TPM's PSS salt is either as long as the hash or as long as the key allows.
         salts = (sha // 8, len(parts[0]) - sha // 8 - 2) if scheme == _RSAPSS else (None,)
         is_valid = any(key.is_valid_signature(parts[0], quoted.report, sha, salt) for salt in salts)
     if not is_valid:
@@ -167,7 +175,10 @@ def _check_signature(quoted: HardwareEvidence) -> int:
 
 
 def _get_certificate_names(certificate: Certificate | None) -> bytes:
-    """Return the names in a certificate. TCG puts the maker and the model into the alternative name."""
+    """Return a certificate's raw subject alternative name, followed by its issuer.
+
+    TCG puts the TPM's vendor and model in the alternative name.
+    """
     return certificate.extensions.get("2.5.29.17", b"") + certificate.issuer if certificate else b""
 
 
@@ -180,7 +191,11 @@ def _get_tpm_vendor(certificate: Certificate | None) -> str:
 def _evaluate_tpm_vendor(
     quoted: HardwareEvidence, attest: TpmQuote, leaf: Certificate | None, context: VerifierContext
 ) -> tuple[str, int]:
-    """A sentence and a tier: 2 for a certified hardware TPM with proven firmware, 0 if it is revoked, otherwise 1."""
+    """Determine whether a quote comes from a hardware TPM, and return an explanation and the highest allowed tier.
+
+    The tier is 2 for a certified hardware TPM with a verifiable firmware version, 0 if its certificate is revoked, and
+    1 otherwise.
+    """
     vendor, root, problem = _get_tpm_vendor(leaf), "", "It has no endorsement certificate."
     try:
         if leaf:
@@ -199,7 +214,7 @@ def _evaluate_tpm_vendor(
         return f"There is no proof that this is a hardware TPM. {problem}", 1
     if vendor not in HARDWARE_VENDORS:
         return f"The vendor in the endorsement certificate is not a known hardware TPM vendor: {vendor}.", 1
-    # Outside of the endorsement and platform hierarchies, a TPM adds a secret number to its firmware version.
+    # For keys outside the endorsement and platform hierarchies, a TPM adds a secret number to its firmware version.
     if attest.signer != b"\0\x0b" + sha256(_ENDORSEMENT + b"\0\x0b" + sha256(quoted.key)):
         return (
             (

@@ -1,6 +1,7 @@
-"""Defines a verifier's context and verdict, digests the platform, and applies the minimum of `--firmware`.
+"""Defines the input and verdict of a hardware evidence verifier, and checks minimum firmware versions.
 
-A verdict has a line for each check, with the highest tier that it allows.
+A verdict has one line for each check, with the highest tier that the check allows. This module also computes the
+platform digest, and validates the values of `--firmware`.
 
 Spec: docs/spec/hardware.md.
 """
@@ -21,14 +22,18 @@ Check: TypeAlias = Literal[
     "form", "chain", "revocation", "signature", "machine", "nonce", "firmware", "debug", "configuration", "event_log",
     "maker", "enrolment", "platform", "image", "code", "lock", "context_key", "freshness",
 ]  # fmt: skip
-"""The subject of a line. The last seven need records, so the judgement adds them."""
+"""The name of the check that a verdict line reports on. The last seven checks need records, so they are added during
+evaluation.
+"""
 
 TIER_MAX: Final = 3
 
 _NUMBER: Final = r"[0-9]{1,20}"
 _AMD: Final = rf"(milan|genoa):{_NUMBER}(\.{_NUMBER}){{3}}|turin:{_NUMBER}(\.{_NUMBER}){{4}}"
 ALIAS_CHECK: Final = "alias-check"
-"""Among the lowest firmware, it demands that an AMD machine has checked its memory for aliases."""
+"""A special entry among the minimum firmware versions, which requires an AMD machine to have checked its memory for
+aliases.
+"""
 _FIRMWARE: Final = {
     "snp": f"{_AMD}|{ALIAS_CHECK}",
     "snp_vtpm": f"{_AMD}|{ALIAS_CHECK}",
@@ -38,7 +43,10 @@ _FIRMWARE: Final = {
 
 @dataclass(frozen=True, slots=True)
 class CheckLine:
-    """The result of one check: the highest tier that it allows, and a sentence for people. No vote has the sentence."""
+    """The result of one check on hardware evidence: the highest tier that it allows, and a message for people.
+
+    The message is never included in a vote.
+    """
 
     check: Check
     tier: int
@@ -49,14 +57,15 @@ class CheckLine:
 
 @dataclass(frozen=True, slots=True)
 class VerifierContext:
-    """All that a verifier knows beside the evidence.
+    """Everything that a hardware evidence verifier needs apart from the evidence itself.
 
     Attributes:
-        t: the time to judge at, in seconds.
-        nonce: the bytes that the evidence has to contain. If it is None, nothing is compared, and a line says so.
-        endorsements: files as the makers publish them: certificates, revocation lists, collateral. A verifier uses
-            those that fit, and passes over all others.
-        roots: digests of the keys of roots that are trusted beside those of AMD, Intel and AWS.
+        t: the time to verify at, in Unix seconds.
+        nonce: the bytes that the evidence must contain. If it is `None`, the nonce is not checked, and the verdict says
+            so.
+        endorsements: certificates, revocation lists, and collateral, as published by the vendors. A verifier uses the
+            files that apply and ignores the rest.
+        roots: the digests of root keys that are trusted in addition to those of AMD, Intel, and AWS.
     """
 
     t: int
@@ -68,15 +77,18 @@ class VerifierContext:
 
 @dataclass(slots=True)
 class EvidenceVerdict:
-    """The lines of a verifier, and the facts of the evidence. The facts mean something only if no line has tier 0.
+    """The results of a verifier's checks on hardware evidence, and the facts that it extracted from the evidence.
+
+    The facts are meaningful only if no line has tier 0.
 
     Attributes:
-        boot: the registers that say what the machine has started, by name. Reference values name their digest.
-        registers: other registers that software can extend and cannot reset, by name.
-        events: the register of each event in a log that was replayed, by the digest that was extended.
-        firmware: `NAME:N.N...`, such as `milan:3.0.8.115`. Firmware is as new as other firmware of the same name if
-            none of its numbers is lower. Empty if the maker's collateral judges the firmware, or nothing does.
-        alias_check: whether the machine has checked its memory for aliases; None if the verifier does not look.
+        boot: the registers that measure what the machine booted, by name. Reference values contain their digest.
+        registers: other registers, by name, which software can extend but can't reset.
+        events: the register of each event in a replayed log, keyed by the digest that was extended into the register.
+        firmware: the firmware version as `NAME:N.N...`, such as `milan:3.0.8.115`. A version is at least as new as
+            another with the same name if none of its numbers is lower. Empty if the firmware is evaluated against the
+            vendor's collateral, or not at all.
+        alias_check: whether the machine checked its memory for aliases, or `None` if the verifier doesn't examine this.
     """
 
     lines: list[CheckLine] = field(default_factory=list[CheckLine])
@@ -93,7 +105,7 @@ class EvidenceVerdict:
 
     @property
     def limiting_line(self) -> CheckLine:
-        """The first of the lines that allow the lowest tier."""
+        """The check result that determines the verdict's tier, which is the first line with the lowest tier."""
         return min(self.lines, key=lambda line: line.tier)
 
     @property
@@ -102,7 +114,10 @@ class EvidenceVerdict:
 
 
 class InvalidEvidenceError(ComityError):
-    """The evidence fails a check, so that nothing after it can be believed. It becomes a line of tier 0."""
+    """Raised when hardware evidence fails a check, so that nothing else in it can be trusted.
+
+    The error is reported as a verdict line with tier 0.
+    """
 
     def __init__(self, check: Check, text: str, *, depends_on_time: bool = False) -> None:
         super().__init__(text)
@@ -110,15 +125,16 @@ class InvalidEvidenceError(ComityError):
 
 
 def compute_platform_digest(kind: str, verdict: EvidenceVerdict) -> bytes:
-    """The digest of what a machine has started, as reference values name it."""
+    """Compute the digest of a machine's boot measurements, as it appears in reference values."""
     return sha256(encode({"boot": verdict.boot, "domain": "comity platform v1", "type": kind}))
 
 
 def validate_firmware_minimums(kind: str, minimums: Iterable[str]) -> None:
-    """Check that people have named lowest versions which a verifier of this kind could find.
+    """Check that the minimum firmware versions from `--firmware` are valid for this kind of evidence.
 
     Raises:
-        ConfigError: one is malformed, or the maker's collateral judges the firmware.
+        `ConfigError`: if a version is malformed, or if this kind of firmware is evaluated only against the vendor's
+            collateral.
     """
     for minimum in minimums:
         if kind not in _FIRMWARE:
@@ -137,7 +153,7 @@ def validate_firmware_minimums(kind: str, minimums: Iterable[str]) -> None:
 
 
 def check_firmware_requirements(verdict: EvidenceVerdict, minimums: Iterable[str]) -> list[CheckLine]:
-    """The lines on what a publisher demands of the firmware."""
+    """Check a verdict against a publisher's minimum firmware versions and alias check, and return the results."""
     versions = list(minimums)
     if verdict.alias_check is None or ALIAS_CHECK not in map(str.lower, versions):
         return [check_firmware_version(verdict.firmware, versions)] if verdict.firmware else []
@@ -149,7 +165,11 @@ def check_firmware_requirements(verdict: EvidenceVerdict, minimums: Iterable[str
 
 
 def check_firmware_version(firmware: str, minimums: Iterable[str]) -> CheckLine:
-    """Allow every tier if no lowest version is named, or one is reached. Otherwise allow tier 2, or 1 for a TPM."""
+    """Compare a firmware version with the minimum versions, and return the result with the highest allowed tier.
+
+    Every tier is allowed if no minimum is set or if a minimum is met. Otherwise, the limit is tier 2, or tier 1 for a
+    TPM.
+    """
     name, _, version = firmware.lower().partition(":")
     if not (sorted_minimums := sorted(minimums)):
         return CheckLine("firmware", TIER_MAX, f"The firmware is {firmware}. No minimum version is set.")
@@ -166,7 +186,7 @@ def check_firmware_version(firmware: str, minimums: Iterable[str]) -> CheckLine:
                 TIER_MAX,
                 f"The firmware is {firmware}, which meets the minimum version {minimum}.",
             )
-    # An outdated TPM has nothing else that would make it a root of trust.
+    # A TPM with outdated firmware has nothing else that would make it a root of trust.
     tier = 1 if name.startswith("tpm") else 2
     problem = (
         f"is older than the minimum version {same_type[0]}"

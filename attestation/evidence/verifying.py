@@ -1,6 +1,6 @@
-"""Calls the verifier for a kind of evidence, recognises files of endorsements and roots, and words caveats.
+"""Dispatches hardware evidence to its verifier, recognizes endorsement and root files, and lists caveats.
 
-It imports a verifier when evidence of its kind first arrives.
+Each verifier is imported when evidence of its kind first arrives.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _FIRMWARE_ONLY_CAVEAT: Final = (
 
 
 def verify_evidence(kind: Hardware, quoted: HardwareEvidence, context: VerifierContext) -> EvidenceVerdict:
-    """Verify evidence of one kind. Bad bytes never raise: they give a line of tier 0."""
+    """Verify hardware evidence of the given kind. Invalid input produces a tier 0 verdict instead of an exception."""
     verifier = import_module(f"comity.attestation.evidence.{_MODULES[kind]}")
     verdict = EvidenceVerdict()
     try:
@@ -31,13 +31,13 @@ def verify_evidence(kind: Hardware, quoted: HardwareEvidence, context: VerifierC
     except InvalidEvidenceError as error:
         verdict.lines.append(error.line)
     except (ValueError, LookupError, TypeError, ArithmeticError) as error:
-        # No input is known to get here. A mistake in a parser must not let one member stop the voters.
+        # No known input reaches this handler, but a parser bug must not let one member crash the other voters.
         verdict.add_line("form", f"The verifier failed on this evidence with {type(error).__name__}.", 0)
     return verdict
 
 
 def list_platform_caveats(kind: str, edition: Edition) -> list[str]:
-    """Facts that a platform of this kind does not cover, and that a publisher has to know."""
+    """Return warnings for a publisher about what the platform digest doesn't cover for this kind of evidence."""
     caveats = [_FIRMWARE_ONLY_CAVEAT] if kind == "snp" else []
     if edition < Edition.FOURTH and kind in _IGNORED_BEFORE_FOURTH_EDITION:
         caveats.append(
@@ -48,7 +48,7 @@ def list_platform_caveats(kind: str, edition: Edition) -> list[str]:
 
 
 def is_endorsement(kind: Hardware, data: bytes) -> bool:
-    """Whether a verifier of this kind can read anything in a file. It passes over other files."""
+    """Check whether a file contains anything that the verifier for `kind` can use. Verifiers ignore other files."""
     from comity.attestation.evidence.certificates import parse_x509_file
     from comity.attestation.evidence.tdx_collateral import unpack_collateral
 
@@ -56,7 +56,7 @@ def is_endorsement(kind: Hardware, data: bytes) -> bool:
 
 
 def find_root_certificates(data: bytes) -> dict[bytes, bytes]:
-    """The certificates of a file that name themselves as their issuer, by the digests of their keys."""
+    """Return the self-issued certificates in a file as DER, keyed by the digests of their public keys."""
     from comity.attestation.evidence.certificates import parse_certificates
 
     return {root.key_digest: root.der for root in parse_certificates(data) if root.issuer == root.subject}

@@ -1,4 +1,4 @@
-"""Logs that only grow: Merkle trees, their signed checkpoints, and the rule by which a witness cosigns.
+"""Append-only logs: Merkle trees, their signed checkpoints, and the rule for when a witness cosigns.
 
-Begin with `witness`. Spec: docs/spec/logs.md.
+Start reading at `attestation/logs/witness.py`. Spec: docs/spec/logs.md.
 """

@@ -1,6 +1,6 @@
-"""Parses, signs and verifies the notes, checkpoints and cosignatures of logs, and parses verifier keys.
+"""Parses, signs, and verifies the signed notes, checkpoints, and cosignatures of logs, and parses verifier keys.
 
-C2SP defines them: signed-note, tlog-checkpoint, tlog-cosignature.
+The formats are defined by C2SP: signed-note, tlog-checkpoint, and tlog-cosignature.
 
 Spec: docs/spec/logs.md section 2.
 """
@@ -20,7 +20,7 @@ from comity.protocol.serialization.identifiers import DIGEST_BYTES, sha256
 
 SIGNATURE_KEY_TYPE: Final = 1
 COSIGNATURE_KEY_TYPE: Final = 4
-"""The types of keys: Ed25519 over the text of a note, and Ed25519 over a time and that text."""
+"""The two key types: Ed25519 over a note's text, and Ed25519 over a timestamp and that text."""
 _KEY_ID_BYTES: Final = 4
 _TIME_BYTES: Final = 8
 _NAME: Final = r"[^\s+\x00-\x1f]+"
@@ -36,7 +36,11 @@ def to_base64(data: bytes) -> str:
 
 
 def from_base64(text: str, size: int | None = None) -> bytes:
-    """Raises: DecodeError: the text is not canonical base64, or not that of `size` bytes."""
+    """Decode canonical base64, optionally requiring exactly `size` bytes.
+
+    Raises:
+        `DecodeError`: if `text` isn't canonical base64, or doesn't decode to `size` bytes.
+    """
     try:
         data = base64.b64decode(text, validate=True)
     except ValueError as exc:
@@ -48,7 +52,7 @@ def from_base64(text: str, size: int | None = None) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Verifier:
-    """A public key with its name and its type. Its text is a verifier key, `NAME+ID+KEY`."""
+    """A named public key for verifying signed notes. Its string form is a verifier key, `NAME+ID+KEY`."""
 
     name: str
     type: int
@@ -63,7 +67,11 @@ class Verifier:
 
 
 def parse_verifier(text: str) -> Verifier:
-    """Raises: DecodeError: the text is not the verifier key of an Ed25519 key."""
+    """Parse a verifier key in the format `NAME+ID+KEY`.
+
+    Raises:
+        `DecodeError`: if `text` isn't a valid Ed25519 verifier key.
+    """
     match = _VERIFIER.fullmatch(text)
     if match is None or not text.isprintable():
         raise DecodeError("a verifier key must have the format NAME+ID+KEY, where ID is 8 hex digits")
@@ -78,7 +86,7 @@ def parse_verifier(text: str) -> Verifier:
 
 @dataclass(frozen=True, slots=True)
 class SignatureLine:
-    """One signature of a note."""
+    """One signature line of a C2SP signed note."""
 
     name: str
     key_id: bytes
@@ -88,13 +96,13 @@ class SignatureLine:
         return f"— {self.name} {to_base64(self.key_id + self.signature)}\n"
 
     def matches_verifier(self, verifier: Verifier) -> bool:
-        """Whether the line names a key. Its signature may be wrong."""
+        """Check whether this line has the name and key ID of `verifier`, without verifying the signature."""
         return (self.name, self.key_id) == (verifier.name, verifier.id)
 
 
 @dataclass(frozen=True, slots=True)
 class SignedNote:
-    """A text with signatures, which are not verified yet."""
+    """A C2SP signed note: a text and its signature lines, which haven't been verified yet."""
 
     text: str
     lines: tuple[SignatureLine, ...]
@@ -103,7 +111,10 @@ class SignedNote:
         return f"{self.text}\n{''.join(map(str, self.lines))}".encode()
 
     def _find_signature_line(self, verifier: Verifier, key_type: int) -> SignatureLine | None:
-        """Only the first line that names a key counts, as in Go's reader. So a key costs one verification."""
+        """Return the first signature line for `verifier`, or `None` if there is none or the key type differs.
+
+        As in the Go implementation, later lines for the same key are ignored, so each key costs one verification.
+        """
         return next(
             (line for line in self.lines if verifier.type == key_type and line.matches_verifier(verifier)),
             None,
@@ -114,7 +125,10 @@ class SignedNote:
         return line is not None and verify_signature(verifier.key, self.text.encode(), line.signature)
 
     def find_valid_cosignature(self, verifier: Verifier) -> tuple[int, SignatureLine] | None:
-        """The time and the line of a key's cosignature, if it is valid. It covers neither the key's name nor its ID."""
+        """Return the timestamp and line of the cosignature by `verifier`, or `None` if it is missing or invalid.
+
+        A cosignature covers neither the key's name nor its ID.
+        """
         if (line := self._find_signature_line(verifier, COSIGNATURE_KEY_TYPE)) is None:
             return None
         at, signature = int.from_bytes(line.signature[:_TIME_BYTES]), line.signature[_TIME_BYTES:]
@@ -124,7 +138,10 @@ class SignedNote:
         return (at, line) if is_valid else None
 
     def with_signatures(self, *lines: SignatureLine) -> SignedNote:
-        """The note with further signatures, of keys that have none on it yet, up to `NOTE_LINES_MAX`."""
+        """Return a copy with `lines` added, skipping keys that have already signed the note.
+
+        The result has at most `NOTE_LINES_MAX` signatures.
+        """
         by_key: dict[tuple[str, bytes], SignatureLine] = {}
         for line in (*self.lines, *lines):
             by_key.setdefault((line.name, line.key_id), line)
@@ -132,7 +149,11 @@ class SignedNote:
 
 
 def parse_note(data: bytes) -> SignedNote:
-    """Raises: DecodeError: the bytes are not a signed note, or are over its limits."""
+    """Parse a C2SP signed note without verifying its signatures.
+
+    Raises:
+        `DecodeError`: if `data` isn't a signed note, or exceeds the size or signature limits.
+    """
     if len(data) > NOTE_BYTES_MAX:
         raise DecodeError(f"a signed note must be at most {NOTE_BYTES_MAX} bytes")
     try:
@@ -154,7 +175,7 @@ def parse_note(data: bytes) -> SignedNote:
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """The size of a log and the root of its tree. `origin` is the name of the log."""
+    """A log's size and Merkle root hash. `origin` is the name of the log."""
 
     origin: str
     size: int
@@ -165,7 +186,11 @@ class Checkpoint:
 
 
 def parse_checkpoint(note: SignedNote) -> Checkpoint:
-    """Raises: DecodeError: the text of the note is not a checkpoint."""
+    """Parse the text of `note` as a log checkpoint.
+
+    Raises:
+        `DecodeError`: if the text isn't a checkpoint.
+    """
     match = _CHECKPOINT.fullmatch(note.text)
     if match is None or int(match[2]) > INT_MAX:
         raise DecodeError(
@@ -187,7 +212,7 @@ def sign_note(text: str, name: str, signer: Signer) -> SignedNote:
 
 
 def cosign(note: SignedNote, name: str, signer: Signer, now: int) -> SignatureLine:
-    """The statement that a note has the largest tree of its log that the signer has seen by now."""
+    """Return a cosignature stating that `note` has the largest tree of its log that the signer has seen at `now`."""
     signature = now.to_bytes(_TIME_BYTES) + signer.sign(_build_cosignature_message(note.text, now))
     return SignatureLine(name, Verifier(name, COSIGNATURE_KEY_TYPE, signer.public_key).id, signature)
 

@@ -1,4 +1,4 @@
-"""Names a node's log (its origin) and its keys, and checks that the log's own node has signed a checkpoint.
+"""Builds the name (origin) of a node's log and its keys, and verifies that a log's own node signed a checkpoint.
 
 Spec: docs/spec/logs.md section 2.
 """
@@ -25,19 +25,22 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.identifiers import get_member_id
 
 _MEMBER_CHARS: Final = 170
-"""Characters of a member's name in an origin, so that the origin fits a parameter of a record."""
+"""The maximum length of a member's name in an origin, so that the origin fits in a record parameter."""
 _ID_HEX_DIGITS: Final = 32
-"""Digits of an id in an origin. With 16, a founder could draft two coalitions in which one key has the same origin."""
+"""The number of hex digits of an ID in an origin. With 16, a founder could draft two coalitions in which one key has
+the same origin.
+"""
 _ORIGIN: Final = re.compile(
     rf"([^/]+)/log/([0-9a-f]{{{_ID_HEX_DIGITS}}})/([0-9a-f]{{{_ID_HEX_DIGITS}}})(?:/[0-9]{{1,12}})?"
 )
 
 
 def build_log_origin(member: str, coalition: bytes, key: PublicKey, reset_at: int = 0) -> str:
-    """The name of the log of a node's key in a coalition.
+    """Return the name (origin) of the log that a node's key maintains in a coalition.
 
     Args:
-        anew: the time at which the node began without its store, if it did. It cannot continue its log then.
+        reset_at: the time at which the node restarted without its store, if it did. It can't continue its earlier log
+            in that case.
     """
     origin = (
         f"{member[:_MEMBER_CHARS]}/log/{coalition.hex()[:_ID_HEX_DIGITS]}/"
@@ -47,19 +50,22 @@ def build_log_origin(member: str, coalition: bytes, key: PublicKey, reset_at: in
 
 
 def is_origin_in_coalition(origin: str, coalition: bytes) -> bool:
-    """Whether an origin names a log in a coalition."""
+    """Check whether the log name `origin` belongs to `coalition`."""
     match = _ORIGIN.fullmatch(origin)
     return match is not None and match[2] == coalition.hex()[:_ID_HEX_DIGITS]
 
 
 def build_cosigner_verifier(node: str, key: PublicKey) -> Verifier:
-    """The key under which a node cosigns. On its own checkpoints, that states their time."""
+    """Return the verifier key under which a node cosigns checkpoints.
+
+    A node's cosignature on its own checkpoint serves as that checkpoint's timestamp.
+    """
     return Verifier(node.removeprefix("spiffe://"), COSIGNATURE_KEY_TYPE, key)
 
 
 @dataclass(frozen=True, slots=True)
 class SignedCheckpoint:
-    """A checkpoint with the valid signature of the node whose log it is. `note` has no other signature."""
+    """A checkpoint with a valid signature from the node that owns the log. `note` has no other signatures."""
 
     checkpoint: Checkpoint
     note: SignedNote
@@ -67,7 +73,10 @@ class SignedCheckpoint:
 
 
 def verify_checkpoint(data: bytes, certificates: Iterable[NodeCertificate]) -> SignedCheckpoint | None:
-    """The checkpoint in a note, if the key that its origin names has one of some certificates, and has signed it."""
+    """Parse a signed note and return its checkpoint, or `None` unless the log's own node signed it.
+
+    The signing key must be the key that the log's name (origin) identifies, and must appear in `certificates`.
+    """
     try:
         note = parse_note(data)
         checkpoint = parse_checkpoint(note)

@@ -1,4 +1,4 @@
-"""The Merkle tree of RFC 9162, section 2.1: its root, and proofs of inclusion and consistency.
+"""The Merkle tree of RFC 9162, section 2.1: root hashes, inclusion proofs, and consistency proofs.
 
 Spec: docs/spec/logs.md section 1.
 """
@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 EMPTY_ROOT: Final = sha256().digest()
 """The root of a tree without leaves."""
 RangeHasher: TypeAlias = Callable[[int, int], bytes]
-"""Returns the root over the leaves from one index to before another."""
+"""A function that returns the root hash of the leaves in a half-open index range."""
 
 
 def hash_leaf(leaf: bytes) -> bytes:
@@ -24,12 +24,12 @@ def hash_children(left: bytes, right: bytes) -> bytes:
 
 
 def compute_left_subtree_size(size: int) -> int:
-    """The leaves in the left subtree of a tree with two or more: the largest power of two below its size."""
+    """Return the number of leaves in the left subtree: the largest power of two below `size` (at least 2)."""
     return 1 << (size - 1).bit_length() - 1
 
 
 class IncrementalMerkleTree:
-    """The root over leaves that come one by one. It keeps one hash for each bit of its size."""
+    """A Merkle tree that computes its root as leaves are appended, storing one hash per set bit of its size."""
 
     def __init__(self, leaves: Iterable[bytes] = ()) -> None:
         self.size = 0
@@ -41,7 +41,7 @@ class IncrementalMerkleTree:
         self.add_subtree(1, hash_leaf(leaf))
 
     def add_subtree(self, count: int, root: bytes) -> None:
-        """Add leaves by their root. Their count is a power of two that divides the tree's size."""
+        """Append `count` leaves, given only their root hash. `count` must be a power of two that divides the size."""
         peak, below = root, self.size // count
         while below & 1:
             peak, below = hash_children(self._peaks.pop(), peak), below >> 1
@@ -56,7 +56,7 @@ class IncrementalMerkleTree:
 
 
 def iter_covering_subtrees(first: int, end: int) -> Iterator[tuple[int, int]]:
-    """The fewest whole subtrees that cover some leaves, as their first leaf and their count."""
+    """Yield the fewest complete subtrees that cover the leaves `[first, end)`, as (first leaf, leaf count) pairs."""
     while first < end:
         count = min(first & -first or end, compute_left_subtree_size(end - first + 1))
         yield first, count
@@ -64,14 +64,18 @@ def iter_covering_subtrees(first: int, end: int) -> Iterator[tuple[int, int]]:
 
 
 def _have_hash_length(*values: bytes) -> bool:
-    """Values of other lengths could move the border between two children, and still give their parent's hash."""
+    """Check whether all `values` have the length of a hash.
+
+    Values of other lengths could shift the boundary between two children and still produce their parent's hash.
+    """
     return all(len(value) == len(EMPTY_ROOT) for value in values)
 
 
 def _find_sibling_ranges(index: int, size: int, *, to_leaf: bool) -> tuple[int, list[tuple[int, int]]]:
-    """Go down to a leaf, or to the largest subtree that ends with it.
+    """Descend a Merkle tree to the leaf at `index`, collecting the leaf ranges of the siblings along the path.
 
-    Returns the first leaf of that subtree, and the ranges of the subtrees beside the way, the lowest first.
+    If `to_leaf` is false, stop at the largest subtree that ends with that leaf. Return the first leaf of the subtree
+    that was reached, and the sibling ranges, lowest first.
     """
     first, end, siblings = 0, size, list[tuple[int, int]]()
     while end - first > 1 and (to_leaf or end != index + 1):
@@ -82,7 +86,7 @@ def _find_sibling_ranges(index: int, size: int, *, to_leaf: bool) -> tuple[int, 
 
 
 def build_inclusion_proof(index: int, size: int, hash_range: RangeHasher) -> list[bytes]:
-    """The proof that a tree has a leaf at an index below its size."""
+    """Return the Merkle inclusion proof for the leaf at `index`, which must be less than `size`."""
     return [hash_range(*span) for span in _find_sibling_ranges(index, size, to_leaf=True)[1]]
 
 
@@ -98,7 +102,7 @@ def is_included(hashed_leaf: bytes, index: int, size: int, proof: Sequence[bytes
 
 
 def build_consistency_proof(old_size: int, size: int, hash_range: RangeHasher) -> list[bytes]:
-    """The proof that a tree continues the tree over its first `old` leaves."""
+    """Return the proof that a Merkle tree of `size` leaves extends the tree of its first `old_size` leaves."""
     if not 0 < old_size < size:
         return []
     first, siblings = _find_sibling_ranges(old_size - 1, size, to_leaf=False)
@@ -108,10 +112,11 @@ def build_consistency_proof(old_size: int, size: int, hash_range: RangeHasher) -
 def compute_roots_from_proof(
     old_size: int, size: int, proof: Sequence[bytes], old_root: bytes
 ) -> tuple[bytes, bytes] | None:
-    """The old and the new root that a consistency proof leads to; None if it does not fit the sizes.
+    """Return the old and new root hashes that a consistency proof implies, or `None` if it doesn't fit the sizes.
 
     Args:
-        old_root: needed only if the old tree is a whole subtree of the new one. The proof then leaves its root out.
+        old_root: needed only if the old tree is a complete subtree of the new tree, because the proof then omits its
+            root.
     """
     if not 0 < old_size <= size:
         return None
@@ -129,7 +134,7 @@ def compute_roots_from_proof(
 
 
 def is_consistent(old_size: int, size: int, proof: Sequence[bytes], old_root: bytes, root: bytes) -> bool:
-    """Whether a proof shows that a tree continues an older one. Every tree continues the empty one."""
+    """Check whether `proof` shows that a Merkle tree extends an older tree. Every tree extends the empty tree."""
     if old_size == 0:
         return (
             not proof

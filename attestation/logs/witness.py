@@ -1,4 +1,6 @@
-"""The rule by which a witness cosigns (C2SP tlog-witness), and the proof that a node has signed two histories.
+"""The rule for when a witness cosigns a log (C2SP tlog-witness), and proofs that a node forked its log.
+
+A fork proof shows that a node signed two conflicting histories of the same log.
 
 Spec: docs/spec/logs.md sections 3 and 4.
 """
@@ -20,15 +22,15 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
 TWO_HISTORIES: Final = "two_histories"
-"""The rule of the proof."""
+"""The `rule` value of a proof that a node signed two conflicting histories of its log."""
 _HASHES_MAX: Final = 63
-"""Hashes in a request, as tlog-witness limits them."""
+"""The maximum number of hashes in a request, as set by tlog-witness."""
 _REQUEST: Final = re.compile(rf"old {NUMBER}\n((?:[!-~]{{44}}\n){{0,{_HASHES_MAX}}})\n".encode())
 
 
 @dataclass(frozen=True, slots=True)
 class AddCheckpointRequest:
-    """The request to cosign a note, with the proof that its tree continues the one of the size `old`."""
+    """A request to cosign a log checkpoint, with proof that its tree extends the tree of size `old_size`."""
 
     old_size: int
     proof: tuple[bytes, ...]
@@ -40,7 +42,11 @@ class AddCheckpointRequest:
 
 
 def parse_add_checkpoint_request(data: bytes) -> AddCheckpointRequest:
-    """Raises: DecodeError: the bytes are not the body of `add-checkpoint`."""
+    """Parse the body of a tlog-witness `add-checkpoint` request.
+
+    Raises:
+        `DecodeError`: if `data` isn't a valid request body.
+    """
     match = _REQUEST.match(data)
     if match is None:
         raise DecodeError(
@@ -52,7 +58,10 @@ def parse_add_checkpoint_request(data: bytes) -> AddCheckpointRequest:
 
 
 def can_cosign(previous: Checkpoint | None, request: AddCheckpointRequest, new: Checkpoint) -> bool:
-    """Whether a witness may cosign a checkpoint. `held` is the newest one of that log that it has cosigned."""
+    """Check whether a witness may cosign the checkpoint `new`, because it provably extends `previous`.
+
+    `previous` is the latest checkpoint of the same log that the witness has cosigned, if any.
+    """
     size, root = (previous.size, previous.root) if previous is not None else (0, EMPTY_ROOT)
     return request.old_size == size and is_consistent(size, new.size, request.proof, root, new.root)
 
@@ -60,15 +69,18 @@ def can_cosign(previous: Checkpoint | None, request: AddCheckpointRequest, new: 
 def build_fork_proof(
     previous: SignedCheckpoint, new: SignedCheckpoint, proof: Sequence[bytes] = (), old_root: bytes = b""
 ) -> MisbehaviorProof | None:
-    """The proof that two checkpoints of one log give two roots for the size of the first; None if they do not.
+    """Return a proof that two checkpoints of one log conflict, or `None` if they don't.
+
+    The checkpoints conflict if they imply different root hashes at the size of `previous`.
 
     Args:
-        proof, old_root: the way from that size to the second checkpoint, as in `compute_roots_from_proof`, if that is larger.
+        proof, old_root: the consistency proof from that size to `new`, as for `compute_roots_from_proof`. They are
+            needed only if `new` is larger.
     """
     first, second = previous.checkpoint, new.checkpoint
     if first.size == second.size:
         proof, old_root = (), second.root
-    # The old root takes one line of the request. Readers could not check a longer proof.
+    # The old root uses one line of the request, so readers couldn't verify a longer proof.
     roots = (
         compute_roots_from_proof(first.size, second.size, proof, old_root)
         if len(proof) < _HASHES_MAX
@@ -85,9 +97,9 @@ def build_fork_proof(
 def verify_fork_proof(
     body: MisbehaviorProof, certificates: Sequence[NodeCertificate]
 ) -> SignedCheckpoint | None:
-    """The first checkpoint of a proof of two histories; None if the body proves no such thing.
+    """Verify a proof that a node signed two log histories, and return its first checkpoint, or `None` if invalid.
 
-    Nodes store such records unchecked, as earlier releases do. So every reader has to call this.
+    Nodes store these records without verifying them, as earlier releases do, so every reader must call this function.
     """
     if body.rule != TWO_HISTORIES:
         return None

@@ -1,4 +1,4 @@
-"""Cedar rules: read, check, evaluate, lint.
+"""Parses, validates, evaluates, and lints Cedar rules.
 
-Begin with `engine`, which evaluates them.
+Start reading at `attestation/policy/engine.py`, which evaluates the rules.
 """

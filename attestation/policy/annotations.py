@@ -1,4 +1,6 @@
-"""Parses and checks a rule's `@id`, and its effect on the outcome: `@mode`, `@reason`, `@needs` and `@obliges`.
+"""Parses and validates a Cedar rule's annotations: `@id`, `@mode`, `@reason`, `@needs`, and `@obliges`.
+
+All of them except `@id` define the rule's effect on the outcome.
 
 Spec: docs/spec/policy.md section 4.
 """
@@ -18,13 +20,13 @@ from comity.protocol.limits import INT_MAX, INT_MIN, NAME_BYTES_MAX
 from comity.protocol.serialization.name_escaping import escape_column_for_rule
 
 Terms: TypeAlias = tuple[tuple[str, dict[str, Parameter]], ...]
-"""Codes, each with its parameters sorted by name."""
+"""The needs or obligations in an annotation, each as a code and its parameters, sorted by name."""
 
 ANNOTATIONS: Final = ("id", "mode", "reason", "needs", "obliges")
 MODES: Final = ("refuse", "defer", "restrict")
 
 TERMS_MAX: Final = 8
-"""Needs or obligations of one rule, and parameters of one term: people read them."""
+"""The maximum number of needs or obligations per rule, and of parameters for each. The limit keeps them readable."""
 
 _RULE_ID = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 _CODE = re.compile(r"[a-z][a-z0-9_]{0,63}")
@@ -32,12 +34,12 @@ _TERM = re.compile(r"[ ]*(?P<code>[a-z][a-z0-9_]{0,63})[ ]*(?:\((?P<parameters>[
 _PARAMETER = re.compile(r"[ ]*(?P<name>[a-z][a-z0-9_]{0,63})[ ]*=[ ]*(?P<value>[!-<>-~]+)[ ]*")
 _INTEGER = re.compile(r"0|-?[1-9][0-9]*")
 _INTEGER_CHARS_MAX: Final = len(str(INT_MIN))
-"""A longer one is beyond 64 bits; turning a very long text into a number takes time."""
+"""A longer integer can't fit in 64 bits, and converting a very long string to a number is slow."""
 
 
 @dataclass(frozen=True, slots=True)
 class RuleEffects:
-    """The effects of a satisfied rule on the outcome. `mode` is *execute* for a permit."""
+    """The effects that a matching rule has on the outcome. For a `permit` rule, `mode` is *execute*."""
 
     mode: OutcomeKind = OutcomeKind.EXECUTE
     reason: str = ""
@@ -47,11 +49,11 @@ class RuleEffects:
 
 @dataclass(slots=True)
 class AnnotationParser:
-    """The annotations of one rule, being checked.
+    """A parser for one Cedar rule's annotations, which collects any problems in `problems`.
 
     Attributes:
-        given: name and value, unescaped; an annotation without a value has an empty one.
-        actions: the actions that the scope of the rule admits.
+        values: the unescaped value of each annotation, by name. An annotation without a value has an empty string.
+        actions: the actions that the rule's scope applies to.
     """
 
     statement: RuleStatement
@@ -60,7 +62,7 @@ class AnnotationParser:
     problems: list[LocatedProblem] = field(default_factory=list[LocatedProblem])
 
     def parse_id(self, used_ids: set[str]) -> str:
-        """The rule's id, which no other rule may have. It is added to `taken`."""
+        """Return the rule's `@id` and add it to `used_ids`, recording a problem if it is missing, invalid, or in use."""
         value = self.values.get("id")
         if value is None:
             self._add_problem("id", "annotation_missing", "every rule needs an `@id`")
@@ -76,7 +78,7 @@ class AnnotationParser:
         return value
 
     def parse_effects(self, effect: str) -> RuleEffects:
-        """The effects of the rule. They are valid only if no problem was found."""
+        """Return the effects that the rule's annotations specify, which are valid only if no problem was recorded."""
         for name in self.values:
             if name not in ANNOTATIONS:
                 self._add_problem(
@@ -108,7 +110,7 @@ class AnnotationParser:
         )
 
     def _add_problem(self, name: str, code: str, message: str, hint: str = "") -> None:
-        """Add a problem, at an annotation's value or name, or at the rule's effect if the annotation is absent."""
+        """Record a problem at an annotation's value or name, or at the rule's effect if the annotation is missing."""
         annotation = next((entry for entry in self.statement.annotations if entry.name.text == name), None)
         if annotation is None:
             token = self.statement.effect
@@ -216,10 +218,12 @@ def _is_valid_min_group_rows(parameters: Mapping[str, Parameter]) -> bool:
 
 
 def parse_terms(text: str) -> Terms:
-    """Read terms joined by `;`, each `code` or `code(name=value, ...)`. A value written as an integer becomes one.
+    """Parse a `;`-separated list of needs or obligations, each written as `code` or `code(name=value, ...)`.
+
+    A value that is written as an integer is converted to `int`.
 
     Raises:
-        DecodeError: a part is wrong; the message names it.
+        `DecodeError`: if part of the list is invalid. The message identifies that part.
     """
     terms: list[tuple[str, dict[str, Parameter]]] = []
     for part in text.split(";"):

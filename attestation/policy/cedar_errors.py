@@ -1,7 +1,7 @@
-"""Translates Cedar's messages about a refused rule into our own, and finds their places in the rule.
+"""Translates Cedar's error messages about a rule into Comity's own, and locates each error in the rule.
 
-Cedar's messages change with its versions. They are for people only, and no decision depends on them. An unknown message
-is passed on as it is.
+Cedar's messages change between versions. They are only for people, and no decision depends on them. An unrecognized
+message is passed through unchanged.
 """
 
 from __future__ import annotations
@@ -51,15 +51,15 @@ ATTRIBUTES: Final[dict[str, tuple[str, ...]]] = {
         "weight",
     ),
 }
-"""The attributes of the schema, for hints and the lint. Rules are checked against the schema itself."""
+"""The attributes in the Cedar schema, for hints and linting. Rules are validated against the schema itself."""
 ENTITY_TYPES: Final = ("Action", "Asset", "AuthorityClass", "Column", "DataClass", "Subject")
 
 LocatedProblem: TypeAlias = tuple[Token, str, str, str]
-"""A problem: its token, code, message and hint."""
+"""A problem in a rule, as a tuple of token, code, message, and hint."""
 
 
 def parse_rule(text: str) -> dict[str, Any] | str:
-    """One rule in Cedar's JSON policy format, or Cedar's message."""
+    """Parse one rule into Cedar's JSON policy format, or return Cedar's error message if it is invalid."""
     try:
         parsed: dict[str, Any] = json.loads(cedarpy.policies_to_json_str(text))
     except ValueError as exc:
@@ -68,7 +68,7 @@ def parse_rule(text: str) -> dict[str, Any] | str:
 
 
 def suggest_name(word: str, names: Iterable[str]) -> str:
-    """The name that a misspelt word probably means, as a question. Empty if no name is near."""
+    """Return a hint such as `name?` with the closest match for a misspelled word, or `""` if nothing is close."""
     matches = difflib.get_close_matches(word, list(names), n=1)
     return f"{matches[0]}?" if matches else ""
 
@@ -110,7 +110,7 @@ _SYNTAX_ERROR_PATTERNS: Final[tuple[tuple[re.Pattern[str], str, str, tuple[str, 
 
 
 def translate_syntax_error(statement: RuleStatement, message: str) -> LocatedProblem:
-    """The reason why a rule could not be parsed. Cedar's messages have no place, so this function finds it."""
+    """Convert a Cedar parse error into a problem with a position in the rule, which Cedar's message doesn't give."""
     for pattern, code, template, names in _SYNTAX_ERROR_PATTERNS:
         match = pattern.search(message)
         if match is not None:
@@ -142,7 +142,7 @@ def _find_longest_number(statement: RuleStatement) -> Token:
 
 
 def _find_unexpected_token(statement: RuleStatement) -> Token:
-    """The token at which parsing stops: the end of the shortest beginning that nothing can complete."""
+    """Return the token at which Cedar's parser fails: the end of the shortest prefix that can't be completed."""
     start = statement.tokens[0].offset
 
     def is_unparsable_up_to(token: Token) -> bool:
@@ -164,7 +164,7 @@ _NO_APPLICABLE_ACTION = "unable to find an applicable action"
 
 
 def translate_type_errors(statement: RuleStatement, messages: list[str]) -> Iterator[LocatedProblem]:
-    """The problems that the type check found, each once."""
+    """Convert Cedar's type-check errors for a rule into problems with positions, omitting duplicates."""
     seen: set[tuple[int, str]] = set()
     for message in sorted(messages, key=lambda message: _NO_APPLICABLE_ACTION in message):
         if _NO_APPLICABLE_ACTION in message and seen:
@@ -205,7 +205,7 @@ def _translate_type_error(statement: RuleStatement, message: str) -> LocatedProb
 
 
 def _find_attribute_token(statement: RuleStatement, name: str) -> Token | None:
-    """The first use of an attribute: after a dot, or in square brackets."""
+    """Return the token for the first use of an attribute, after a dot or in square brackets, or `None`."""
     tokens = statement.tokens
     for previous, token in itertools.pairwise(tokens):
         if (previous.text == "." and token.text == name) or (
@@ -216,5 +216,8 @@ def _find_attribute_token(statement: RuleStatement, name: str) -> Token | None:
 
 
 def _find_first_condition(statement: RuleStatement) -> Token:
-    """The token at which the conditions begin. Cedar gives no place for a type error, so this is the nearest."""
+    """Return the rule's first `when` or `unless` token, or its effect token if it has no conditions.
+
+    Cedar reports no position for a type error, so this token is the best approximation.
+    """
     return next((token for token in statement.tokens if token.text in ("when", "unless")), statement.effect)

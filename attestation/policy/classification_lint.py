@@ -1,7 +1,8 @@
-"""Finds entries of a policy for assets, columns, purposes and releases that can never apply, and misspelt classes.
+"""Lints a policy for asset, column, purpose, and release entries that can never apply, and misspelled classes.
 
-The first entry whose pattern matches an asset applies to it. An entry is doubtful if it matches no member's asset, or
-if earlier entries with another content match all its assets. An entry for assets that do not exist yet is valid.
+An asset is governed by the first entry whose pattern matches it. An entry gets a warning if it matches no member's
+assets, or if earlier entries with different settings match all of its assets. An entry for assets that don't exist yet
+is valid.
 
 Spec: docs/spec/policy.md section 7.
 """
@@ -26,14 +27,17 @@ from comity.protocol.serialization.name_escaping import AssetName, split_asset_n
 PolicyPath: TypeAlias = tuple[str | int, ...]
 
 _SIMILARITY_CUTOFF: Final = 0.75
-"""How alike a column's name and a misspelling of it are, by difflib's ratio."""
+"""The minimum difflib similarity ratio for a name to count as a misspelling of a column name."""
 _HINT_NAMES_MAX: Final = 12
-"""Names that a hint lists if none is near."""
+"""The maximum number of names that a hint lists when there is no close match."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClassificationWarning:
-    """One statement of a policy that has no effect. `key` is its place, such as `("assets", 0, "pattern")`."""
+    """A warning about a policy setting that has no effect.
+
+    `key` is the path to the setting, such as `("assets", 0, "pattern")`.
+    """
 
     key: PolicyPath
     code: str
@@ -44,11 +48,11 @@ class ClassificationWarning:
 def lint_classification(
     policy: Policy, namespaces: Collection[str] | None = None, others: Iterable[Policy] = ()
 ) -> list[ClassificationWarning]:
-    """Entries of a policy that can never apply, in their order, and classes that are probably misspelt.
+    """Return warnings about a policy's entries that can never apply, in order, and about likely misspelled classes.
 
     Args:
-        namespaces: the domains in which members write assets; None if the members are not known.
-        others: the other policies of the same epoch.
+        namespaces: the domains in which members write assets, or `None` if the members aren't known.
+        others: the other policies in the same epoch.
     """
     known = None if namespaces is None else frozenset(namespaces)
     earlier, lint_warnings = _PrecedingEntries(), list[ClassificationWarning]()
@@ -72,7 +76,7 @@ def lint_classification(
 def _check_unmatched_pattern(
     index: int, pattern: str, namespaces: frozenset[str] | None
 ) -> ClassificationWarning | None:
-    """A pattern that matches no asset of any member."""
+    """Return a warning if `pattern` can't match any member's assets, or else `None`."""
     name = AssetName.from_id(pattern)
     domain, has_path, dotted = name.member, "/" in pattern, "." in name.member
     hint = ""
@@ -109,7 +113,7 @@ def _check_unmatched_pattern(
 def _check_shadowed_entry(
     index: int, earlier: _PrecedingEntries, rule: AssetRule, namespaces: frozenset[str] | None
 ) -> ClassificationWarning | None:
-    """A pattern behind others that match all its assets, if their entries have another content."""
+    """Return a warning if earlier entries with different settings match all the assets of `rule`, or else `None`."""
     name = AssetName.from_id(rule.pattern)
     wider = next(
         (
@@ -125,7 +129,7 @@ def _check_shadowed_entry(
     if all(_get_entry_settings(entry) == _get_entry_settings(rule) for entry in shadowing_entries):
         return None
     earlier_patterns = " and ".join(entry.pattern for entry in shadowing_entries)
-    # The entry would apply to the assets of a member that joins later.
+    # The entry would still apply to the assets of a member that joins later.
     applies = "never applies" if wider is not None else "does not apply to any current member's assets"
     message = f"{rule.pattern} {applies}, because the same assets are matched earlier by {earlier_patterns}"
     same = shadowing_entries[0].pattern == rule.pattern
@@ -140,10 +144,10 @@ def _check_shadowed_entry(
 def _find_broader_entry_per_domain(
     earlier: _PrecedingEntries, domains: Iterable[str], path: str
 ) -> list[AssetRule]:
-    """For each domain, the earlier entry that applies to a path, by a wider path. Empty if a domain has no such entry.
+    """Return, for each of `domains`, the first earlier entry with a broader pattern that covers `path`.
 
-    Entries with an equal path are left out, because they are not a mistake: the later entry is for members that join
-    later.
+    The result is empty if any domain has no such entry. Entries with an identical path are ignored, because they aren't
+    a mistake: the later entry is for members that join later.
     """
     shadowing_entries: list[AssetRule] = []
     for domain in domains:
@@ -160,7 +164,7 @@ def _find_broader_entry_per_domain(
 
 
 class _PrecedingEntries:
-    """The entries before the current one, by the domain that their patterns begin with."""
+    """The policy entries that precede the entry being linted, indexed by the domain that starts their patterns."""
 
     def __init__(self) -> None:
         self._by_domain: dict[str, list[tuple[int, AssetRule]]] = {}
@@ -169,7 +173,7 @@ class _PrecedingEntries:
         self._by_domain.setdefault(AssetName.from_id(rule.pattern).member, []).append((index, rule))
 
     def iter_by_domain(self, *domains: str) -> Iterator[AssetRule]:
-        """The entries of some domains, in the order of the policy."""
+        """Yield the entries whose patterns start with one of `domains`, in policy order."""
         lists = (self._by_domain.get(domain, []) for domain in dict.fromkeys(domains))
         return (rule for _, rule in heapq.merge(*lists, key=lambda pair: pair[0]))
 
@@ -179,7 +183,10 @@ def _get_pattern_path(rule: AssetRule) -> str:
 
 
 def _covers_path(wider: str, path: str) -> bool:
-    """Whether a pattern's path matches all that another one matches. Wildcards are only at the end of either."""
+    """Check whether the path pattern `wider` matches everything that the path pattern `path` matches.
+
+    In both patterns, wildcards appear only at the end.
+    """
     if wider.endswith("**"):
         return path.startswith(wider[:-2])
     if wider.endswith("*"):
@@ -199,7 +206,7 @@ def _get_entry_settings(rule: AssetRule) -> tuple[str, str, dict[str, str]]:
 
 
 def _lint_entry_columns(index: int, rule: AssetRule) -> Iterator[ClassificationWarning]:
-    """Columns that are classed twice, and names that were meant as patterns."""
+    """Yield warnings about an entry's columns: conflicting classes, literal wildcards, and an unlisted `rows_by`."""
     classes: dict[str, str] = {}
     for column in rule.columns:
         earlier_class = classes.get(column.name, column.column_class)
@@ -230,7 +237,7 @@ def _lint_entry_columns(index: int, rule: AssetRule) -> Iterator[ClassificationW
 def _lint_class_names(
     policy: Policy, policies: Iterable[Policy], rules: list[AssetRule]
 ) -> Iterator[ClassificationWarning]:
-    """Classes that no rule names, and that are nearly one that a rule or another entry names."""
+    """Yield warnings about classes that no rule refers to and that resemble a class in a rule or another entry."""
     referenced = {name for bundle in policies for name in collect_names_in_rules(bundle.rules, "data class")}
     used = [ancestor for rule in rules for ancestor in expand_class_ancestors([rule.data_class], {})]
     data = _find_misspelled_classes(referenced, used)
@@ -265,9 +272,11 @@ def _lint_class_names(
 
 
 def _find_misspelled_classes(referenced: Collection[str], used: Iterable[str]) -> dict[str, str]:
-    """The classes that rules do not name and that differ from another one by a letter, each with that other one.
+    """Map each likely misspelled class to the class that was probably intended.
 
-    `used` has the class of each asset or column. If no rule names either of two, the rarer one is misspelt.
+    A class is misspelled if rules don't refer to it (`referenced`) and it differs from another class by one letter.
+    `used` has the class of each asset or column. If rules refer to neither of two similar classes, the less frequent
+    class is the misspelled one.
     """
     intended: dict[str, str] = {}
     known: dict[str, str] = {}
@@ -284,10 +293,10 @@ def _find_misspelled_classes(referenced: Collection[str], used: Iterable[str]) -
 
 
 def _iter_spelling_variants(name: str, min_word_length: int) -> Iterator[str]:
-    """A name, and the name without one letter of a word or one separator.
+    """Yield `name`, followed by each variant of it with one letter or separator removed.
 
-    Two names that differ by one letter, or by the order of two, have a spelling in common. Words of fewer than `least`
-    letters stay whole, and so do numbers: `region_a` and `region_b` are two names.
+    Two names that differ by one letter, or by two swapped letters, share a variant. Numbers and words shorter than
+    `min_word_length` are left intact, so `region_a` and `region_b` are distinct names.
     """
     yield name
     for word in re.finditer(rf"[a-z]{{{min_word_length},}}|[_-]", name):
@@ -295,7 +304,10 @@ def _iter_spelling_variants(name: str, min_word_length: int) -> Iterator[str]:
 
 
 def _lint_purposes(policy: Policy, rules: list[AssetRule]) -> Iterator[ClassificationWarning]:
-    """Columns of purposes that no asset has. An asset without listed columns may have any."""
+    """Yield warnings about columns that a purpose lists but no asset has.
+
+    An asset whose entry lists no columns may have any column.
+    """
     known = list(dict.fromkeys(column.name for rule in rules for column in rule.columns))
     all_columns_listed = bool(rules) and all(rule.columns for rule in rules)
     for index, purpose in enumerate(policy.purposes):
@@ -311,7 +323,7 @@ def _lint_purposes(policy: Policy, rules: list[AssetRule]) -> Iterator[Classific
 
 
 def _lint_seals_and_releases(policy: Policy, rules: list[AssetRule]) -> Iterator[ClassificationWarning]:
-    """Seals and releases of a data class that no asset has, and releases behind others that fit the same."""
+    """Yield warnings about seals and releases of a data class that no asset has, and about shadowed releases."""
     classes = sorted({rule.data_class for rule in rules})
     for data_class in (
         seal for seal in policy.sealed if not any(is_class_within(name, seal) for name in classes)
@@ -346,9 +358,9 @@ def _lint_seals_and_releases(policy: Policy, rules: list[AssetRule]) -> Iterator
 
 
 def _find_similar_column(name: str, known: Iterable[str]) -> str:
-    """The column that a name is probably a misspelling of, or nothing.
+    """Return the known column that `name` is probably a misspelling of, or an empty string.
 
-    Names of columns are short, so a name that shares only half of its letters is not near.
+    Column names are short, so a name that shares only half of its letters isn't considered a match.
     """
     return next(iter(difflib.get_close_matches(name, list(known), n=1, cutoff=_SIMILARITY_CUTOFF)), "")
 

@@ -1,8 +1,8 @@
-"""Lints `min_group_rows` and `min_count`, guessing columns of counts and persons. Finds each obligation's assets.
+"""Lints `min_group_rows` and `min_count` obligations, and finds the assets that each obligation applies to.
 
-`min_group_rows` counts the rows of a table, unless `distinct` names the persons. One person can have many rows.
-In a table of counts, a row can stand for one person or for thousands.
-There `min_count` is right, which compares the number in each row.
+The lint guesses which columns contain counts or identify people. `min_group_rows` counts table rows unless `distinct`
+specifies the column that identifies people, and one person can have many rows. In a table of counts, a row can
+represent one person or thousands. The right obligation there is `min_count`, which checks the number in each row.
 
 Spec: docs/spec/policy.md sections 6.4 and 7.
 """
@@ -34,12 +34,14 @@ from comity.protocol.serialization.name_escaping import (
 )
 
 LintMessage = tuple[str, str, str]
-"""Code, message and hint."""
+"""A lint message, as a tuple of code, message, and hint."""
 
 MIN_COUNT: Final = "min_count"
 MIN_GROUP_ROWS: Final = "min_group_rows"
 COUNT_OBLIGATIONS: Final = (MIN_COUNT, MIN_GROUP_ROWS)
-"""The obligations about groups and counts. `value_obligations.py` has the others that this version can meet."""
+"""The obligations about groups and counts. The other obligations that this version supports are in
+`value_obligations.py`.
+"""
 
 _WORD_PATTERN: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_A-Za-z]+")
 _COUNT_WORDS: Final = frozenset(
@@ -57,15 +59,17 @@ _COUNT_WORDS: Final = frozenset(
         "liczba",
     }
 )
-"""Words that make a count of any name."""
+"""Words that mark a column as a count, wherever they appear in its name."""
 _STANDALONE_COUNT_NAMES: Final = frozenset({"freq", "frequency", "len", "n", "size", "total", "totals"})
-"""Whole names of counts. pandas and polars name them so."""
+"""Names that mean a count only when they are the whole column name. pandas and Polars use such names."""
 _COUNT_PREFIXES: Final = frozenset({"n", "nb", "no", "nombre", "nr", "num", "number", "numero"})
-"""Words that make a count of the word after them, as in `n_visits`. Behind it, they make a name, as in `visit_no`."""
+"""Words that indicate a count when they come first, as in `n_visits`. At the end, as in `visit_no`, they indicate an
+identifier.
+"""
 _QUALIFIERS: Final = frozenset(
     {"all", "distinct", "f", "gesamt", "m", "sum", "total", "totals", "unique", "w"}
 )
-"""Words that may stand behind the word that is counted, as in `patients_total`."""
+"""Words that may follow the counted noun, as in `patients_total`."""
 _COUNTED_NOUNS: Final = re.compile(
     "admissions|births|cases|children|clients|customers|deaths|discharges|donors|employees|encounters|episodes|females"
     "|households|individuals|inhabitants|males|members|men|participants|(in|out)?patients|people|persons|respondents"
@@ -74,29 +78,29 @@ _COUNTED_NOUNS: Final = re.compile(
     "|cas|deces|naissances|personnes|sejours|casos|pacientes|personas|pessoas|casi|pazienti|persone|ricoveri"
     "|opnames|patienter|pasienter|.*(人数|件数|患者数)"
 )
-"""Words at the end of a column's name that say what its numbers count, without accents."""
+"""Nouns, without accents, that say what a column counts when they end its name."""
 _PERSON_ID: Final = re.compile(
     "(.* )?(citizen|client|customer|donor|employee|individual|member|participant|pat|patient(en)?|person(en)?"
     "|respondent|student|subject|user) ?(id|key|no|nr|number|nummer|uuid)|mrn|patient|person|pid|ssn|subject|u?subjid"
 )
-"""The words in the name of a column that says which person a row is about."""
+"""Matches the words in the name of a column that identifies the person whom a row is about."""
 _PERSON_CLASSES: Final = ("subject", "person", "identifier", "direct_identifier")
-"""The usual classes of such a column, from the likeliest on."""
+"""The usual classes of a column that identifies a person, most likely first."""
 _COUNT_CLASSES: Final = frozenset({"count", "counts"})
 _NUMERIC: Final = re.compile(r"int|num|dec|float|double|real|long|short", re.IGNORECASE)
 
 
 def split_column_name(column: str) -> list[str]:
-    """The words in the name of a column, in lower case and without accents."""
+    """Split a column name into lowercase words without accents."""
     plain = "".join(letter for letter in normalize("NFKD", column) if not combining(letter))
     return [word.lower() for word in _WORD_PATTERN.findall(plain)]
 
 
 def looks_like_count(column: str, declared: str = "") -> bool:
-    """Whether the numbers of a column probably count persons or other things, by its name and its type.
+    """Guess from a column's name and type whether its values are counts of people or other things.
 
     Args:
-        declared: the type of the column, or its class in a policy; empty if neither is known.
+        declared: the column's data type or its class in a policy, or an empty string if neither is known.
     """
     if declared in _COUNT_CLASSES:
         return True
@@ -113,25 +117,25 @@ def looks_like_count(column: str, declared: str = "") -> bool:
 
 
 def is_count_column(column: ColumnClass) -> bool:
-    """Whether a column of a policy is probably a count: by its name, or by the class `count`."""
+    """Check whether a column in a policy probably contains counts, based on its name or the class `count`."""
     declared = column.column_class if column.column_class in _COUNT_CLASSES else ""
     return looks_like_count(column.name, declared)
 
 
 def get_min_count_columns(obligations: Iterable[Obligation]) -> frozenset[str]:
-    """The columns whose numbers `min_count` compares, as records of the classification name them."""
+    """Return the columns that the `min_count` obligations check, spelled as in the policy's classification."""
     return frozenset(
         _get_obligation_column(obligation) for obligation in obligations if obligation.code == MIN_COUNT
     )
 
 
 def _get_obligation_column(obligation: Obligation, parameter: str = "column") -> str:
-    """The column that an obligation names, as the classification names it. A rule escapes some characters."""
+    """Return the column in an obligation's `parameter`, spelled as in the classification rather than escaped."""
     return escape_column_name(unescape_column_name(str(obligation.parameters.get(parameter, ""))))
 
 
 def _get_grouping_columns(obligation: Obligation) -> list[str]:
-    """The columns of `column` or `columns`, as the classification names them."""
+    """Return the columns in an obligation's `column` or `columns` parameter, spelled as in the classification."""
     if "column" in obligation.parameters:
         return [_get_obligation_column(obligation)]
     return list(map(escape_column_name, resolve_obligation_columns(obligation.parameters)))
@@ -140,11 +144,13 @@ def _get_grouping_columns(obligation: Obligation) -> list[str]:
 def lint_unchecked_count(
     obligation: Obligation, count_columns: Iterable[str], checked_columns: Collection[str]
 ) -> LintMessage | None:
-    """Code, message and hint if a table has a count that no rule compares, so that it can stand for few persons.
+    """Return a lint message if a table has a count column that no rule checks, or else `None`.
+
+    A row in such a table could represent only a few people.
 
     Args:
-        counting: the columns of the table that look like counts.
-        compared: as `get_min_count_columns`.
+        count_columns: the table's columns that look like counts.
+        checked_columns: the columns that `min_count` checks, as returned by `get_min_count_columns`.
     """
     column = next(
         (name for name in count_columns if name.casefold() not in map(str.casefold, checked_columns)), None
@@ -163,11 +169,14 @@ def lint_unchecked_count(
 def lint_uncounted_persons(
     obligation: Obligation, table_obligations: Sequence[Obligation], columns: Mapping[str, str]
 ) -> LintMessage | None:
-    """Code, message and hint if rows are counted in a table that has a column of persons, and no rule counts these.
+    """Return a lint message if `min_group_rows` counts rows where it should count distinct people, or else `None`.
+
+    This applies if the table has a column that identifies people, and no rule counts its distinct values.
 
     Args:
-        together: all obligations on the table. A column that a list filters is one of persons.
-        columns: the known columns of the table, each with its class, or the empty text.
+        table_obligations: all obligations on the table. A column that a filter list applies to is assumed to identify
+            people.
+        columns: the table's known columns, each with its class or an empty string.
     """
     group = set(_get_grouping_columns(obligation))
     distinct_groupings = (
@@ -212,11 +221,11 @@ def lint_uncounted_persons(
 
 @dataclass(frozen=True, slots=True)
 class RuleObligation:
-    """An obligation that a rule puts on the assets of one entry of the classification.
+    """An obligation that a rule imposes on the assets of one policy entry.
 
     Attributes:
-        entry: the position of the entry, and the entry; None if there is no classification.
-        obligation: with the column that groups the rows, if rule or entry name it.
+        entry: the entry's position and the entry itself, or `None` if there is no classification.
+        obligation: the obligation, including the column that groups the rows if the rule or the entry specifies it.
     """
 
     parsed_rule: ParsedRule
@@ -225,13 +234,16 @@ class RuleObligation:
 
 
 def list_rule_obligations(text: str, names: PolicyNames) -> tuple[RuleObligation, ...]:
-    """The obligations of a policy's rules, by the entries that they can apply to. Empty if the rules have errors."""
+    """Parse a policy's rules and return each obligation once per policy entry that it can apply to.
+
+    The result is empty if the rules have errors.
+    """
     parsed_rules = parse_rules(text)
     return () if parsed_rules.problems else tuple(iter_rule_obligations(parsed_rules.rules, names))
 
 
 def iter_rule_obligations(parsed_rules: Iterable[ParsedRule], names: PolicyNames) -> Iterator[RuleObligation]:
-    """The obligations of valid rules, by the entries that they can apply to."""
+    """Yield each obligation of the valid `parsed_rules` once per policy entry that it can apply to."""
     premises = RequestAssumptions("materialize", names=names)
     for rule in parsed_rules:
         for obligation in rule.rule.effects.obliges:
@@ -254,9 +266,9 @@ def _with_default_group_column(obligation: Obligation, rows_by: str) -> Obligati
 
 
 def lint_count_obligations(parsed_rules: ParsedRules, names: PolicyNames) -> Iterator[LintProblem]:
-    """Warn of obligations that refuse everything, that no step can meet, or that count rows in a table of counts.
+    """Yield warnings about obligations that refuse everything, can't be met, or count rows in a table of counts.
 
-    Each rule gets one warning of a kind, which names the first entry.
+    Each rule gets at most one warning of each kind, which refers to the first affected entry.
     """
     rule_obligations = [
         rule_obligation
@@ -279,7 +291,7 @@ def iter_unique_problems(
     lint_obligation: Callable[[RuleObligation], Iterable[LintMessage]],
     positions: LineIndex,
 ) -> Iterator[LintProblem]:
-    """The first doubt with each code about each rule, as an error at the rule's `@obliges`."""
+    """Lint each obligation, and yield the first problem per rule and code as an error at the rule's `@obliges`."""
     reported: set[tuple[str, str]] = set()
     for rule_obligation in rule_obligations:
         for code, message, hint in lint_obligation(rule_obligation):
@@ -332,7 +344,10 @@ def _lint_count_obligation(
 
 
 def is_valid_min_count(parameters: Mapping[str, Parameter]) -> bool:
-    """Whether the obligation `min_count` has the parameters that a step needs. Engines accept any obligation."""
+    """Check whether a `min_count` obligation has the parameters that a step needs in order to apply it.
+
+    The evaluation engines accept any obligation, so they don't check this.
+    """
     if set(parameters) != {"column", "least"}:
         return False
     column, least = parameters["column"], parameters["least"]

@@ -1,9 +1,9 @@
-"""Evaluates one policy's Cedar rules on the facts of one class of items: mode, withheld columns, obligations, causes.
+"""Evaluates one policy's Cedar rules for a group of outputs, producing an outcome with its obligations and causes.
 
-The Cedar engine says which rules are satisfied. This module computes the outcome from them, as the meet of what each
-rule allows (law 6). Nothing is admitted without a satisfied `permit`. An error of the engine is a fault, on which a
-voter abstains, and never an outcome (law 4). There is no clock: the same rules and the same facts give the same
-outcome, to the byte, in every process.
+The Cedar engine reports which rules match. This module computes the outcome, including any withheld columns, as the
+meet (intersection) of what each rule allows (law 6). Nothing is allowed without a matching `permit`. An engine error is
+never an outcome. It is a fault, which makes the voter abstain (law 4). No clock is used, so the same rules and facts
+give a byte-identical outcome in every process.
 
 Spec: docs/spec/policy.md sections 3 and 6.
 """
@@ -72,23 +72,26 @@ __all__ = [
 ]
 
 _cedarpy: Any = cedarpy
-"""cedarpy without types: some of its annotations are dicts without type arguments, which a strict check refuses."""
+"""An untyped alias of cedarpy. Some of its annotations are dicts without type arguments, which strict type checking
+rejects.
+"""
 
 ENGINE: Final = "4.12"
-"""The release of Cedar that verdicts need. With any other release the node abstains, as verdicts might differ."""
+"""The required Cedar release. With any other release, the node abstains because results might differ."""
 COLUMN_GROUPS_MAX: Final = 32
-"""Kinds of column in one class of items, each an evaluation. The costliest text that compiles takes about
-15 ms per evaluation."""
+"""The maximum number of distinct kinds of column in one output, each of which costs one evaluation. The most expensive
+policy that compiles takes about 15 ms per evaluation.
+"""
 FACT_SET_SIZE_MAX: Final = DEPENDENCY_RECORDS_MAX * OWNERS_MAX
-"""Members of one set of facts: as many as all records that an ask relies on can name."""
+"""The maximum size of a set-valued fact: as many names as all the records behind a vote request can contain."""
 CAUSE_COLUMNS_CHARS_MAX: Final = 200
-"""Names of columns in one cause, in characters: a vote has 4 kB for everything."""
+"""The maximum length of the column names in one cause, in characters. A whole vote has only 4 kB."""
 CACHED_ENTITY_SETS_MAX: Final = 64
-"""Sets of entities that are cached for the next evaluation: a dry run asks many times about the same entities."""
+"""How many parsed entity sets are cached. A dry run evaluates the same entities many times."""
 CACHED_RESULTS_MAX: Final = 1_024
-"""Answers of the engine that are cached: a member makes the same assets again and again."""
+"""How many Cedar results are cached. A member materializes the same assets repeatedly."""
 CACHED_FACTS_CHARS_MAX: Final = 8_192
-"""Characters of the facts of a cached answer. So all cached answers take at most some 10 MB."""
+"""The maximum length of the facts for a cached result, which limits the whole cache to about 10 MB."""
 
 _KINDS: Final = frozenset({"person", "agent", "automation"})
 _PPM_MAX: Final = 1_000_000
@@ -97,19 +100,19 @@ _TIER_MAX: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class PolicyFault:
-    """There is no verdict: the engine failed, or a rule could not be evaluated. The voter abstains.
+    """A failure of the Cedar engine or of a rule's evaluation, which yields no outcome and makes the voter abstain.
 
     Attributes:
         code: `policy_rule_error`, `policy_no_decision`, `policy_stack`, `policy_engine_failed`,
-            `policy_engine_unknown` or `policy_stack_missing`.
-        detail: for a person. It depends on the release of the engine, so nothing may be derived from it.
+            `policy_engine_unknown`, or `policy_stack_missing`.
+        detail: a human-readable message. It depends on the Cedar release, so nothing may be derived from it.
     """
 
     code: str
     detail: str = field(default="", compare=False)
 
 
-def _require_valid_request(condition: bool, message: str) -> None:  # noqa: FBT001  # an assertion that is never left out
+def _require_valid_request(condition: bool, message: str) -> None:  # noqa: FBT001  # an assert that can't be disabled
     if not condition:
         raise LocalProtocolError(f"invalid policy request: {message}")
 
@@ -134,12 +137,13 @@ def _require_int_in_range(field_name: str, value: object, maximum: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ColumnFacts:
-    """A declared column of the output.
+    """The facts that rules read about one declared column of an output.
 
     Attributes:
-        column_class: the class that the bundle gives to the column; empty without a class.
-        named: whether the purpose names the column as needed.
-        followed: further classes, each with the asset that it came from. The column is judged once more for each.
+        column_class: the class that the policy bundle assigns to the column, or an empty string if it has none.
+        named: whether the intent's purpose lists the column as needed.
+        inherited_classes: additional classes, each with the asset that it came from. The column is evaluated once more
+            for each of them.
     """
 
     name: str
@@ -160,12 +164,13 @@ class ColumnFacts:
 
 @dataclass(frozen=True, slots=True)
 class CodeFacts:
-    """The facts that rules read as `context.code_*`. The defaults are those of code without any statement.
+    """The facts that rules read as `context.code_*`. The defaults describe code with no known author or review.
 
     Attributes:
-        authors, reviewers: SPIFFE ids. Reviewers are persons.
-        reviewer_members: the organizations of the reviewers.
-        reviews: the authority classes of the reviewers, and of automation that reports a review in a forge.
+        authors, reviewers: SPIFFE IDs. Reviewers are always people.
+        reviewer_members: the reviewers' organizations.
+        reviews: the authority classes of the reviewers, and of any automation that reports a review on a code hosting
+            platform.
     """
 
     by_agent: bool = True
@@ -192,13 +197,13 @@ class CodeFacts:
 
 @dataclass(frozen=True, slots=True)
 class ContextFacts:
-    """The facts that rules read as `context`, except for the numbers of items and columns.
+    """The facts that rules read as `context`, except for the numbers of partitions and columns.
 
     Attributes:
-        tier: 0 to 3. Without inputs `input_tier_min` is 3.
-        weight: parts per million. Without inputs `input_weight_min` is 1,000,000.
-        approvals: authority classes of the approvals that count.
-        input_checks: checks that the inputs passed, each as `<path of the asset>:<name of the check>`.
+        tier: the trust tier, from 0 to 3. Without inputs, `input_tier_min` is 3.
+        weight: the intent's support score, in parts per million. Without inputs, `input_weight_min` is 1,000,000.
+        approvals: the authority classes of the valid approvals.
+        input_checks: the checks that the inputs passed, each as `<asset path>:<check name>`.
     """
 
     purpose: str
@@ -246,25 +251,27 @@ class ContextFacts:
 
 @dataclass(frozen=True, slots=True)
 class PolicyRequest:
-    """The facts about one class of items.
+    """The facts that Cedar rules are evaluated against for one group of an asset's partitions.
 
     Attributes:
-        subject: SPIFFE id of the acting subject; `member` is its organization, `kind` is person, agent or automation.
-        classes: the authority classes that its credential carries.
-        class_parents: the class that a published authority class lies within, beside its path.
-        asset: asset id of the output; `writer` is the organization that writes it.
-        data_classes: the classes that the asset is in.
-        columns: declared columns, in the order of the intent; extents index them.
-        undeclared: classed columns that the output may have if it declares none. Only their `followed` is judged.
-        items: how many items the class has; extents index them.
-        rows_by: the column that partitions the asset's rows, or empty.
-        delegators: SPIFFE ids of those above the subject in its chain, its own delegator first.
-        names_columns: whether an obligation about values names columns in place of their class.
-        export: the export of the asset's entry in the policy whose rules are evaluated.
-        notes: the intent's notes on the columns. They name the copies of replaced columns.
+        subject: the requester's SPIFFE ID. `member` is its organization, and `kind` is person, agent, or automation.
+        classes: the authority classes in the requester's credential.
+        class_parents: the declared parent of each published authority class, in addition to the parents implied by its
+            path.
+        asset: the output's asset ID. `writer` is the organization that writes it.
+        data_classes: the asset's data classes.
+        columns: the declared columns, in the intent's order. An outcome's extent refers to them by index.
+        undeclared: the classified columns that the output may have if it declares none. Only their inherited classes
+            are evaluated.
+        items: the number of partitions in the group. An outcome's extent refers to them by index.
+        rows_by: the column that groups the asset's rows, or an empty string.
+        delegators: the SPIFFE IDs above the requester in its credential chain, starting with its direct delegator.
+        resolves_column_names: whether an obligation on values lists specific columns instead of their class.
+        export: the export settings of the asset's entry in the policy that is being evaluated.
+        notes: the intent's annotations on the columns, which identify copies of replaced columns.
 
     Raises:
-        LocalProtocolError: a fact has another type, or is beyond its bound.
+        `LocalProtocolError`: if a fact has the wrong type or exceeds its limit.
     """
 
     subject: str
@@ -302,7 +309,10 @@ class PolicyRequest:
 
 
 def expand_class_ancestors(names: Iterable[str], parents: Mapping[str, str]) -> list[str]:
-    """The classes and all that they lie within, sorted: by path (`a/b` lies within `a`), and as given."""
+    """Return the classes in `names` and all of their ancestor classes, sorted.
+
+    Ancestors come from the path (`a` is the parent of `a/b`) and from the `parents` mapping.
+    """
     classes: set[str] = set()
     pending = [name for name in names if name]
     while pending:
@@ -319,10 +329,10 @@ def expand_class_ancestors(names: Iterable[str], parents: Mapping[str, str]) -> 
 
 
 def evaluate_rules(rules: CompiledRules, request: PolicyRequest) -> Outcome | PolicyFault:
-    """Evaluate the rules of one bundle for one class of items.
+    """Evaluate one policy bundle's Cedar rules for one group of an asset's partitions.
 
-    The extent of the outcome indexes the request's items and columns. A fault says nothing about the class. An
-    evaluation takes some 0.3 ms, so a dry run can repeat it with assumed facts.
+    The outcome's extent refers to the request's partitions and columns by index. A fault implies nothing about whether
+    the output is allowed. An evaluation takes about 0.3 ms, so a dry run can repeat it with assumed facts.
     """
     try:
         return run_on_deep_stack(
@@ -332,7 +342,7 @@ def evaluate_rules(rules: CompiledRules, request: PolicyRequest) -> Outcome | Po
         return PolicyFault(exc.code, exc.detail)
 
 
-# Input of the engine
+# Input to the Cedar engine
 
 _FACT_GETTERS: Final[Mapping[str, Callable[[PolicyRequest], Any]]] = MappingProxyType(
     {
@@ -368,7 +378,10 @@ _Group: TypeAlias = tuple[str, bool]
 
 
 def build_context_json(request: PolicyRequest, facts: Iterable[str]) -> str:
-    """The context with the given attributes. Reading it costs more than most rules, so it has no others."""
+    """Return the Cedar `context` as JSON, with only the attributes in `facts`.
+
+    Other attributes are omitted because parsing the context costs more than evaluating most rules.
+    """
     return _json.encode({name: _FACT_GETTERS[name](request) for name in facts}).decode()
 
 
@@ -382,10 +395,12 @@ def build_entities_json(
     attributes: Container[str],
     named: Container[str] = ("Asset", "Subject"),
 ) -> str:
-    """The subject, the asset, and one column for each group by its position, with the given attributes.
+    """Return the Cedar entities as JSON: the subject, the asset, and one column for each of `groups`.
+
+    Columns are identified by their group's position. Only the attributes in `attributes` are included.
 
     Args:
-        named: the types of entities that have their names. The others have an empty name.
+        types_with_ids: the entity types that get their real IDs. The others get an empty ID.
     """
     asset = _build_entity_uid("Asset", request.asset if "Asset" in named else "")
     entities: list[dict[str, Any]] = []
@@ -427,18 +442,18 @@ def _get_cedar_version() -> str:
 
 
 def check_cedar_version(release: str) -> EngineError | None:
-    """The error if a release of the engine may not be used, or None."""
+    """Return an error if `release` isn't the required Cedar release, or else `None`."""
     if release.startswith(f"{ENGINE}."):
         return None
     return EngineError("policy_engine_unknown", f"expected Cedar {ENGINE}, found {release}")
 
 
-# From the engine's answers to an outcome
+# Converting Cedar's results to an outcome
 
 
 @dataclass(slots=True)
 class _OutcomeBuilder:
-    """Collects the effects of the satisfied rules on the outcome."""
+    """An accumulator for the effects that the matching rules have on an outcome."""
 
     mode: OutcomeKind = OutcomeKind.EXECUTE
     rules: dict[str, tuple[Rule, set[int]]] = field(default_factory=dict[str, tuple[Rule, set[int]]])
@@ -453,7 +468,7 @@ class _OutcomeBuilder:
             self.mode = mode
 
     def add_forbid_rule(self, rule: Rule, columns: Iterable[int]) -> None:
-        """Add a satisfied forbid, for some columns or for the class as a whole."""
+        """Record a matching `forbid` rule, for the given column indices or, if there are none, for the whole output."""
         known = self.rules.get(rule.id)
         if known is None:
             known = self.rules[rule.id] = (rule, set())
@@ -463,13 +478,13 @@ class _OutcomeBuilder:
 
 
 def _truncate_name_list(names: list[str], chars_max: int) -> list[str]:
-    """The first names, as many as fit into a text with commas between them."""
+    """Return as many leading `names` as fit in `chars_max` characters when joined with commas."""
     ends = itertools.accumulate(len(name) + 1 for name in names)
     return names[: sum(end <= chars_max + 1 for end in ends)]
 
 
 class _RuleEvaluator:
-    """One evaluation. Runs on a deep stack."""
+    """A single evaluation of Cedar rules against one request. It must run on the thread with the large stack."""
 
     def __init__(self, rules: CompiledRules, request: PolicyRequest) -> None:
         self._rules = rules
@@ -485,16 +500,16 @@ class _RuleEvaluator:
                 self._groups.setdefault((name, column.named), []).append(index)
         self._explicitly_exported = self._find_explicitly_exported_columns()
         self._blocking_rules: dict[_Group, set[str]] = {}
-        """The ids of the forbids that each group satisfies, and an empty id if it satisfies no permit."""
+        """The IDs of the `forbid` rules that match each column group, plus an empty ID if no `permit` matches it."""
 
     def _find_explicitly_exported_columns(self) -> set[int]:
-        """The columns that leave by a line of the export, although they have a class."""
+        """Return the indices of the columns that an export setting allows to be exported despite having a class."""
         export, notes = self._request.export, self._request.notes
         if export is None:
             return set()
         settings, indexed_columns = get_export_settings(export), enumerate(self._columns)
         if not export.any_column and not export.columns:
-            # No column is permitted. The classes are those of inputs, which the step may send unseen.
+            # No column is permitted. The classes belong to inputs, which the step may send without Comity seeing them.
             return {index for index, _ in indexed_columns}
         declared = enumerate(self._request.columns)
         copies = [note for note in notes if note.copy_of]
@@ -557,7 +572,7 @@ class _RuleEvaluator:
             builder.excluded.update(indices)
 
     def _apply_export_allowlist(self, builder: _OutcomeBuilder) -> None:
-        """Withhold the columns that an export does not list, and the personal ones that none of its lines decides."""
+        """Withhold the columns that aren't on an export's allowlist, and `personal` columns that no setting handles."""
         export = self._request.export
         if export is None:
             return
@@ -593,7 +608,7 @@ class _RuleEvaluator:
                 parameters = {**obligation.parameters, "column": self._request.rows_by}
                 builder.obligations.append(Obligation(code=obligation.code, parameters=parameters))
             else:
-                # Without a column that partitions the rows nobody can meet the obligation, so nothing is written.
+                # Without a column to group the rows by, the obligation can't be met, so nothing may be written.
                 builder.restrict_mode_to(OutcomeKind.REFUSE)
                 builder.causes.append(Cause(code="rows_by_missing", rule=rule.id))
 
@@ -628,7 +643,7 @@ class _RuleEvaluator:
         return normalize_outcome(outcome, self._full)
 
     def _build_cause_parameters(self, indices: set[int], rule: str) -> dict[str, Parameter]:
-        """The columns that a cause is about, and the classes that followed them and made the rule apply."""
+        """Return a cause's parameters: the affected columns, and the inherited classes that made the rule match."""
         declared = [self._columns[i].name for i in sorted(indices) if i < len(self._request.columns)]
         names = _truncate_name_list(declared, CAUSE_COLUMNS_CHARS_MAX)
         labels = [
@@ -653,13 +668,13 @@ class _RuleEvaluator:
     def _match_rules(
         self, action_rules: ActionRules, action: Action, resources: tuple[str, ...]
     ) -> tuple[tuple[Rule, ...], ...]:
-        """The rules that each of the resources satisfies."""
+        """Return the rules that match for each of `resources`."""
         if action_rules.policies is None:
             return tuple(action_rules.rules for _ in resources)
         context = build_context_json(self._request, action_rules.facts)
         if self._entities is None:
-            # Columns are included only if rules on them are evaluated. Both actions then share the entities, because
-            # reading entities is slow.
+            # Columns are included only if column rules are evaluated. Both actions then share the entities, because
+            # parsing entities is slow.
             groups = self._groups if self._rules.include.policies is not None else ()
             self._entities = build_entities_json(
                 self._request, groups, self._rules.attributes, self._rules.referenced_types
@@ -679,7 +694,10 @@ def _query_cedar(
     context: str,
     entities: str,
 ) -> tuple[tuple[Rule, ...], ...]:
-    """Ask the engine. The arguments are all that it is told, so equal arguments have equal answers."""
+    """Run Cedar and return the rules that match for each of `resources`.
+
+    The arguments are Cedar's entire input, so the result can be cached.
+    """
     kind = "Asset" if action == "materialize" else "Column"
     requests = [
         {
@@ -699,10 +717,13 @@ def _query_cedar(
 
 
 def _extract_matched_rules(action_rules: ActionRules, result: Any) -> tuple[Rule, ...]:
-    """The rules that an `AuthzResult` names, in the order of the text. The order in the result changes between runs."""
+    """Return the matching rules that a Cedar `AuthzResult` reports, in source order.
+
+    The order within the result itself varies between runs.
+    """
     diagnostics = result.diagnostics
     if diagnostics.errors:
-        # The engine skips a rule that errs, and decides without it: a forbid that errs would permit.
+        # Cedar skips a rule that raises an error and decides without it, so a failing `forbid` would allow the request.
         detail = "; ".join(sorted(diagnostics.errors))
         raise EngineError("policy_stack" if "recursion limit" in detail else "policy_rule_error", detail)
     reasons = diagnostics.reasons

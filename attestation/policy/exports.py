@@ -1,6 +1,6 @@
-"""Applies an export's list of columns: an unlisted column is withheld, and so is a personal one that no line decides.
+"""Applies an export's allowlist, withholding unlisted columns and `personal` columns that no setting handles.
 
-These are invariants: they hold whichever Cedar rules a policy has.
+These are invariants, which apply regardless of a policy's Cedar rules.
 
 Spec: docs/spec/policy.md section 6.7.
 """
@@ -17,12 +17,12 @@ from comity.protocol.bodies.governance import Export
 from comity.protocol.decision_inputs.column_classes import fold_case
 
 CACHED_EXPORTS_MAX: Final = 1_024
-"""Exports whose folded names are cached: as many as one policy has."""
+"""The number of exports whose case-folded column names are cached, which is as many as one policy can have."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExportSettings:
-    """The lines of an export, by the folded names of their columns."""
+    """An export's column settings, as sets of case-folded column names."""
 
     export: Export
     columns: frozenset[str]
@@ -36,7 +36,7 @@ class ExportSettings:
     def is_replaced(
         self, column: str, classes: Collection[str], notes: Iterable[ColumnAnnotation] = ()
     ) -> bool:
-        """Whether a line replaces a column: by its name, by one of its classes, or as the copy of a replaced one."""
+        """Check whether the export replaces (masks) a column: by name, by class, or as a copy of a replaced column."""
         if fold_case(column) in self.replaced:
             return True
         if any(name in classes for name in self.export.replaced_classes):
@@ -45,13 +45,13 @@ class ExportSettings:
         return any(fold_case(source) in self.replaced for note in own_notes for source in note.copy_of)
 
     def is_exempt_from_scan(self, column: str) -> bool:
-        """Whether a line says what a column holds. Its values then change nothing."""
+        """Check whether the export declares a column `plain` or `personal`, so that its values needn't be scanned."""
         return fold_case(column) in self.plain or fold_case(column) in self.personal
 
     def allows_classified_column(
         self, column: str, classes: Collection[str], notes: Iterable[ColumnAnnotation] = ()
     ) -> bool:
-        """Whether a line lets a column leave although it has a class."""
+        """Check whether an export setting allows `column` to be exported even though it has a class."""
         return self.is_exempt_from_scan(column) or self.is_replaced(column, classes, notes)
 
 

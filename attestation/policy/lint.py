@@ -1,7 +1,7 @@
-"""Runs `comity policy lint` on Cedar rules: errors, unknown names and rules without effect, with places and hints.
+"""Implements `comity policy lint` for Cedar rules, reporting errors and warnings with positions and hints.
 
-For errors `compile_rules` refuses the text. Warnings are about rules that compile, but probably do not do what their
-author expects: no request can satisfy them, or they use a name that nobody has published.
+Errors make `compile_rules` reject the text. Warnings are about rules that compile but probably don't do what their
+author expects, because no request can match them or they use a name that nobody has published.
 
 Spec: docs/spec/policy.md section 7.
 """
@@ -60,10 +60,10 @@ _Premises: TypeAlias = Mapping[Action, RequestAssumptions]
 
 
 def lint_rules(text: str, names: PolicyNames | None = None) -> tuple[LintProblem, ...]:
-    """All errors and warnings about the rules of a bundle, in the order of the text.
+    """Return the errors and warnings for a policy bundle's Cedar rules, in source order.
 
     Raises:
-        EngineError: `policy_stack_missing`.
+        `EngineError`: with the code `policy_stack_missing`, if the thread that runs Cedar can't be started.
     """
     parsed_rules = parse_rules(text)
     problems = list(parsed_rules.problems)
@@ -80,10 +80,10 @@ def lint_rules(text: str, names: PolicyNames | None = None) -> tuple[LintProblem
 
 
 def collect_names_in_rules(text: str, kind: NameKind) -> frozenset[str]:
-    """The names of one kind in the valid rules of a bundle.
+    """Return the names of one kind, such as data classes, that the valid Cedar rules in `text` refer to.
 
     Raises:
-        EngineError: `policy_stack_missing`.
+        `EngineError`: with the code `policy_stack_missing`, if the thread that runs Cedar can't be started.
     """
     parsed_rules, assumptions = parse_rules(text), _LintAssumptions(PolicyNames())
     references = (
@@ -95,7 +95,7 @@ def collect_names_in_rules(text: str, kind: NameKind) -> frozenset[str]:
 
 
 class _LintAssumptions:
-    """The assumptions about requests: by the language alone, and by the published names, too."""
+    """What the lint can assume about requests, from the rule language alone and also from the published names."""
 
     def __init__(self, names: PolicyNames) -> None:
         self.names = names
@@ -103,7 +103,7 @@ class _LintAssumptions:
         self.published: _Premises = {action: RequestAssumptions(action, names) for action in ACTIONS}
 
 
-# All rules together
+# Checks across all rules
 
 
 def _lint_unpermitted_actions(parsed_rules: tuple[ParsedRule, ...]) -> Iterator[LintProblem]:
@@ -121,13 +121,13 @@ def _lint_unpermitted_actions(parsed_rules: tuple[ParsedRule, ...]) -> Iterator[
 def _lint_bypassable_column_rules(
     parsed_rules: ParsedRules, assumptions: _LintAssumptions
 ) -> Iterator[LintProblem]:
-    """Warn of the first rule on columns that an output escapes by declaring no columns.
+    """Warn about the first column rule that an output could bypass by declaring no columns.
 
-    If a signed policy classes the columns of an asset, it refuses outputs without declared columns. Rules can refuse
-    them, too. Otherwise a rule on columns is doubtful in two cases:
+    An output without declared columns is refused if a signed policy classifies the asset's columns, and rules can
+    refuse it too. Otherwise, a column rule gets a warning in two cases:
 
-    - It applies to some assets of the classification only, and one of them has no classed columns.
-    - None of the assets that it applies to has classed columns.
+    - It applies to only some of the classified assets, and one of them has no classified columns.
+    - None of the assets that it applies to has classified columns.
     """
     rules, positions = parsed_rules.rules, parsed_rules.positions
     is_checked = any(
@@ -140,7 +140,7 @@ def _lint_bypassable_column_rules(
     for rule in rules:
         if rule.rule.actions != ("include",) or not _restricts_columns(rule, rules):
             continue
-        # A class that follows a column is also judged if the output declares no columns.
+        # An inherited column class is evaluated even if the output declares no columns.
         matching_assets = [
             asset
             for asset, state in zip(assets, premises.initial_states[1:], strict=True)
@@ -168,9 +168,9 @@ def _build_column_class_domain(asset: AssetRule) -> TextDomain:
 def _lint_all_columns_withheld(
     parsed_rules: ParsedRules, assumptions: _LintAssumptions
 ) -> Iterator[LintProblem]:
-    """Warn of rules that together withhold every column of an asset, at the last of them.
+    """Warn about rules that together withhold every column of an asset, reporting at the last of those rules.
 
-    A rule counts only if no request for the column escapes it. A rule without any condition has its own warning.
+    A rule counts only if it matches every possible request for the column. An unconditional rule has its own warning.
     """
     premises, purpose_columns = assumptions.published["include"], assumptions.names.named_columns
     rules = [
@@ -211,7 +211,7 @@ def _lint_all_columns_withheld(
 
 
 def _restricts_columns(parsed_rule: ParsedRule, rules: Iterable[ParsedRule]) -> bool:
-    """Whether a rule takes columns away, or gives only some of them."""
+    """Check whether a rule forbids columns, or permits only some columns."""
     if parsed_rule.rule.effect == "forbid":
         return True
     permits = (other_rule.rule for other_rule in rules if other_rule.rule.effect == "permit")
@@ -220,12 +220,15 @@ def _restricts_columns(parsed_rule: ParsedRule, rules: Iterable[ParsedRule]) -> 
     return bool(parsed_rule.rule.attributes & {"column_class", "named"})
 
 
-# One rule
+# Checks on a single rule
 
 
 @dataclass(frozen=True, slots=True)
 class _NameReference:
-    """A name in a rule, of one of some `kinds`. `where` is its entity type, or the attribute it is compared with."""
+    """A name that a rule refers to, such as a class or an organization, with the `kinds` of name that it may be.
+
+    `where` is the name's entity type, or the attribute that it is compared with.
+    """
 
     text: str
     token: Token
@@ -234,7 +237,7 @@ class _NameReference:
 
 
 class _RuleLinter:
-    """Finds the doubtful parts of one valid rule."""
+    """A linter that finds likely mistakes in one valid Cedar rule."""
 
     def __init__(self, written: ParsedRule, positions: LineIndex, known: _LintAssumptions) -> None:
         self._parsed_rule = written
@@ -261,7 +264,10 @@ class _RuleLinter:
         self._problems.append(replace(problem, severity="warning"))
 
     def _check_satisfiable(self) -> None:
-        """Warn if no request satisfies the rule. The classification counts only if no name is in doubt already."""
+        """Warn if no request can match the rule.
+
+        The policy's classification is considered only if the rule has no warning about an unknown name.
+        """
         actions, effect = self._parsed_rule.rule.actions, self._parsed_rule.statement.effect
 
         def can_match(premises: _Premises) -> bool:
@@ -318,7 +324,7 @@ class _RuleLinter:
                 self._check_approval_class(name, values["needs"])
 
     def _check_review(self, need: Need, needs: Token) -> None:
-        """Warn if the need of a review names something unknown, or if no review can lift the rule."""
+        """Warn if a code review requirement refers to an unknown name, or if no review could unblock the rule."""
         kinds: Mapping[str, NameKind] = {"class": "authority class", "member": "organization"}
         for name, value in need.parameters.items():
             if name in kinds:
@@ -334,7 +340,7 @@ class _RuleLinter:
             self._warn(needs, "need_without_effect", message, hint)
 
     def _check_approval_class(self, name: str, needs: Token) -> None:
-        """Warn if a rule waits for an approval of one class, and its conditions read only those of other classes."""
+        """Warn if a rule waits for an approval from one authority class but checks only for other classes."""
         bodies = [condition["body"] for condition in self._parsed_rule.policy["conditions"]]
         references = [
             reference
@@ -355,7 +361,7 @@ class _RuleLinter:
         self._warn(needs, "need_without_effect", message, f"approval(class={min(checked_classes)})")
 
     def _check_blanket_refusal(self) -> None:
-        """Warn of a rule that refuses every request, or every output with declared columns."""
+        """Warn if the rule refuses every request, or every output with declared columns."""
         rule, effect = self._parsed_rule.rule, self._parsed_rule.statement.effect
         if rule.effect == "permit" or not rule.unconditional or rule.effects.mode is OutcomeKind.DEFER:
             return
@@ -366,7 +372,7 @@ class _RuleLinter:
             self._warn(effect, "refuses_everything", message, 'when { resource.column_class == "CLASS" }')
 
     def iter_name_references(self) -> Iterator[_NameReference]:
-        """The names in the scope and in the conditions of the rule."""
+        """Yield the names that the rule refers to in its scope and its conditions."""
         yield from self._iter_scope_references()
         for condition in self._parsed_rule.policy["conditions"]:
             yield from self._iter_expression_references(condition["body"])
@@ -376,7 +382,7 @@ class _RuleLinter:
             yield _build_entity_reference(entity, self._tokens.find_scope_token(entity["id"]))
 
     def _check_atom_names(self, atom: Expression) -> bool:
-        """Warn of the names in an atom. Returns whether one of them makes the atom constant."""
+        """Warn about invalid or unknown names in one condition, and return whether any makes the condition constant."""
         constants = [self._check_name(reference) for reference in self._iter_expression_references(atom)]
         return any(
             [
@@ -412,7 +418,7 @@ class _RuleLinter:
                         )
 
     def _check_name(self, reference: _NameReference) -> bool:
-        """Warn of a name that nothing has. Returns whether nothing can have the name at all."""
+        """Warn if a referenced name is unknown or invalid, and return whether it is invalid and so can never match."""
         text, kinds = reference.text, reference.kinds
         if any(is_valid_name(kind, text) and self._names.has_name(kind, text) for kind in kinds):
             return False
@@ -465,7 +471,7 @@ class _RuleLinter:
             )
 
     def _explain_constant_condition(self, atom: Expression) -> str:
-        """Why an atom is constant, by the attributes in it."""
+        """Explain from its attributes why a condition always has the same value, or return `""` if that isn't known."""
         names = {get_attribute_name(part) for part in iter_subexpressions(atom)} - {""}
         if names == {"member", "writer"}:
             return "an output's writer is always the requester's organization"
@@ -487,7 +493,7 @@ CONTEXT_FACT_BY_NEED: Final[Mapping[str, str]] = {
     "tier": "tier",
     "voucher": "input_vouched",
 }
-"""By need: the attribute of the context that changes when it is met."""
+"""For each need, the `context` attribute that changes when the need is met."""
 _COMPARISON_OPERATORS: Final = frozenset({"==", "!=", "contains", "containsAll", "containsAny"})
 
 
@@ -497,9 +503,9 @@ def _build_entity_reference(entity: Mapping[str, str], token: Token) -> _NameRef
 
 
 def _iter_atomic_conditions(expression: Expression) -> Iterator[Expression]:
-    """The parts of a condition that `&&`, `||`, `!` and `if` connect, but for literals and tests of types."""
+    """Yield the atomic conditions that `&&`, `||`, `!`, and `if` combine, skipping literals and type tests."""
     pending = [expression]
-    # In a loop: a chain of operators is nested as deep as it is long.
+    # Iterate instead of recursing, because a chain of operators is nested as deeply as it is long.
     while pending:
         part = pending.pop()
         ((operator, arguments),) = part.items()
@@ -510,7 +516,7 @@ def _iter_atomic_conditions(expression: Expression) -> Iterator[Expression]:
 
 
 def _iter_value_expressions(expression: Expression) -> Iterator[Expression]:
-    """The expressions that can give a value: the expression itself, the members of a set, the branches of an `if`."""
+    """Yield the expressions that can supply a value: `expression` itself, a set's members, or an `if`'s branches."""
     pending = [expression]
     while pending:
         part = pending.pop()
@@ -527,7 +533,7 @@ def _iter_string_literals(expression: Expression) -> Iterator[Expression]:
 
 
 def _format_condition(atom: Expression) -> str:
-    """The text of an atom for a message: an attribute, or a comparison of attributes and literals. Else `this`."""
+    """Format a condition for a message if it is an attribute or a simple comparison, or else return `this`."""
     ((operator, arguments),) = atom.items()
     if operator == ".":
         return f"`{arguments['attr']}`"

@@ -1,4 +1,4 @@
-"""Lints masks, pseudonyms and row filters in rules: those that no step can meet, and pseudonyms that can be guessed.
+"""Lints the masks, pseudonyms, and row filters in rules for unmeetable obligations and guessable pseudonyms.
 
 Spec: docs/spec/policy.md section 7.
 """
@@ -42,15 +42,15 @@ _GUESSABLE_NAME_PATTERNS: Final = {
     "age|alter|height|weight|salary|income|amount|price": "step=10",
     "sex|gender|geschlecht|sexe|race|ethnicity|religion|nationality|marital|country|state|region|city|blood": "",
 }
-"""Words in the names of columns that have few values, each with the coarser value to offer."""
+"""Words in the names of columns that have few distinct values, each with the coarsening to suggest instead."""
 _IDENTIFIER_SUFFIXES: Final = frozenset({"id", "key", "no", "nr", "number", "uuid"})
-"""Last words of a name that make it an identifier, as in `birth_certificate_no`."""
+"""Final words that mark a column name as an identifier, as in `birth_certificate_no`."""
 _ERROR_CODES: Final = ("obligation_malformed", "pseudonym_guessable")
 
 
 def lint_value_obligations(parsed_rules: ParsedRules, names: PolicyNames) -> Iterator[LintProblem]:
-    """The problems of the obligations about values. Each rule gets one problem of a kind."""
-    # A rule that applies to no entry is looked at, too.
+    """Yield the lint problems of obligations such as masks and row filters, at most one per rule and code."""
+    # Also check the rules that apply to no policy entry.
     rule_obligations = [
         *iter_rule_obligations(parsed_rules.rules, names),
         *iter_rule_obligations(parsed_rules.rules, PolicyNames()),
@@ -113,7 +113,7 @@ def _lint_value_obligation(rule_obligation: RuleObligation, names: PolicyNames) 
 
 
 def _find_entry_by_path(path: str, names: PolicyNames) -> AssetRule | None:
-    """The entry for an asset of the writer, whoever that is."""
+    """Return the first policy entry that matches an asset path, regardless of which member writes the asset."""
     for entry in names.assets or ():
         if matches_pattern(f"*/{AssetName.from_id(entry.pattern).path}", f"a/{path}"):
             return entry
@@ -121,7 +121,7 @@ def _find_entry_by_path(path: str, names: PolicyNames) -> AssetRule | None:
 
 
 def list_obligation_columns(obligation: Obligation, entry: AssetRule | None) -> list[str]:
-    """The columns of an obligation about values: those that it names, or those of its class in the entry."""
+    """Return the columns that a mask or row filter applies to: those that it lists, or its class's in `entry`."""
     parameters, listed = obligation.parameters, entry.columns if entry is not None else ()
     columns_in_class = [
         unescape_column_name(column.name)

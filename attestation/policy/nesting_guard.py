@@ -1,15 +1,15 @@
-"""Keeps Cedar from crashing: limits a policy text's size, nesting and characters, and runs Cedar on a deep stack.
+"""Prevents Cedar crashes by limiting a policy's size, nesting, and characters, and running Cedar on a large stack.
 
-Cedar's parser recurses on the native stack. A few kilobytes of nested brackets end the process, and the depth that is
-too much depends on the thread that parses. There are therefore two safeguards for every text:
+Cedar's parser recurses on the native stack. A few kilobytes of nested brackets crash the process, and the fatal depth
+depends on which thread is parsing. Every policy text therefore goes through two safeguards:
 
-- `split_rule_statements` reads the text first, in a loop instead of by recursion. It passes on only rules within the bounds
-  below. Within these bounds every engine gives the same result on any stack.
-- `run_on_deep_stack` runs parsing and evaluation on one thread whose stack is far larger than these bounds need.
+- `split_rule_statements` reads the text first, without recursion, and passes on only the rules that are within the
+  limits below. Within these limits, every engine gives the same result on any stack.
+- `run_on_deep_stack` runs parsing and evaluation on one thread whose stack is far larger than these limits require.
 
-The lexer here has to see brackets wherever Cedar's lexer does. It therefore accepts a narrower language than Cedar's:
-ASCII outside of strings and comments, strings that end on their line, and no character that one of the two lexers
-might take for the end of a line.
+This module's lexer must see brackets wherever Cedar's lexer does, so it accepts a narrower language than Cedar. It
+requires ASCII outside of strings and comments, requires strings to end on the same line, and rejects any character that
+either lexer might treat as a line ending.
 
 Spec: docs/spec/policy.md section 2.
 """
@@ -31,37 +31,41 @@ from comity.protocol.limits import STRING_BYTES_MAX
 T = TypeVar("T")
 
 TEXT_BYTES_MAX: Final = STRING_BYTES_MAX
-"""One bundle's text: what one string of a record holds."""
+"""The maximum size of one policy bundle's text, which is the limit for one string in a record."""
 RULES_MAX: Final = 256
-"""Rules of one bundle. Each costs about a microsecond of every evaluation."""
+"""The maximum number of rules in one policy bundle. Each adds about a microsecond to every evaluation."""
 RULE_TOKENS_MAX: Final = 400
-"""Tokens of one rule. They bound every nesting that needs no bracket: chains of operators and attributes. At
-400, threads of 2 MB and of 64 MB agree on every shape; one of 512 kB reaches the engine's own limit in a chain of
-about 90 terms, and then has no verdict."""
+"""The maximum number of tokens in one rule. This limits nesting that needs no brackets, such as chains of operators and
+attributes.
+
+At 400, threads with 2 MB and 64 MB stacks agree on every shape of rule. A 512 kB thread hits Cedar's own limit on a
+chain of about 90 terms, and then produces no result.
+"""
 BRACKET_DEPTH_MAX: Final = 16
-"""Open brackets. About 25 nested conditions in brackets end a thread of 256 kB."""
+"""The maximum depth of nested brackets. About 25 nested, bracketed conditions crash a thread with a 256 kB stack."""
 CONDITIONALS_MAX: Final = 32
-"""`if` in one rule: they nest without brackets."""
+"""The maximum number of `if` expressions in one rule, which can nest without brackets."""
 UNARY_RUN_MAX: Final = 4
-"""`!` or `-` in a row: as many as Cedar's grammar itself allows."""
+"""The maximum number of consecutive `!` or `-` operators, which matches Cedar's own grammar."""
 PROBLEMS_MAX: Final = 100
-"""Problems that are listed of one text: nobody reads more."""
+"""The maximum number of problems that are reported for one text. Nobody would read more."""
 STACK_BYTES: Final = 64 * 1_048_576
-"""Address space, not memory: pages are taken as they are touched."""
+"""The stack size of the Cedar thread. It only reserves address space, and pages are allocated when they are first used.
+"""
 
 Severity: TypeAlias = Literal["error", "warning"]
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class LintProblem:
-    """One problem of a policy text, and its place.
+    """An error or warning in a policy text, with its position.
 
     Attributes:
-        line, column: from 1. Columns count Unicode code points.
-        code: stable; docs/spec/policy.md lists them.
-        message: one sentence for a person.
-        severity: a bundle with an error is not compiled; a warning is advice.
-        hint: the nearest correct name, or the text to write; may be empty.
+        line, column: the position, starting from 1. Columns count Unicode code points.
+        code: a stable identifier. The codes are listed in docs/spec/policy.md.
+        message: one human-readable sentence.
+        severity: `error` prevents the policy bundle from compiling, and `warning` is advisory.
+        hint: the closest valid name or a suggested replacement. It may be empty.
     """
 
     line: int
@@ -78,7 +82,7 @@ class LintProblem:
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """A piece of text that is neither space nor comment. `offset` counts code points from the start."""
+    """A lexical token in a policy text. `offset` is its position in code points from the start of the text."""
 
     text: str
     offset: int
@@ -90,7 +94,7 @@ class Token:
 
 @dataclass(frozen=True, slots=True)
 class Annotation:
-    """`@name("value")` before a rule, as written."""
+    """A rule's `@name("value")` annotation, as written in the source."""
 
     name: Token
     value: Token | None
@@ -98,10 +102,10 @@ class Annotation:
 
 @dataclass(frozen=True, slots=True)
 class RuleStatement:
-    """One rule as it is written, from its first annotation to its semicolon.
+    """The source text and tokens of one Cedar rule, from its first annotation to its semicolon.
 
     Attributes:
-        effect: the first token after the annotations: `permit` or `forbid`, if the rule is well-formed.
+        effect: the first token after the annotations, which is `permit` or `forbid` in a well-formed rule.
     """
 
     text: str
@@ -110,12 +114,12 @@ class RuleStatement:
     effect: Token
 
     def find_token(self, word: str) -> Token | None:
-        """The first token with that text, or the first string with that content."""
+        """Return the first token that equals `word` or is a string literal containing exactly `word`, or `None`."""
         return next((token for token in self.tokens if token.text in (word, f'"{word}"')), None)
 
 
 class LineIndex:
-    """Converts offsets in a text to line and column."""
+    """A converter from offsets in a text to line and column numbers."""
 
     def __init__(self, text: str) -> None:
         self._starts = [0, *(match.end() for match in re.finditer("\n", text))]
@@ -127,7 +131,7 @@ class LineIndex:
 
 @dataclass(frozen=True, slots=True)
 class RuleStatements:
-    """The complete rules of a text that are within the bounds, and the problems that were found."""
+    """The result of splitting a policy text: the complete rules that are within the limits, and any problems."""
 
     statements: tuple[RuleStatement, ...]
     problems: tuple[LintProblem, ...]
@@ -135,9 +139,10 @@ class RuleStatements:
 
 
 class EngineError(ComityError):
-    """The engine failed, or could not be run. The error says nothing about the policy, so a voter abstains.
+    """Raised if the Cedar engine fails or can't be run.
 
-    Its `code`, such as `policy_engine_failed`, is stable.
+    The error implies nothing about what the policy allows, so a voter abstains. Its `code`, such as
+    `policy_engine_failed`, is stable.
     """
 
     def __init__(self, code: str, detail: str) -> None:
@@ -146,11 +151,11 @@ class EngineError(ComityError):
         self.detail = detail
 
 
-# Reading
+# Splitting a text into rules
 
-# A reviewer has to see what the engine reads. So these are forbidden: control characters, invisible characters
-# (Unicode's Default_Ignorable_Code_Point, and the blank of Braille), characters that turn the direction of writing,
-# other ends of lines, and halves of surrogate pairs.
+# A reviewer must be able to see what the engine reads, so these are forbidden: control characters, invisible characters
+# (Unicode's Default_Ignorable_Code_Point and the blank Braille pattern), bidirectional controls, other line endings,
+# and unpaired surrogates.
 _FORBIDDEN = re.compile(
     "[\\x00-\\x08\\x0b\\x0c\\x0e-\\x1f\\x7f-\\x9f\\u00ad\\u034f\\u061c\\u115f-\\u1160\\u17b4-\\u17b5"
     "\\u180b-\\u180f\\u200b-\\u200f\\u2028-\\u202e\\u2060-\\u206f\\u2800\\u3164\\ufe00-\\ufe0f\\ufeff\\uffa0"
@@ -173,7 +178,10 @@ _OPENING_BRACKETS: Final = {")": "(", "]": "[", "}": "{"}
 
 
 def split_rule_statements(text: str) -> RuleStatements:
-    """Cut a text into rules, within the bounds. Linear in the length; never raises."""
+    """Split a policy text into rules, checking the limits on size, nesting, and characters.
+
+    This takes linear time and never raises. Violations are returned as problems.
+    """
     positions = LineIndex(text[: TEXT_BYTES_MAX + 1])
     if len(text) > TEXT_BYTES_MAX or len(text.encode("utf-8", "surrogatepass")) > TEXT_BYTES_MAX:
         return _build_rejection(
@@ -192,7 +200,7 @@ def _build_rejection(positions: LineIndex, offset: int, code: str, message: str)
 
 @dataclass(slots=True)
 class _RuleLimitChecker:
-    """Counts the parts of one rule that have bounds."""
+    """Counters that check one rule's tokens against the limits on length and nesting."""
 
     tokens: list[Token] = field(default_factory=list[Token])
     open_brackets: list[Token] = field(default_factory=list[Token])
@@ -200,10 +208,10 @@ class _RuleLimitChecker:
     unary: int = 0
 
     def add_token(self, token: Token) -> tuple[str, str] | None:
-        """Count a token. Returns code and message of the bound that the token breaks, or None."""
+        """Count `token`, and return the code and message of any limit that it violates, or else `None`."""
         text = token.text
         if text == "has" and (not self.tokens or self.tokens[-1].text != "."):
-            # `has a.b.c` takes time quadratic in its length. Nobody needs it, because every attribute always exists.
+            # `has a.b.c` takes quadratic time in its length. It is never needed, because every attribute always exists.
             return "operator_unsupported", "`has` is not supported, because every attribute always exists"
         self.tokens.append(token)
         if len(self.tokens) > RULE_TOKENS_MAX:
@@ -281,7 +289,7 @@ def _build_rule_statement(text: str, tokens: list[Token]) -> RuleStatement:
     return RuleStatement(text[start:end], tuple(tokens), tuple(annotations), tokens[i])
 
 
-# Running
+# Running Cedar on a large stack
 
 
 @dataclass(slots=True)
@@ -293,7 +301,7 @@ class _DeepStackJob(Generic[T]):
 
 
 class _DeepStackWorker:
-    """One thread, made when it is first needed, that runs one call after the other."""
+    """A lazily started worker thread with a large stack, which runs calls one at a time."""
 
     def __init__(self) -> None:
         self._jobs: SimpleQueue[_DeepStackJob[object]] = SimpleQueue()
@@ -305,15 +313,15 @@ class _DeepStackWorker:
             self._start()
         job: _DeepStackJob[T] = _DeepStackJob(call, threading.Lock())
         job.done.acquire()
-        self._jobs.put(job)  # type: ignore[arg-type]  # the queue asks nothing of a result
+        self._jobs.put(job)  # type: ignore[arg-type]  # the queue doesn't use the result
         job.done.acquire()
         if job.error is not None:
             try:
                 raise job.error
             finally:
-                # The traceback refers to this frame, and the frame to the job. This cycle would keep the job in memory.
+                # Break the cycle from the traceback to this frame to the job, which would keep the job in memory.
                 job.error = None
-        return job.result  # type: ignore[return-value]  # without an error the call has returned a T
+        return job.result  # type: ignore[return-value]  # without an error, the result is a T
 
     def _start(self) -> None:
         with self._starting:
@@ -338,10 +346,10 @@ class _DeepStackWorker:
             job = self._jobs.get()
             try:
                 job.result = job.call()
-            except BaseException as exc:  # noqa: BLE001  # carried to the thread that waits, whatever it is
+            except BaseException as exc:  # noqa: BLE001  # re-raised in the waiting thread
                 job.error = exc
             job.done.release()
-            # Otherwise the last job, with everything that it refers to, stays in memory until the next job comes.
+            # Otherwise the last job, and everything that it refers to, would stay in memory until the next job arrives.
             del job
 
 
@@ -350,8 +358,8 @@ _thread = threading.local()
 
 
 def _reset_worker_after_fork() -> None:
-    """A fork has copied the queue but not the thread."""
-    global _deep_stack  # noqa: PLW0603  # the one thread of this process
+    """Replace the large-stack worker in a forked child process, because a fork copies its queue but not its thread."""
+    global _deep_stack  # noqa: PLW0603  # one worker per process
     _deep_stack = _DeepStackWorker()
 
 
@@ -360,14 +368,14 @@ if hasattr(os, "register_at_fork"):
 
 
 def run_on_deep_stack(call: Callable[[], T]) -> T:
-    """Run a call on the thread with the deep stack, and wait for it.
+    """Run `call` on the worker thread that has a large stack, and return its result.
 
-    If the caller is already on a deep stack, the call runs at once. A whole judgement with its many evaluations
-    therefore changes threads only once. Exceptions of the call are raised here. A call may not wait for another thread
-    that uses this function.
+    If the caller already has a large stack, `call` runs directly, so evaluating a whole vote request switches threads
+    only once. Exceptions from `call` are re-raised here. `call` must not wait for another thread that uses this
+    function.
 
     Raises:
-        EngineError: `policy_stack_missing`: the system cannot start such a thread.
+        `EngineError`: with the code `policy_stack_missing`, if the system can't start the worker thread.
     """
     if getattr(_thread, "is_deep", False):
         return call()
@@ -375,19 +383,21 @@ def run_on_deep_stack(call: Callable[[], T]) -> T:
 
 
 def mark_thread_as_deep_stack() -> None:
-    """Declare that the calling thread has a stack of `STACK_BYTES` or more, so that `run_on_deep_stack` runs calls on it.
+    """Declare that the calling thread's stack is at least `STACK_BYTES`, so that Cedar can run directly on it.
 
-    Do not call it on a thread with a smaller stack: its verdicts might differ from those of all other nodes.
+    Don't call this on a thread with a smaller stack, because its policy results might differ from those of other nodes.
     """
     _thread.is_deep = True
 
 
 def call_engine(call: Callable[[], T]) -> T:
-    """Call the Cedar engine and translate its errors. Only for calls on the deep stack.
+    """Run `call`, which invokes the Cedar engine, and convert its errors to `EngineError`.
+
+    Use this only on a thread with a large stack (see `run_on_deep_stack`).
 
     Raises:
-        EngineError: `policy_engine_failed`, for any error. A panic of the engine is not an `Exception` in Python, but
-            it must not end the thread either.
+        `EngineError`: with the code `policy_engine_failed`, for any error. This includes a Rust panic in the engine,
+            which isn't an `Exception` in Python but must not stop the thread.
     """
     try:
         return call()

@@ -1,6 +1,6 @@
-"""Names the columns that a mask or row filter applies to: those of its `class=`, and copies of masked columns.
+"""Resolves the columns that a mask or row filter applies to: those in its `class=`, and copies of masked columns.
 
-A record then says which columns were changed.
+This lets a record show which columns were changed.
 
 Spec: docs/spec/policy.md section 6.6.
 """
@@ -25,7 +25,7 @@ from comity.protocol.serialization.name_escaping import escape_column_name, unes
 
 
 class ColumnWithClasses(Protocol):
-    """A column with its class in the bundle, and the classes that have followed it, each with its origin."""
+    """A column with its class in the policy bundle, and the classes that it inherited, each with its origin asset."""
 
     @property
     def name(self) -> str: ...
@@ -38,9 +38,10 @@ class ColumnWithClasses(Protocol):
 def attach_obligation_columns(
     obligation: Obligation, declared: Sequence[ColumnWithClasses], undeclared: Sequence[ColumnWithClasses]
 ) -> list[Obligation]:
-    """The obligations for the declared columns of a class. If the columns are not known, it keeps its class.
+    """Expand an obligation that targets a column class into obligations that list the declared columns of that class.
 
-    The step then looks the class up among its table's columns. A condition without its column lets no row through.
+    If the columns aren't known, the obligation is returned unchanged, and the step looks up the class among its table's
+    columns. A row condition whose column is missing lets no rows through.
     """
     target_class = obligation.parameters.get("class")
 
@@ -60,7 +61,7 @@ def attach_obligation_columns(
 
 
 def extend_to_copied_columns(outcome: Outcome, notes: Sequence[ColumnAnnotation]) -> Outcome:
-    """An outcome whose replacements also name the copies of their columns."""
+    """Return `outcome` with its value replacements, such as masks, extended to copies of the replaced columns."""
     copies = [note for note in notes if note.copy_of]
     if not copies:
         return outcome

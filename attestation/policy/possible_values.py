@@ -1,7 +1,7 @@
-"""Narrows the possible values of an attribute (its domain) under conditions, for the lint's `satisfiability.py`.
+"""Tracks the possible values (the domain) of a rule attribute, for `attestation/policy/satisfiability.py`.
 
-The methods of each kind of domain return a narrower domain, or None if no value is left. A domain may keep too many
-values, but never too few. So if a rule is called unsatisfiable, no request satisfies it.
+Each domain's methods apply a condition and return a narrower domain, or `None` if no value is left. A domain may
+contain too many values but never too few, so if the lint calls a rule unsatisfiable, no request can match it.
 """
 
 from __future__ import annotations
@@ -22,22 +22,23 @@ from comity.attestation.policy.vocabulary import (
 from comity.protocol.serialization.identifiers import matches_pattern
 
 HIERARCHICAL_KINDS: Final[frozenset[NameKind]] = frozenset({"authority class", "data class"})
-"""Kinds of classes. A set that holds a class also holds all classes that the class lies within."""
+"""The kinds of name that form class hierarchies. A set that contains such a class also contains all of its ancestors.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class BoolDomain:
-    """One of two values, or both."""
+    """The possible values of a Boolean attribute: true, false, or both."""
 
     values: frozenset[bool] = frozenset({False, True})
 
-    def narrow_to(self, value: bool) -> BoolDomain | None:  # noqa: FBT001  # it is the value
+    def narrow_to(self, value: bool) -> BoolDomain | None:  # noqa: FBT001  # the Boolean is a value, not a flag
         return BoolDomain(frozenset({value})) if value in self.values else None
 
 
 @dataclass(frozen=True, slots=True)
 class IntegerDomain:
-    """Integers, as intervals that do not touch, in order."""
+    """The possible values of an integer attribute, as sorted, nonadjacent intervals."""
 
     intervals: tuple[tuple[int, int], ...]
 
@@ -66,14 +67,14 @@ class IntegerDomain:
 
 @dataclass(frozen=True, slots=True)
 class TextDomain:
-    """One text.
+    """The possible values of a string attribute.
 
     Attributes:
-        only: the possible texts; None if they cannot be listed.
-        never: texts that are excluded.
-        shapes: patterns of which at least one matches the text; None if nothing is known.
-        like: patterns that all match the text.
-        outside: asset patterns of which none matches the text.
+        only: the possible strings, or `None` if they can't be enumerated.
+        excluded: the strings that are ruled out.
+        shapes: patterns of which at least one matches the string, or `None` if nothing is known.
+        like: patterns that all match the string.
+        excluded_patterns: asset patterns that don't match the string.
     """
 
     kind: NameKind
@@ -101,7 +102,7 @@ class TextDomain:
         return self.exclude_values(name for name in self.only if globs_overlap(pattern, tuple(name)))
 
     def prune(self) -> TextDomain | None:
-        """This domain without impossible texts, or None if no text is left."""
+        """Return this domain without the strings that violate its constraints, or `None` if no string is left."""
         if self.only is None:
             shapes = self.shapes or (parse_glob("*"),)
             possible = any(all(globs_overlap(shape, pattern) for pattern in self.like) for shape in shapes)
@@ -120,13 +121,13 @@ class TextDomain:
 
 @dataclass(frozen=True, slots=True)
 class SetDomain:
-    """A set of texts.
+    """The possible values of an attribute that is a set of strings.
 
     Attributes:
-        has: texts that are in the set.
-        lacks: texts that are not in the set.
-        within: the only texts that may be in the set; None if they cannot be listed.
-        empty: whether the set is empty; None if this is not known.
+        has: the strings that must be in the set.
+        lacks: the strings that must not be in the set.
+        within: the only strings that may be in the set, or `None` if they can't be enumerated.
+        empty: whether the set is empty, or `None` if that isn't known.
     """
 
     kind: NameKind
@@ -161,7 +162,7 @@ class SetDomain:
 
     def exclude_values(self, names: Iterable[str]) -> SetDomain | None:
         excluded = self.lacks.union(names)
-        # `has` also holds the classes that its classes lie within, so a lacking class is found in it.
+        # `has` also contains the ancestors of its classes, so excluding an ancestor is detected as a conflict too.
         if excluded & self.has or (
             self.empty is False and self.within is not None and self.within <= excluded
         ):
@@ -175,7 +176,7 @@ class SetDomain:
             return None
         return replace(self, within=remaining)
 
-    def constrain_emptiness(self, empty: bool) -> SetDomain | None:  # noqa: FBT001  # it is what is said of it
+    def constrain_emptiness(self, empty: bool) -> SetDomain | None:  # noqa: FBT001  # a value, not a flag
         if self.empty is not None and self.empty is not empty:
             return None
         if empty and self.has:

@@ -1,4 +1,4 @@
-"""Whether policy lets a member get a copy of data: a function of the policies in force and the data's governance state.
+"""Determines from the current policies and a version's governance state whether a member may get a copy of it.
 
 Spec: docs/spec/policy.md section 8.
 """
@@ -16,13 +16,13 @@ EVERYBODY = "*"
 
 @dataclass(frozen=True, slots=True)
 class ReleaseTerms:
-    """Whether a member may get a copy.
+    """The terms on which policies allow a member to get a copy of some data.
 
     Attributes:
-        withheld: the data classes that a policy does not release to the member. If there are none, the member may get
+        withheld: the data classes that a policy doesn't release to the member. If there are none, the policies allow
             the copy.
-        approvals: the classes of authority whose approvals the copy needs.
-        each_version: those of `approvals` that have to approve the version itself.
+        approvals: the authority classes that must approve the copy.
+        each_version: the classes in `approvals` that must approve the specific version.
     """
 
     withheld: tuple[str, ...] = ()
@@ -31,9 +31,10 @@ class ReleaseTerms:
 
 
 def get_release_terms(policies: Iterable[Policy], state: GovernanceState, member: str) -> ReleaseTerms:
-    """Whether each policy with releases has one for every data class of the data and for the member.
+    """Return the terms on which `policies` release data with the governance state `state` to `member`.
 
-    The first release that fits counts. Data without a class fits no release.
+    Each policy that defines releases must have a release for the member and for every data class of the data. The first
+    matching release applies. Data without a class matches no release.
     """
     return get_release_terms_for_classes(policies, state.data_classes, member)
 
@@ -41,7 +42,10 @@ def get_release_terms(policies: Iterable[Policy], state: GovernanceState, member
 def get_release_terms_for_classes(
     policies: Iterable[Policy], data_classes: Sequence[str], member: str
 ) -> ReleaseTerms:
-    """As `releasable`, for data of which only the classes are known."""
+    """Return the terms on which `policies` release data of `data_classes` to `member`.
+
+    Use this instead of `get_release_terms` if only the data's classes are known.
+    """
     withheld: set[str] = set()
     approvals: set[str] = set()
     each_version: set[str] = set()
@@ -61,7 +65,7 @@ def get_release_terms_for_classes(
 def requires_per_version_approval(
     policies: Sequence[Policy], state: GovernanceState | None, member: str
 ) -> bool:
-    """Whether a member gets copies of some data, but only of versions that were approved one by one."""
+    """Check whether `member` may get copies of the data, but only of versions that are approved individually."""
     if state is None or not any(release.each_version for policy in policies for release in policy.releases):
         return False
     terms = get_release_terms(policies, state, member)
@@ -69,7 +73,7 @@ def requires_per_version_approval(
 
 
 def is_class_within(inner: str, outer: str) -> bool:
-    """Whether a data class is another one, or lies in it: `health/lab` lies in `health`."""
+    """Check whether the data class `inner` is `outer` or a subclass of it, as `health/lab` is of `health`."""
     return f"{inner}/".startswith(f"{outer}/")
 
 

@@ -1,7 +1,7 @@
-"""Compiles a policy's Cedar text or locates its errors, and finds rules that are too new for a coalition's edition.
+"""Compiles a policy's Cedar text or locates its errors, and finds rules that a protocol edition doesn't support.
 
-A rule is a Cedar policy with annotations. This module checks the whole text once, against a vocabulary that belongs to
-the engine, so that evaluation meets no unknown attribute, type or operator.
+A rule is a Cedar policy with annotations. This module validates the whole text once against the engine's schema, so
+that evaluation never encounters an unknown attribute, type, or operator.
 
 Spec: docs/spec/policy.md sections 2 to 5.
 """
@@ -34,7 +34,9 @@ from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, PERI
 from comity.protocol.errors import DecodeError
 
 _cedarpy: Any = cedarpy
-"""cedarpy without types: some of its annotations are dicts without type arguments, which a strict check refuses."""
+"""An untyped alias of cedarpy. Some of its annotations are dicts without type arguments, which strict type checking
+rejects.
+"""
 
 Action: TypeAlias = Literal["materialize", "include"]
 Effect: TypeAlias = Literal["permit", "forbid"]
@@ -42,11 +44,11 @@ Effect: TypeAlias = Literal["permit", "forbid"]
 ACTIONS: Final[tuple[Action, ...]] = ("materialize", "include")
 
 REPORTED_MAX: Final = 20
-"""Problems that the text of one `DecodeError` lists."""
+"""The maximum number of problems that are listed in one `DecodeError` message."""
 CACHED_COMPILATIONS_MAX: Final = 64
-"""Compiled texts that are kept: bundles and owner policies of the epochs in use."""
+"""How many compiled texts are cached, for the policy bundles and owner policies of the epochs in use."""
 
-# The part of Cedar's expressions that rules may use, by the names of Cedar's JSON policy format.
+# The subset of Cedar's expressions that rules may use, named as in Cedar's JSON policy format.
 _OPERANDS: Final[Mapping[str, tuple[str, ...]]] = {
     **dict.fromkeys(("==", "!=", "<", "<=", ">", ">=", "&&", "||", "+", "-", "*", "in"), ("left", "right")),
     **dict.fromkeys(("contains", "containsAll", "containsAny"), ("left", "right")),
@@ -58,14 +60,14 @@ _OPERANDS: Final[Mapping[str, tuple[str, ...]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """One rule of a bundle.
+    """One Cedar rule in a policy bundle.
 
     Attributes:
-        actions: the actions whose evaluation the rule takes part in, by its scope.
-        unconditional: every request of its actions satisfies it.
-        facts: the attributes of the context that its conditions read.
-        attributes: the attributes of entities that its conditions read.
-        policy: its text as a `permit` (see `ActionRules`).
+        actions: the actions that the rule's scope applies to.
+        unconditional: whether the rule matches every request for those actions.
+        facts: the `context` attributes that the rule's conditions read.
+        attributes: the entity attributes that the rule's conditions read.
+        policy: the rule's text, rewritten as a `permit` (see `ActionRules`).
     """
 
     id: str
@@ -80,16 +82,17 @@ class Rule:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ActionRules:
-    """The rules that take part in the evaluation of one action, ready for the engine. Two slices are never equal.
+    """The rules that apply to one action, compiled for the Cedar engine. Instances are compared by identity.
 
-    The engine holds each of them as a `permit`, so that one evaluation names every rule that is satisfied:
-    beside a satisfied `forbid` it would not say whether any `permit` is satisfied. The module `engine` computes the
-    outcome from the satisfied rules.
+    Every rule is given to Cedar as a `permit`, so that one evaluation reports all matching rules. If a `forbid`
+    matched, Cedar wouldn't report whether any `permit` also matched. `attestation/policy/engine.py` computes the
+    outcome from the matching rules.
 
     Attributes:
-        rules: by the position that the engine knows them by.
-        policies: None if nothing has to be evaluated: there is no rule, or there are unconditional permits only.
-        facts: the attributes of the context that some rule reads; the engine is given no others.
+        rules: the rules, in the positions by which Cedar identifies them.
+        policies: the Cedar policy set, or `None` if nothing needs evaluating because there are no rules or only
+            unconditional permits.
+        facts: the `context` attributes that any of the rules reads. Cedar is given no others.
     """
 
     rules: tuple[Rule, ...]
@@ -99,12 +102,12 @@ class ActionRules:
 
 @dataclass(frozen=True, slots=True)
 class CompiledRules:
-    """The rules of one bundle.
+    """The compiled Cedar rules of one policy bundle.
 
     Attributes:
-        digest: SHA-256 of the text.
-        attributes: the attributes of entities that some rule reads; the engine is given no others.
-        named: the types of entities that some rule names. The engine is given no names of others.
+        digest: the SHA-256 digest of the source text.
+        attributes: the entity attributes that any rule reads. Cedar is given no others.
+        referenced_types: the entity types that any rule refers to by ID. Cedar is given no IDs for other types.
     """
 
     digest: bytes
@@ -117,10 +120,10 @@ class CompiledRules:
 
 @dataclass(frozen=True, slots=True)
 class ParsedRule:
-    """A valid rule with its place in the text, and in Cedar's JSON policy format.
+    """A valid rule, with its source tokens and its representation in Cedar's JSON policy format.
 
     Attributes:
-        entities: type and name of every entity that the rule names.
+        entities: the type and ID of every entity that the rule refers to.
     """
 
     rule: Rule
@@ -131,7 +134,7 @@ class ParsedRule:
 
 @dataclass(frozen=True, slots=True)
 class ParsedRules:
-    """The valid rules of a text, and all problems of the text."""
+    """The result of parsing a policy text: its valid rules and all of its problems."""
 
     rules: tuple[ParsedRule, ...]
     problems: tuple[LintProblem, ...]
@@ -139,10 +142,10 @@ class ParsedRules:
 
 
 def describe_unsupported_rule(text: str, edition: Edition) -> str:
-    """Name the first rule that nodes of an edition cannot compile, with the reason; empty if there is none.
+    """Describe the first rule that nodes on the protocol edition `edition` can't compile, or return `""` if none.
 
     Raises:
-        DecodeError: as `compile_rules`.
+        `DecodeError`: if the text is invalid, as in `compile_rules`.
     """
     if not text or edition >= Edition.FIFTH:
         return ""
@@ -163,11 +166,11 @@ def describe_unsupported_rule(text: str, edition: Edition) -> str:
 
 
 def compile_rules(text: str) -> CompiledRules:
-    """Compile the rules of a bundle. Results are cached: compiling the same text again costs one look-up.
+    """Compile a policy bundle's Cedar rules. Results are cached, so compiling the same text again is one lookup.
 
     Raises:
-        DecodeError: the text has problems; the message lists them with line and column.
-        EngineError: `policy_stack_missing`.
+        `DecodeError`: if the text has problems. The message lists them with their lines and columns.
+        `EngineError`: with the code `policy_stack_missing`, if the thread that runs Cedar can't be started.
     """
     compiled = _compile_cached(text)
     if isinstance(compiled, CompiledRules):
@@ -179,7 +182,7 @@ def compile_rules(text: str) -> CompiledRules:
 
 @functools.lru_cache(maxsize=CACHED_COMPILATIONS_MAX)
 def _compile_cached(text: str) -> CompiledRules | tuple[LintProblem, ...]:
-    """Compile a text, or return its problems. Both results are cached, so that trying again costs nothing."""
+    """Compile a policy text, or return its problems. Both results are cached, so a retry costs nothing."""
     parsed_rules = parse_rules(text)
     if parsed_rules.problems:
         return parsed_rules.problems
@@ -204,7 +207,10 @@ def _compile_cached(text: str) -> CompiledRules | tuple[LintProblem, ...]:
 
 
 def _convert_engine_error(error: EngineError) -> LintProblem:
-    """The problem of a text that passed every check but makes the engine fail. No node may judge by such a text."""
+    """Convert a Cedar engine failure into a lint problem, because no node may use a text that makes Cedar fail.
+
+    A `policy_stack_missing` error is re-raised instead.
+    """
     if error.code == "policy_stack_missing":
         raise error
     return LintProblem(1, 1, "engine_failed", error.detail)
@@ -225,7 +231,7 @@ def _build_action_rules(rules: tuple[Rule, ...], action: Action) -> ActionRules:
 
 
 def read_cedar_schema() -> str:
-    """The vocabulary in Cedar's schema syntax."""
+    """Return the schema that rules are validated against, in Cedar's schema syntax."""
     return resources.files("comity.attestation.policy").joinpath("policy.cedarschema").read_text("utf-8")
 
 
@@ -235,10 +241,10 @@ def _load_schema() -> cedarpy.Schema:
 
 
 def parse_rules(text: str) -> ParsedRules:
-    """Read a text and find its problems, in the order of the text.
+    """Parse and validate a policy text, returning its valid rules and its problems in source order.
 
     Raises:
-        EngineError: `policy_stack_missing`.
+        `EngineError`: with the code `policy_stack_missing`, if the thread that runs Cedar can't be started.
     """
     split_result = split_rule_statements(text)
     if not split_result.statements:
@@ -259,7 +265,7 @@ def _parse_statements(
     for statement in statements:
         try:
             parser = _RuleParser(statement)
-            # Any other exception that a text causes is reported as a problem of the text, too.
+            # Any other exception that the text causes is also reported as a problem with the text.
             rule = call_engine(functools.partial(parser.parse_and_validate, ids))
         except EngineError as exc:
             problems.append(_convert_engine_error(exc))
@@ -276,14 +282,17 @@ def _parse_statements(
 
 
 class _RuleParser:
-    """The examination of one rule. Runs on the deep stack."""
+    """A parser and validator for one Cedar rule. It must run on the thread with the large stack."""
 
     def __init__(self, statement: RuleStatement) -> None:
         self._statement = statement
         self.problems: list[tuple[Any, str, str, str]] = []
 
     def parse_and_validate(self, ids: set[str]) -> ParsedRule | None:
-        """The rule, or None if it has a syntax error or slots. Its id is added to `ids`, its problems to `problems`."""
+        """Return the parsed rule, or `None` if it has a syntax error or template slots.
+
+        The rule's ID is added to `ids`, and any problems are added to `self.problems`.
+        """
         statement = self._statement
         parsed = call_engine(lambda: parse_rule(statement.text))
         if isinstance(parsed, str):
@@ -337,9 +346,9 @@ def _get_scope_actions(scope: dict[str, Any]) -> tuple[Action, ...]:
 
 
 def _is_unconditional(policy: dict[str, Any]) -> bool:
-    """Whether every request of its actions satisfies a rule.
+    """Check whether a rule matches every request for its actions.
 
-    `is` alone excludes no request: each action has one type of principal and one type of resource.
+    An `is` test alone excludes no request, because each action has only one principal type and one resource type.
     """
     scopes = (policy["principal"], policy["resource"])
     return not policy["conditions"] and all(s["op"] in ("All", "is") and "in" not in s for s in scopes)
@@ -355,7 +364,7 @@ _UNSUPPORTED_MESSAGES: Final = {
 
 
 class RuleUsageCollector:
-    """The facts, attributes and entities that one rule reads, and its parts that are outside of the language."""
+    """A collector of the context facts, attributes, and entities that a rule reads, and of any unsupported syntax."""
 
     def __init__(self) -> None:
         self.facts: set[str] = set()
@@ -364,14 +373,14 @@ class RuleUsageCollector:
         self.unsupported: list[tuple[str, str]] = []
 
     def visit_rule(self, policy: dict[str, Any]) -> None:
-        """Read a rule in Cedar's JSON policy format."""
+        """Collect everything that a rule uses, given the rule in Cedar's JSON policy format."""
         for scope in (policy["principal"], policy["action"], policy["resource"]):
             inner = scope.get("in", {})
             for entity in (scope.get("entity"), *scope.get("entities", ()), inner.get("entity")):
                 if entity is not None:
                     self._visit_entity(entity)
         expressions: list[dict[str, Any]] = [condition["body"] for condition in policy["conditions"]]
-        # In a loop: a chain of operators is nested as deep as it is long.
+        # Iterate instead of recursing, because a chain of operators is nested as deeply as it is long.
         while expressions:
             ((operator, operands),) = expressions.pop().items()
             expressions.extend(self._visit_expression(operator, operands))
@@ -382,7 +391,7 @@ class RuleUsageCollector:
             self.unsupported.append(("column_named", "Column"))
 
     def _visit_expression(self, operator: str, operands: Any) -> Iterable[dict[str, Any]]:
-        """Read one expression. Returns the expressions below it."""
+        """Collect what one expression uses directly, and return its subexpressions."""
         if operator == "Value":
             if isinstance(operands, bool | int | str):
                 return ()

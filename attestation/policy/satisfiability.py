@@ -1,8 +1,8 @@
-"""Decides whether a rule's condition can never hold, or always holds, as the lint's `never_satisfied` needs.
+"""Checks whether a Cedar rule's condition is never true or always true, for the `never_satisfied` lint check.
 
-The walk through a condition keeps the possible values of every attribute. If an attribute has no possible value left,
-no request satisfies the condition. The walk may call an unsatisfiable condition satisfiable, but never the other way
-round: it treats everything that it does not understand as possible.
+The analysis walks through a condition and tracks the possible values of every attribute. If an attribute has no
+possible value left, no request satisfies the condition. The analysis treats anything that it does not understand as
+possible, so it may report an unsatisfiable condition as satisfiable, but never the reverse.
 
 Spec: docs/spec/policy.md section 7.
 """
@@ -33,11 +33,12 @@ from comity.protocol.decision_inputs.column_classes import PLAIN
 from comity.protocol.limits import COLUMNS_MAX
 
 DomainState: TypeAlias = Mapping[str, Domain]
-"""The possible values of every attribute, by its name, and of the memberships below."""
+"""The possible values of each request attribute by name, and of the class memberships in `_MEMBERSHIP_KEYS`."""
 
 STEPS_MAX: Final = 5_000
-"""Parts of one rule that are walked. A rule has at most 400 tokens, so only nested `if` comes near this limit. All
-parts beyond it count as possible."""
+"""The maximum number of subexpressions to analyze in one rule. Any further subexpressions are treated as satisfiable. A
+rule has at most 400 tokens, so only nested `if` expressions come near this limit.
+"""
 
 _Narrow: TypeAlias = Callable[[Domain], Domain | None]
 _MEMBERSHIP_KEYS: Final = {"AuthorityClass": "principal in", "DataClass": "resource in"}
@@ -56,17 +57,20 @@ _BOOLEAN_ATTRIBUTES: Final = (
 
 @dataclass(frozen=True)
 class RequestAssumptions:
-    """The assumptions about a request. Only published names that no other bundle can add to limit its values."""
+    """What the satisfiability analysis assumes about a request: its action, and the names that policies publish.
+
+    Published names restrict an attribute's possible values only if no other policy bundle can add to those names.
+    """
 
     action: Action
-    names: PolicyNames = PolicyNames()  # noqa: RUF009  # frozen
+    names: PolicyNames = PolicyNames()  # noqa: RUF009  # the default is immutable
 
     @cached_property
     def initial_states(self) -> tuple[DomainState, ...]:
-        """The states in which walks begin.
+        """The possible attribute values from which the analysis starts, with one state for each group of assets.
 
-        The first is for all assets that no rule of the classification matches. One for each rule follows. Without a
-        classification there is one state for all assets.
+        The first state covers all assets that no classification rule matches, and is followed by one state for each
+        classification rule. Without a classification, a single state covers all assets.
         """
         rules = self.names.assets
         if rules is None:
@@ -77,7 +81,7 @@ class RequestAssumptions:
         )
 
     def _build_classified_state(self, rules: tuple[AssetRule, ...], index: int) -> DomainState:
-        """The state for the assets that one rule matches and no earlier rule does."""
+        """Build the possible attribute values for assets whose first matching classification rule is `rules[index]`."""
         rule, earlier = rules[index], tuple(entry.pattern for entry in rules[:index])
         classes = add_ancestor_classes((rule.data_class,))
         column_classes = self._inheritable_column_classes | {column.column_class for column in rule.columns}
@@ -90,7 +94,7 @@ class RequestAssumptions:
 
     @cached_property
     def _inheritable_column_classes(self) -> frozenset[str]:
-        """The classes that a column of any asset may have: the empty class, and those that follow it from an input."""
+        """The classes that a column of any asset may have: the empty class, and classes inherited from an input."""
         listed = {
             column.column_class for rule in self.names.assets or () for column in rule.list_column_classes()
         }
@@ -125,7 +129,10 @@ class RequestAssumptions:
         return state
 
     def _build_unclassified_state(self, rules: tuple[AssetRule, ...]) -> DomainState:
-        """The state for assets that no rule of the classification matches. Their classes are those of their inputs."""
+        """Build the possible attribute values for assets that no classification rule matches.
+
+        These assets inherit their classes from their inputs.
+        """
         return {
             **self._base_state,
             "column_class": TextDomain("column class", only=self._inheritable_column_classes),
@@ -139,12 +146,12 @@ class RequestAssumptions:
 
 
 def is_satisfiable(assumptions: RequestAssumptions, policy: Mapping[str, Any]) -> bool:
-    """Whether some request satisfies a rule in Cedar's JSON policy format."""
+    """Check whether any request could satisfy `policy`, which is a rule in Cedar's JSON policy format."""
     return any(is_satisfiable_in_state(state, assumptions, policy) for state in assumptions.initial_states)
 
 
 def is_satisfiable_for_assets(assets: Iterable[str], policy: Mapping[str, Any]) -> bool:
-    """Whether some request to materialize one of some assets satisfies a rule."""
+    """Check whether a request to materialize any of `assets` could satisfy the Cedar rule `policy`."""
     assumptions = RequestAssumptions("materialize")
     state = {**assumptions.initial_states[0], "name": TextDomain("asset", only=frozenset(assets))}
     return is_satisfiable_in_state(state, assumptions, policy)
@@ -153,7 +160,7 @@ def is_satisfiable_for_assets(assets: Iterable[str], policy: Mapping[str, Any]) 
 def is_satisfiable_in_state(
     state: DomainState, assumptions: RequestAssumptions, policy: Mapping[str, Any]
 ) -> bool:
-    """Whether any request that a state admits satisfies a rule."""
+    """Check whether any request with attribute values allowed by `state` could satisfy the Cedar rule `policy`."""
     walker = _ConditionWalker(assumptions)
     narrowed_state: DomainState | None = state
     for scope in iter_scope_entities(policy):
@@ -172,7 +179,7 @@ def is_satisfiable_in_state(
 
 
 def find_constant_value(assumptions: RequestAssumptions, condition: Expression) -> bool | None:
-    """The value of a condition if it is the same for every request. Else None."""
+    """Return the value of `condition` if it is the same for every request, or `None` otherwise."""
     states = assumptions.initial_states
     if all(
         _ConditionWalker(assumptions).narrow_by_condition(state, condition, True) is None for state in states
@@ -188,7 +195,10 @@ def find_constant_value(assumptions: RequestAssumptions, condition: Expression) 
 def is_always_satisfied_in_state(
     state: DomainState, assumptions: RequestAssumptions, policy: Mapping[str, Any]
 ) -> bool:
-    """Whether every request that a state admits satisfies a rule. False if the walk cannot prove it."""
+    """Check whether every request with attribute values allowed by `state` satisfies the Cedar rule `policy`.
+
+    The result is `False` if the analysis cannot prove it.
+    """
     walker = _ConditionWalker(assumptions)
     return all(
         walker.narrow_by_scope(state, variable, operator, entity, wanted=False) is None
@@ -200,7 +210,7 @@ def is_always_satisfied_in_state(
 
 
 def iter_scope_entities(policy: Mapping[str, Any]) -> Iterator[tuple[str, str, Mapping[str, str]]]:
-    """The entities that the scope of a rule names: variable, operator and entity."""
+    """Yield `(variable, operator, entity)` for each entity that a Cedar rule's scope refers to."""
     for variable in ("principal", "resource"):
         scope = policy[variable]
         inner = scope.get("in", scope if scope["op"] in ("==", "in") else {})
@@ -209,7 +219,7 @@ def iter_scope_entities(policy: Mapping[str, Any]) -> Iterator[tuple[str, str, M
 
 
 class _ConditionWalker:
-    """One walk through the conditions of a rule."""
+    """A single pass over a Cedar rule's conditions that narrows down the possible values of each attribute."""
 
     def __init__(self, premises: RequestAssumptions) -> None:
         self._assumptions = premises
@@ -218,13 +228,16 @@ class _ConditionWalker:
     def narrow_by_scope(
         self, state: DomainState, variable: str, operator: str, entity: Mapping[str, str], *, wanted: bool
     ) -> DomainState | None:
-        """The state that is left if a request is, or is not, within an entity that a scope names."""
+        """Narrow `state` to the requests that match an entity in a rule's scope, or that don't if `expected` is false."""
         return self._narrow_by_entities(state, {"Var": variable}, [entity], operator, wanted)
 
     def narrow_by_condition(
         self, state: DomainState, expression: Expression, expected: bool
     ) -> DomainState | None:  # noqa: FBT001
-        """The state that is left if a condition has the wanted value. None if no request gives it this value."""
+        """Narrow `state` to the requests for which `expression` evaluates to `expected`.
+
+        Return `None` if there is no such request.
+        """
         self._steps_left -= 1
         if self._steps_left < 0:
             return state
@@ -250,7 +263,7 @@ class _ConditionWalker:
         self, state: DomainState, terms: Sequence[tuple[Expression, bool]]
     ) -> DomainState | None:
         narrowed_state: DomainState | None = state
-        # Terms with branches come last: the other terms narrow the state first, which can rule out branches.
+        # Process branching terms last, because the other terms narrow the state and can rule out branches.
         for term, expected in sorted(terms, key=lambda t: not t[0].keys().isdisjoint(_BRANCHING_OPERATORS)):
             if narrowed_state is None:
                 return None
@@ -262,7 +275,7 @@ class _ConditionWalker:
     ) -> DomainState | None:  # noqa: FBT001
         arguments = expression[operator]
         if operator in _NORMALIZED_COMPARISONS:
-            # Four of the six comparisons are expressed by `==` and `<`.
+            # Four of the six comparison operators are rewritten in terms of `==` and `<`.
             base_operator, swap, negate = _NORMALIZED_COMPARISONS[operator]
             sides = (
                 (arguments["right"], arguments["left"]) if swap else (arguments["left"], arguments["right"])
@@ -288,9 +301,9 @@ class _ConditionWalker:
     def _narrow_by_boolean(
         self, state: DomainState, expression: Expression, expected: bool
     ) -> DomainState | None:  # noqa: FBT001
-        """The state that is left if a truth value, or an expression that the walk does not understand, is as wanted.
+        """Narrow `state` by assuming that a boolean attribute or an unrecognized expression equals `expected`.
 
-        Such an expression has the same value everywhere in the rule.
+        An unrecognized expression is treated as a boolean variable that has the same value throughout the rule.
         """
         name = get_attribute_name(expression)
         key = name if name in _BOOLEAN_ATTRIBUTES else json.dumps(expression, sort_keys=True)
@@ -362,7 +375,7 @@ class _ConditionWalker:
         return self._narrow_by_boolean(state, {"==": {"left": left, "right": right}}, expected)
 
     def _compute_integer_range(self, state: DomainState, expression: Expression) -> tuple[int, int] | None:
-        """The least and the greatest value of an integer expression. None for other expressions."""
+        """Return the minimum and maximum of an integer expression, or `None` for any other expression."""
         ((operator, arguments),) = expression.items()
         if operator == "Value":
             return (arguments, arguments) if type(arguments) is int else None
@@ -387,7 +400,7 @@ class _ConditionWalker:
             return one[0] - other[1], one[1] - other[0]
         return one[0] + other[0], one[1] + other[1]
 
-    # Memberships
+    # Set and entity membership
 
     def _narrow_by_set_operation(
         self, state: DomainState, operator: str, expression: Expression, expected: bool
@@ -469,7 +482,7 @@ _NORMALIZED_COMPARISONS: Final[Mapping[str, tuple[str, bool, bool]]] = {
     "<=": ("<", True, True),
     ">=": ("<", False, True),
 }
-"""For each comparison the one that expresses it, whether its sides are swapped, and whether its result is negated."""
+"""Maps each comparison operator to `(base operator, whether to swap the operands, whether to negate the result)`."""
 
 
 def parse_like_pattern(expression: Expression) -> Glob:
@@ -485,7 +498,10 @@ def _merge_branches(state: DomainState, branches: Iterable[DomainState | None]) 
 
 
 def _get_state_key(expression: Expression) -> str:
-    """An attribute's key in a state. The writer of an output is its requester's organization, so both share a key."""
+    """Return the key in a `DomainState` for the attribute that `expression` reads.
+
+    An output's writer is always the requester's organization, so `writer` and `member` share a key.
+    """
     name = get_attribute_name(expression)
     return "member" if name == "writer" else name
 
@@ -559,7 +575,10 @@ def _narrow_by_range_comparison(
 def _narrow_integer_domain(
     domain: Domain, operator: str, value: int, is_left: bool, expected: bool
 ) -> Domain | None:  # noqa: FBT001
-    """The values of an integer that are left by its comparison with a number. `is_lock_abandoned`: the integer is on the left."""
+    """Narrow an integer attribute's possible values to those whose comparison with `value` yields `expected`.
+
+    `is_left` is true if the attribute is the left operand.
+    """
     if not isinstance(domain, IntegerDomain):
         return domain
     if operator == "==":
@@ -570,14 +589,14 @@ def _narrow_integer_domain(
 
 
 def _extract_string_literals(expression: Expression) -> list[str] | None:
-    """The texts in a literal text or a set of literal texts. None for other expressions."""
+    """Return the strings in a string literal or a set of string literals, or `None` for any other expression."""
     members: list[Expression] = expression.get("Set", [expression])
     texts = [member["Value"] for member in members if isinstance(member.get("Value"), str)]
     return texts if len(texts) == len(members) else None
 
 
 def _extract_entity_literals(expression: Expression) -> list[dict[str, str]] | None:
-    """The entities in a literal entity or a set of literal entities. None for other expressions."""
+    """Return the entities in an entity literal or a set of entity literals, or `None` for any other expression."""
     members: list[Expression] = expression.get("Set", [expression])
     entities = [m["Value"]["__entity"] for m in members if isinstance(m.get("Value"), dict)]
     return entities if len(entities) == len(members) else None

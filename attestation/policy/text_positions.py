@@ -1,7 +1,7 @@
-"""Walks the expressions in a rule's conditions, and finds the place of each in the text, for the lint's warnings.
+"""Traverses the expressions in a Cedar rule's conditions and finds their source positions for lint warnings.
 
-Cedar's JSON policy format has no places. But it keeps every literal, and it keeps the order. The n-th literal or
-attribute in the JSON is therefore the n-th in the text.
+Cedar's JSON policy format has no source positions, but it preserves every literal and the original order. The n-th
+literal or attribute in the JSON is therefore the n-th in the source text.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _OPERAND_ORDER: Final = ("left", "arg", "if", "then", "else", "right", "in")
 
 
 def get_operands(expression: Expression) -> tuple[Expression, ...]:
-    """The expressions directly below one, in the order in which they are written."""
+    """Return the direct operands of a Cedar expression, in source order."""
     ((operator, arguments),) = expression.items()
     if operator == "Set":
         return tuple(arguments)
@@ -28,9 +28,12 @@ def get_operands(expression: Expression) -> tuple[Expression, ...]:
 
 
 def iter_subexpressions(expression: Expression) -> Iterator[Expression]:
-    """An expression and all below it, in the order in which they are written. An attribute follows its owner."""
+    """Yield a Cedar expression and all of its subexpressions, with the literals and attributes in source order.
+
+    Each expression follows its operands, so an attribute access comes after the object that it reads from.
+    """
     stack: list[tuple[Expression, bool]] = [(expression, False)]
-    # In a loop: a chain of operators is nested as deep as it is long.
+    # Iterate instead of recursing, because a chain of n operators is nested n levels deep.
     while stack:
         part, visited = stack.pop()
         if visited or not (arguments := get_operands(part)):
@@ -41,7 +44,7 @@ def iter_subexpressions(expression: Expression) -> Iterator[Expression]:
 
 
 class ExpressionTokens:
-    """Finds the tokens of the expressions in one rule."""
+    """A mapping from the expressions in one Cedar rule to their tokens in the source text."""
 
     def __init__(self, written: ParsedRule) -> None:
         self.effect = written.statement.effect
@@ -55,7 +58,7 @@ class ExpressionTokens:
         leaves = [
             token for i, token in enumerate(conditions) if _is_literal_or_attribute_token(*padded[i : i + 3])
         ]
-        # If tokens and parts do not match in number, every place is that of the rule: a wrong place would be worse.
+        # If the counts differ, report every position as the rule's own position, which is better than a wrong one.
         counts_match = len(leaves) == len(parts_with_tokens)
         self._tokens_by_expression_id: Mapping[int, Token] = (
             {id(part): token for part, token in zip(parts_with_tokens, leaves, strict=True)}
@@ -64,7 +67,11 @@ class ExpressionTokens:
         )
 
     def find_token(self, expression: Expression) -> Token:
-        """The token of an expression. Else that of its first number or text, of its first attribute, or of the rule."""
+        """Return the source token at which to report `expression`.
+
+        If the expression has no token of its own, fall back to its first number or string literal, then to its first
+        attribute, and finally to the rule's `permit` or `forbid` keyword.
+        """
         if id(expression) in self._tokens_by_expression_id:
             return self._tokens_by_expression_id[id(expression)]
         located_parts = [
@@ -75,14 +82,14 @@ class ExpressionTokens:
         return self.effect if chosen is None else self._tokens_by_expression_id[id(chosen)]
 
     def find_scope_token(self, name: str) -> Token:
-        """The token with which the scope names an entity."""
+        """Return the token for the entity `name` in the rule's scope, or the rule's effect keyword if there is none."""
         return next((token for token in self._scope if token.text == f'"{name}"'), self.effect)
 
 
 def _split_scope_and_condition_tokens(
     statement: RuleStatement,
 ) -> tuple[tuple[Token, ...], tuple[Token, ...]]:
-    """The tokens of the scope, and the tokens after it."""
+    """Split a Cedar rule's tokens into the tokens of its scope and the tokens that follow the scope."""
     start = statement.tokens.index(statement.effect)
     depth = 0
     for index, token in enumerate(statement.tokens[start:], start=start):
@@ -93,7 +100,7 @@ def _split_scope_and_condition_tokens(
 
 
 def _has_own_token(part: Expression) -> bool:
-    """Whether a part is one token that can be recognised in the text."""
+    """Check whether a subexpression corresponds to a single token that can be identified in the source text."""
     return "." in part or "like" in part or ("Value" in part and type(part["Value"]) is not bool)
 
 
@@ -103,7 +110,7 @@ def _is_literal_or_attribute_token(before: str, token: str, after: str) -> bool:
 
 
 def flatten_operator_chain(operator: str, expression: Expression) -> list[Expression]:
-    """The operands of a chain such as `a && b && c`, which is nested as deep as it is long."""
+    """Return the operands of a chain such as `a && b && c`, which Cedar stores as nested binary expressions."""
     terms: list[Expression] = []
     while operator in expression:
         terms.append(expression[operator]["right"])
@@ -112,6 +119,9 @@ def flatten_operator_chain(operator: str, expression: Expression) -> list[Expres
 
 
 def get_attribute_name(expression: Expression) -> str:
-    """The name of the attribute that an expression reads, or an empty text. Each name belongs to one type only."""
+    """Return the name of the attribute that `expression` reads, or an empty string if it is not an attribute access.
+
+    The name alone identifies the attribute, because each attribute name belongs to only one type.
+    """
     name: str = expression["."]["attr"] if "." in expression else ""
     return name

@@ -1,4 +1,6 @@
-"""Lists the values that each attribute of a rule can hold, and the published names. Suggests one for a misspelt name.
+"""Defines the values that each attribute in a Cedar rule can have, and the names that policies publish.
+
+It also suggests corrections for misspelled names.
 
 Spec: docs/spec/policy.md section 3.
 """
@@ -41,9 +43,9 @@ NameKind: TypeAlias = Literal[
     "realm",
     "subject",
 ]
-"""The kind of thing that a text names."""
+"""The kind of object that a string in a rule refers to."""
 Glob: TypeAlias = tuple[str | None, ...]
-"""Characters, and None for any number of any characters."""
+"""A parsed glob pattern: a sequence of characters, in which `None` is a wildcard for any number of characters."""
 
 PPM: Final = 1_000_000
 INTEGER_ATTRIBUTES: Final[Mapping[str, tuple[int, int]]] = {
@@ -55,7 +57,7 @@ INTEGER_ATTRIBUTES: Final[Mapping[str, tuple[int, int]]] = {
     "tier": (0, 3),
     "weight": (0, PPM),
 }
-"""Least and greatest value of each integer of the vocabulary."""
+"""The minimum and maximum of each integer attribute that rules can use."""
 
 STRING_ATTRIBUTES: Final[Mapping[str, NameKind]] = {
     "column_class": "column class",
@@ -79,7 +81,7 @@ SET_ATTRIBUTES: Final[Mapping[str, NameKind]] = {
     "input_purposes": "purpose",
 }
 REVIEW_ATTRIBUTES: Final = frozenset({"code_reviewer_members", "code_reviewers", "code_reviews"})
-"""The attributes of the context that a review changes."""
+"""The context attributes that a code review changes."""
 ENTITY_KINDS: Final[Mapping[str, NameKind]] = {
     "Asset": "asset",
     "AuthorityClass": "authority class",
@@ -91,7 +93,7 @@ CHOICES: Final[Mapping[str, tuple[str, ...]]] = {
     "kind": ("person", "agent", "automation"),
     "realm": ("production", "preview/name"),
 }
-"""The possible texts of attributes that have only a few."""
+"""The possible values of the string attributes that have only a few."""
 
 _NAME_TYPES: Final[Mapping[NameKind, Any]] = {
     "asset": AssetId,
@@ -139,7 +141,7 @@ _FORMAT_HINTS: Final[Mapping[NameKind, str]] = {
 
 @lru_cache(maxsize=4_096)
 def is_valid_name(kind: NameKind, text: str) -> bool:
-    """Whether a text has the form of a name of that kind."""
+    """Check whether `text` has a valid format for a name of the given kind."""
     if text == "" and kind == "column class":
         return True
     try:
@@ -150,23 +152,29 @@ def is_valid_name(kind: NameKind, text: str) -> bool:
 
 
 def parse_glob(pattern: str) -> Glob:
-    """A pattern in which every `*` stands for any characters. It matches all that the same `AssetPattern` matches."""
+    """Parse a pattern in which every `*` matches any sequence of characters.
+
+    The result matches everything that the same pattern matches as an `AssetPattern`.
+    """
     return tuple(None if c == "*" else c for c in pattern.replace("**", "*"))
 
 
 @lru_cache(maxsize=16_384)
 def _split_on_wildcards(pattern: Glob) -> tuple[str, ...]:
-    """The texts before, between and after the stars. Empty if no name is that long."""
+    """Return the literal strings before, between, and after a pattern's wildcards.
+
+    Return an empty tuple if their total length exceeds the maximum length of a name.
+    """
     stars = [-1, *(index for index, character in enumerate(pattern) if character is None), len(pattern)]
     texts = tuple("".join(map(str, pattern[star + 1 : end])) for star, end in pairwise(stars))
     return texts if sum(map(len, texts)) <= NAME_BYTES_MAX else ()
 
 
 def globs_overlap(one: Glob, other: Glob) -> bool:
-    """Whether some text matches both."""
+    """Check whether at least one string matches both glob patterns."""
     fewer, more = sorted((_split_on_wildcards(one), _split_on_wildcards(other)), key=len)
     if len(fewer) > 1:
-        # The stars of each take in the middle of the other.
+        # Each pattern's wildcards can absorb the middle of the other pattern, so only the two ends matter.
         ends_alike = fewer[-1].endswith(more[-1]) or more[-1].endswith(fewer[-1])
         return ends_alike and (fewer[0].startswith(more[0]) or more[0].startswith(fewer[0]))
     if not fewer or len(more) == 1:
@@ -180,39 +188,41 @@ def globs_overlap(one: Glob, other: Glob) -> bool:
 
 
 def get_name_patterns(kind: NameKind) -> tuple[Glob, ...] | None:
-    """Patterns of which every name of that kind matches one. None if the kind has no such patterns."""
+    """Return glob patterns that together cover every valid name of `kind`, or `None` if none are defined."""
     known = _NAME_PATTERNS.get(kind)
     return None if known is None else tuple(parse_glob(shape) for shape in known)
 
 
 @lru_cache(maxsize=4_096)
 def can_name_match(kind: NameKind, pattern: Glob) -> bool:
-    """Whether a name of that kind can match a pattern."""
+    """Check whether a valid name of the given kind could match `pattern`."""
     if not _CHARACTERS[kind].issuperset(c for c in pattern if c is not None):
         return False
     return any(globs_overlap(pattern, shape) for shape in get_name_patterns(kind) or (parse_glob("*"),))
 
 
 def add_ancestor_classes(names: Iterable[str]) -> frozenset[str]:
-    """Classes and all that they lie within by their paths."""
+    """Return the given classes together with all of their ancestors in the class path hierarchy."""
     return frozenset(expand_class_ancestors(names, {}))
 
 
 @dataclass(frozen=True, slots=True)
 class PolicyNames:
-    """The published names, for finding names in rules that are not published. None stands for unknown names.
+    """The names that a coalition has published, used to detect rules that refer to unpublished names.
+
+    An attribute is `None` if its names are unknown.
 
     Attributes:
-        authority_classes: the classes of the taxonomy.
-        authority_within: the wider class of each of them that names one.
-        data_classes: the classes that the classifications of the epoch give to assets.
-        column_classes: the classes that the bundle's classification gives to columns.
-        purposes: the purposes of the epoch's policies.
-        named_columns: the columns that the purposes of the bundle name.
-        assets: the classification of the bundle.
-        patterns: the asset patterns of all classifications of the epoch.
-        members: the organizations of the epoch.
-        namespaces: the namespaces in which the members write assets.
+        authority_classes: The classes in the taxonomy.
+        authority_within: The parent class of each authority class that declares a parent.
+        data_classes: The classes that the epoch's classifications assign to assets.
+        column_classes: The classes that the policy bundle's classification assigns to columns.
+        purposes: The purposes in the epoch's policies.
+        named_columns: The columns that the policy bundle's purposes list.
+        assets: The policy bundle's classification rules.
+        patterns: The asset patterns in all of the epoch's classifications.
+        members: The organizations in the epoch.
+        namespaces: The namespaces in which the members write assets.
     """
 
     authority_classes: frozenset[str] | None = None
@@ -234,9 +244,10 @@ class PolicyNames:
         epoch: Epoch | None = None,
         others: Iterable[Policy] = (),
     ) -> PolicyNames:
-        """The names that the rules of a policy may use.
+        """Collect the names that the rules in `policy` may use.
 
-        `others` are the other policies of its epoch: assets that they class may be inputs of this policy's assets.
+        `others` are the other policies in the same epoch. They are included because the assets that they classify may
+        be inputs to this policy's assets.
         """
         policies = (policy, *others)
         rules = [rule for bundle in policies for rule in bundle.assets]
@@ -256,7 +267,7 @@ class PolicyNames:
         )
 
     def get_known_names(self, kind: NameKind) -> frozenset[str] | None:
-        """All names of a kind. None if they are not known or cannot be listed."""
+        """Return all published names of the given kind, or `None` if they are unknown or cannot be listed."""
         listed: Mapping[NameKind, frozenset[str] | None] = {
             "authority class": None
             if self.authority_classes is None
@@ -269,7 +280,7 @@ class PolicyNames:
         return listed.get(kind)
 
     def has_name(self, kind: NameKind, text: str) -> bool:
-        """Whether something has this name. True if the names of this kind are not known."""
+        """Check whether `text` is a published name of the given kind. Return `True` if those names are unknown."""
         known = self.get_known_names(kind)
         if known is not None:
             return text in known
@@ -282,12 +293,15 @@ class PolicyNames:
         return True
 
     def has_matching_name(self, kind: NameKind, pattern: Glob) -> bool:
-        """Whether something has a name that matches a pattern. True if the names of this kind are not known."""
+        """Check whether a published name of the given kind matches `pattern`. Return `True` if those names are unknown."""
         known = self.patterns if kind == "asset" else self.get_known_names(kind)
         return known is None or any(globs_overlap(pattern, parse_glob(name)) for name in known)
 
     def suggest_name(self, kind: NameKind, text: str) -> str:
-        """The name that was probably meant, as a question. Else the form of a name of that kind, which may be empty."""
+        """Return a hint for a misspelled name: the closest published name, followed by a question mark.
+
+        If no name is close, describe the expected format or the valid choices instead. The hint may be empty.
+        """
         suggestion = self._suggest_asset(text) if kind == "asset" else ""
         if kind == "subject" and (closest := suggest_name(get_member_id(text), self.members or ())):
             suggestion = text.replace(get_member_id(text), closest[:-1], 1) + "?"
@@ -299,7 +313,7 @@ class PolicyNames:
         )
 
     def _suggest_asset(self, text: str) -> str:
-        """The nearest asset by its whole id. Else, for a path without its writer, the nearest by path."""
+        """Suggest the closest asset to `text` by full ID, or by path alone if `text` omits the writer."""
         candidates = list(self._iter_candidate_assets(text))
         closest = suggest_name(text, candidates)
         if closest or is_valid_name("asset", text):
@@ -309,7 +323,7 @@ class PolicyNames:
         return f"{by_path[path[:-1]]}?" if path else ""
 
     def _iter_candidate_assets(self, text: str) -> Iterator[str]:
-        """The ids and patterns of assets that may have been meant by a text."""
+        """Yield the asset IDs and patterns that the misspelled name `text` could have been meant to refer to."""
         writers = sorted(self.namespaces or ())
         domain, *path = split_asset_name(text)
         if path and (not writers or domain in writers):

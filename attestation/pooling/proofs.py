@@ -1,4 +1,4 @@
-"""Verifies the proof of a pooled query: the records, and then the figures, which are pooled again.
+"""Verifies the proof of a pooled query by checking its records and then recomputing the pooled result.
 
 Spec: docs/spec/proofs.md section 6.
 """
@@ -37,10 +37,13 @@ from comity.protocol.serialization.body_decoding import B, DecodedRecord, try_de
 
 @dataclass(frozen=True, slots=True)
 class PooledReport:
-    """A verified proof. `version` is the id of the record of the `pooled` figures.
+    """The result of verifying the proof of a pooled query.
 
-    `cuts` has the time of the data cut in each site's offer, or 0. `omitted_sites` were asked, but the recorded
-    result neither includes them nor lists them as missing. `pooled` is then corrected to count them as missing.
+    Attributes:
+        version: the ID of the materialization record for `pooled`.
+        cuts: the time of the data cut in each site's offer, or 0 if the offer has none.
+        omitted_sites: sites that were queried, but that the recorded result neither includes nor lists as missing.
+            `pooled` is corrected to treat them as missing.
     """
 
     records: BundleReport
@@ -58,7 +61,7 @@ def _require(condition: object, message: str) -> None:
 
 
 class _ProofRecords:
-    """The records of a bundle that has verified."""
+    """An index of the records in a pooled query proof's bundle, which must already be verified."""
 
     def __init__(self, data: bytes) -> None:
         self.bundle = decode_bundle(data)
@@ -84,7 +87,7 @@ class _ProofRecords:
         )
 
     def find_version(self, member: str, kind: str) -> tuple[DecodedRecord[MaterializationRecord], Intent]:
-        """A member's version for the question, and its intent."""
+        """Return the materialization record and intent of a member's site response or pooled result for the query."""
         question = self.question
         asset = build_query_asset_id(member, kind, question.body.table, self.bundle.coalition, question.id)
         versions = [
@@ -100,18 +103,21 @@ class _ProofRecords:
         return versions[0], intent
 
     def find_site_offer(self, site: str) -> DecodedRecord[Offer]:
-        """The offer under which a site has answered."""
+        """Return the offer under which `site` responded to the query."""
         return self.get(parse_offer_id(self.find_version(site, SITE_RESPONSES)[1].code.revision), Offer)
 
     def find_permitted_inputs(self, version: MaterializationRecord) -> frozenset[bytes]:
-        """Return the inputs that a quorum signed for a version. Its writer can list fewer in the version itself."""
+        """Return the input IDs that a quorum permitted for a version.
+
+        The version's own record may list fewer inputs, because its writer controls that list.
+        """
         intent, permit = self.get(version.intent, Intent), self.get(version.permit, Permit)
         records: dict[bytes, ReadableRecord] = {intent.id: intent, permit.id: permit}
         permitted = find_permitted_partition(version, records.get)
         return frozenset() if permitted is None else permitted.group.collect_input_ids()
 
     def find_terms_in_force(self, version: MaterializationRecord) -> TableTerms:
-        """The terms of the question, which were in force when a version was permitted."""
+        """Return the query's table definition, requiring that it was in force when `version` was permitted."""
         epoch = self.get(self.get(version.permit, Permit).body.epoch, Epoch).body
         in_force = (record for record in self.bundle.records if record.header.body.digest in epoch.policies)
         tables = (terms for record in in_force for terms in self.get(record.id, Policy).body.tables)
@@ -121,11 +127,11 @@ class _ProofRecords:
 
 
 def verify_pooled_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes, Edition]) -> PooledReport:
-    """Verify a proof under roots.
+    """Verify the proof of a pooled query against trusted roots, and recompute its result.
 
     Raises:
-        DecodeError: the bundle or an answer is malformed.
-        VerificationError: as `verify_bundle`; `pooling_wrong`.
+        `DecodeError`: if the bundle or a site response is malformed.
+        `VerificationError`: as for `verify_bundle`, or with the reason `pooling_wrong`.
     """
     report = verify_bundle(proof.bundle, roots, engines)
     records = _ProofRecords(proof.bundle)
@@ -170,7 +176,8 @@ def verify_pooled_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes
         "the site responses do not reproduce the aggregates that the requester recorded",
     )
     if omitted:
-        # An honest proof from 0.5 or earlier can omit sites, but so can a rewritten one. Neither is reported as exact.
+        # An honest proof from release 0.5 or earlier can omit sites, but so can a tampered proof, so neither is
+        # reported as exact.
         pooled = pool_responses(terms, responses, (*proof.missing, *omitted))
     cuts = {site: records.find_site_offer(site).body.cut for site in responses}
     return PooledReport(report, question, terms, version.id, pooled, cuts, omitted)

@@ -1,4 +1,5 @@
-"""The voter and the requester, and the records that they hold.
+"""The voter and requester state machines, and the set of records that they work on.
 
-Begin with `voter` and `requester`: events go in, effects come out.
+Start reading at `attestation/state_machines/voter.py` and `attestation/state_machines/requester.py`, which consume
+events and return effects.
 """

@@ -1,6 +1,6 @@
-"""An index of the held proofs of misbehaviour: the members that contradicted themselves.
+"""An index of the proofs of misbehavior, which show that a member signed contradictory records.
 
-The index does not depend on the order in which proofs arrive.
+The index doesn't depend on the order in which proofs arrive.
 
 Spec: docs/spec/accountability.md section 1.3.
 """
@@ -20,7 +20,7 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 class AccusationIndex:
-    """The proofs of misbehaviour that one member holds, and the contradictions that they show."""
+    """An index of the proofs, received by one member, that show members signing contradictory records."""
 
     def __init__(self) -> None:
         self._double_votes: dict[bytes, list[VerifiedRecord[Vote]]] = {}
@@ -41,16 +41,16 @@ class AccusationIndex:
             self._double_voters.clear()
 
     def find_double_voters(self, epoch: EpochState) -> frozenset[str]:
-        """The members that cast two votes in one round, one of which would count under an epoch."""
+        """Return the members proven to have cast two votes in one round, at least one of them valid under `epoch`."""
         if epoch.id not in self._double_voters:
             votes = self._double_votes.get(epoch.id, ())
             self._double_voters[epoch.id] = frozenset(v.member for v in votes if is_cast_under(v, epoch))
         return self._double_voters[epoch.id]
 
     def count_proofs(self, accuser: str, accused: str, rule: str) -> int:
-        """How many proofs of a rule one member has written against another."""
+        """Return how many proofs of misbehavior `accuser` has written against `accused` for violating `rule`."""
         return self._proof_counts[accuser, accused, rule]
 
     def get_proof_ids_by_member(self) -> Mapping[str, frozenset[bytes]]:
-        """The ids of the proofs, by the member that they are against."""
+        """Return the IDs of the proofs of misbehavior, grouped by the accused member."""
         return {member: frozenset(ids) for member, ids in sorted(self._proof_ids.items())}

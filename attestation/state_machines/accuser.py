@@ -1,6 +1,7 @@
-"""Decides which double votes, asks or versions of other members get a proof of misbehaviour, and signs it.
+"""Signs proofs of misbehavior against members that issue duplicate votes, vote requests, or versions.
 
-`comity.protocol.bodies.contradictions` defines contradictions. The judgement decides what follows from a proof.
+`comity.protocol.bodies.contradictions` defines what a contradiction is. The evaluation of a vote request decides what
+consequences a proof has.
 
 Spec: docs/spec/accountability.md section 1.2.
 """
@@ -19,17 +20,18 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord, filter_by_body_type, has_body_type
 
 PROOFS_PER_RULE_MAX: Final = {"two_asks": 16, "two_actuations": 256}
-"""The most proofs of one rule that a node writes against one member. A proof may have up to a megabyte.
+"""The maximum number of proofs per rule that a node writes against one member. A proof can be up to a megabyte.
 
-For two votes one proof per epoch is enough, so they need no number here. Two actuations cost their author two permits
-of a quorum. Two asks harm only the member that asks."""
+Double votes need no limit here, because one proof per epoch is enough. Two materialization records cost their author
+two permits from a quorum. Two vote requests harm only the member that sends them.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Contradiction:
-    """Two records of one member that cannot both be honest, with the proof.
+    """Two records from one member that can't both be honest, with the signed proof of misbehavior.
 
-    The proof is None if the records are by this node's own organization.
+    `proof` is `None` if the records come from this node's own organization.
     """
 
     first: AnyRecord
@@ -40,12 +42,14 @@ class Contradiction:
 def prove_contradictions(
     record_set: RecordSet, identity: SigningIdentity, now: int
 ) -> tuple[Contradiction, ...]:
-    """Prove the contradictions that came to light since the last call.
+    """Sign proofs of misbehavior for the contradictory records that were detected since the last call.
 
-    A node writes no proof against its own organization. These contradictions are returned without a proof, because the
-    operator has to hear of them.
-    A call proves one contradiction per member and rule; further ones wait, as do those whose intent or permits are not
-    held. One is dropped beyond `PROOFS_PER_RULE_MAX`, or if the double votes already count in no known epoch.
+    A node writes no proof against its own organization. Those contradictions are returned without a proof, because the
+    operator must be notified.
+
+    Each call proves one contradiction per member and rule. The others stay queued, as do contradictions whose intent or
+    permits haven't arrived. A contradiction is dropped if `PROOFS_PER_RULE_MAX` has been reached, or if it is a double
+    vote that already counts in no known epoch.
     """
     contradictions: list[Contradiction] = []
     proved: set[tuple[str, str]] = set()
@@ -54,7 +58,7 @@ def prove_contradictions(
         if first.member == identity.member:
             contradictions.append(Contradiction(first, second, None))
         elif kind in proved:
-            # Prove one contradiction per member and rule at a time: the next one may be superfluous after it.
+            # Prove one contradiction per member and rule at a time, because that proof may make the next one redundant.
             record_set.queue_contradiction(first.member, (first.id, second.id))
         elif _has_enough_proofs(record_set, identity.member, first, second):
             continue
@@ -68,7 +72,7 @@ def prove_contradictions(
 
 
 def _has_enough_proofs(record_set: RecordSet, accuser: str, first: AnyRecord, second: AnyRecord) -> bool:
-    """Whether another proof would show nothing new, or this node has already written the most proofs that it writes."""
+    """Check whether another proof of misbehavior would add nothing, or this node has reached its limit of proofs."""
     if has_body_type(first, Vote) and has_body_type(second, Vote):
         epochs = [e for vote in (first, second) if (e := record_set.epochs.get(vote.body.epoch)) is not None]
         return all(
@@ -83,10 +87,11 @@ def _has_enough_proofs(record_set: RecordSet, accuser: str, first: AnyRecord, se
 
 
 def _is_about_known_work(record_set: RecordSet, first: AnyRecord, second: AnyRecord) -> bool:
-    """Whether two asks are for the member's own intent, or two actuations are under its own permits, as held here.
+    """Check whether two contradictory records refer to their author's own intent or permits, as stored locally.
 
-    If the intent or a permit has not arrived, the contradiction waits. So a member cannot use up the number of proofs
-    against it with records about work that does not exist.
+    Vote requests must be for the member's own intent, and materialization records must be under its own permits. The
+    contradiction stays queued until those records arrive, so that a member can't exhaust the limit of proofs against it
+    with records about work that doesn't exist.
     """
     match first.body:
         case VoteRequest():

@@ -1,6 +1,6 @@
-"""An index of the held acknowledgements: the members that state that they hold a revocation or suspension.
+"""An index of the members that have acknowledged receiving each revocation or suspension.
 
-The index does not depend on the order in which records arrive.
+The index doesn't depend on the order in which records arrive.
 
 Spec: docs/spec/decision.md section 8.
 """
@@ -15,18 +15,19 @@ from comity.protocol.decision_inputs.governance_index import REVOKING_KINDS
 from comity.protocol.serialization.verified import AnyRecord
 
 WAITING_PER_MEMBER_MAX: Final = 1_024
-"""The most revocations of each member that wait because their subject is not held.
+"""The maximum number of revocations per member that can wait for the record that they revoke to arrive.
 
-If there are more, the member's oldest one is forgotten. It is acknowledged when the node starts again."""
+Above this limit, the member's oldest revocation is dropped from the queue. It is acknowledged when the node restarts.
+"""
 _Signer: TypeAlias = tuple[str, bytes]
-"""A member and the id of one of its keys."""
+"""A member's name and the ID of one of its keys."""
 
 
 class AcknowledgmentIndex:
-    """The acknowledgements that one member holds, and the records that it has to acknowledge itself."""
+    """An index of who has acknowledged each revocation or suspension, and a queue of those left to acknowledge."""
 
     def __init__(self) -> None:
-        # A member may acknowledge any subject, so a subject must take little memory here.
+        # A member may acknowledge any subject, so each subject must use little memory here.
         self._signers_by_subject: dict[bytes, tuple[_Signer, ...]] = {}
         self._signers: dict[_Signer, _Signer] = {}
         self._pending: dict[bytes, None] = {}
@@ -34,7 +35,7 @@ class AcknowledgmentIndex:
         self._waiting_by_member: dict[str, dict[tuple[bytes, bytes], None]] = {}
 
     def add(self, record: AnyRecord) -> None:
-        """Index a held record. Revocations that waited for it become new again."""
+        """Index `record`, and requeue any revocations or suspensions that were waiting for it to arrive."""
         if isinstance(record.body, Acknowledgement):
             signer = (record.member, record.header.key)
             signer = self._signers.setdefault(signer, signer)
@@ -49,32 +50,38 @@ class AcknowledgmentIndex:
             self._pending[waiting] = None
 
     def get_acknowledging_keys(self, adverse: bytes, member: str) -> frozenset[bytes]:
-        """The keys with which a member acknowledged an adverse record."""
+        """Return the IDs of the keys with which `member` acknowledged the revocation or suspension `adverse`."""
         return frozenset(key for name, key in self._signers_by_subject.get(adverse, ()) if name == member)
 
     @property
     def has_pending(self) -> bool:
-        """Whether `drain_pending` would return records."""
+        """Whether any revocations or suspensions are queued to be considered for acknowledgment."""
         return bool(self._pending)
 
     def add_pending(self, adverse: bytes) -> None:
-        """Let `drain_pending` return a stored record that may still wait for its subject."""
+        """Queue a stored revocation or suspension for acknowledgment, because it may still be waiting for its subject."""
         self._pending[adverse] = None
 
     def discard_pending(self, records: Iterable[AnyRecord]) -> None:
-        """Leave records out of `drain_pending`: an earlier process has acknowledged them, or had no reason to."""
+        """Remove `records` from the acknowledgment queue, because an earlier node process already handled them.
+
+        That process either acknowledged them or had no reason to.
+        """
         for record in records:
             self._pending.pop(record.id, None)
 
     def drain_pending(self) -> tuple[bytes, ...]:
-        """Ids of revocations and suspensions that arrived since the last call, or whose subject arrived since then."""
+        """Return the IDs of the revocations and suspensions that are queued for acknowledgment, and clear the queue.
+
+        These are the records that arrived since the last call, or whose subject has arrived since then.
+        """
         new, self._pending = tuple(self._pending), {}
         return new
 
     def defer_until_subject_arrives(self, subject: bytes, adverse: AnyRecord) -> None:
-        """Let `drain_pending` return an adverse record again when its subject is held.
+        """Requeue the revocation or suspension `adverse` for acknowledgment when the record `subject` arrives.
 
-        If a member has too many records waiting, its own oldest one is forgotten. Other members lose nothing.
+        If a member has too many records waiting, its own oldest record is dropped, so other members aren't affected.
         """
         self._waiting.setdefault(subject, {})[adverse.id] = adverse.member
         queue = self._waiting_by_member.setdefault(adverse.member, {})

@@ -1,8 +1,8 @@
-"""Acknowledges the revocations and suspensions that this node holds, and says when a quorum has done so.
+"""Acknowledges the revocations and suspensions that this node receives, and reports when a quorum has done so.
 
-A revocation is effective once a quorum q of the n members has acknowledged it. At most n - q members have then not
-acknowledged it, and at most f of the others lie. Together these are fewer than q. So a permit that rests on the revoked
-record gets no quorum any more.
+A revocation is effective once a quorum q of the n members has acknowledged it. At that point, at most n - q members
+haven't acknowledged it, and at most f of the others are dishonest. Together they are fewer than q, so a permit that
+depends on the revoked record can no longer reach a quorum.
 
 Spec: docs/spec/decision.md section 8.
 """
@@ -25,7 +25,7 @@ from comity.protocol.serialization.verified import AnyRecord
 
 @dataclass(frozen=True, slots=True)
 class AcknowledgmentStatus:
-    """The members that have acknowledged a revocation or suspension.
+    """Which members have acknowledged a revocation or suspension, and which haven't.
 
     Attributes:
         acknowledged: the members of the newest epoch whose nodes have all acknowledged it, sorted.
@@ -44,10 +44,11 @@ class AcknowledgmentStatus:
 def acknowledge_revocations(
     record_set: RecordSet, identity: SigningIdentity, now: int
 ) -> tuple[SignedRecord, ...]:
-    """Acknowledge, with this node's key, the new revocations and suspensions of records that are held.
+    """Sign acknowledgments, with this node's key, for new revocations and suspensions of records that it has.
 
-    New are those that arrived since the last call, or whose subject did. Call it when they are on disk.
-    Only a record whose author may take its subject back is acknowledged, even if it is a suspension that has ended.
+    A record is new if it or its subject arrived since the last call. Call this function after the records have been
+    written to disk. A record is acknowledged only if its author may revoke its subject. Suspensions are acknowledged
+    even if they have expired.
     """
     to_acknowledge: list[bytes] = []
     for adverse_id in record_set.acknowledgments.drain_pending():
@@ -72,11 +73,13 @@ def _get_acknowledging_keys(record_set: RecordSet, adverse: bytes, member: str) 
 
 
 def _revokes_known_record(record_set: RecordSet, record: AnyRecord) -> bool:
-    """Whether a record takes back one of its subjects that is held. If a subject is not held, the record waits for it.
+    """Check whether `record` validly revokes or suspends a record that this node has.
 
-    A record has no effect if votes skip it because there are too many about its subject.
-    Its signer must be of the subject's member: the organization, the subject's signer (any node for a voucher or an
-    offer), or a key above that signer. A suspension counts also after its end.
+    If a subject hasn't arrived, `record` is queued to wait for it. The record has no effect if votes skip it because
+    its subject has too many adverse records. A suspension counts even after it has expired.
+
+    The signer must belong to the subject's member, and must be the organization, the subject's signer (any node, for a
+    voucher or an offer), or a key above that signer in its credential chain.
     """
     for subject in record.header.subject:
         target = record_set.get(subject)
@@ -91,10 +94,10 @@ def _revokes_known_record(record_set: RecordSet, record: AnyRecord) -> bool:
 
 
 def get_acknowledgment_status(record_set: RecordSet, adverse: bytes, now: int) -> AcknowledgmentStatus:
-    """The members that have acknowledged a revocation or suspension, by the records that this node holds.
+    """Return which members have acknowledged a revocation or suspension, according to this node's records.
 
-    A member has acknowledged it when each of its nodes has, because each node may cast the member's vote. The newest
-    certificate in force of each node counts.
+    A member has acknowledged it once all of its nodes have, because any of them may cast the member's vote. Each node
+    is identified by its newest valid certificate.
     """
     nodes = get_node_certificates_by_member(record_set, now)
     epoch = record_set.epoch

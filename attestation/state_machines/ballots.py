@@ -1,8 +1,8 @@
-"""Counts prepares and commits in the ballots on the next epoch, and says when a member may sign either.
+"""Counts the prepare and commit votes in ballots on the next epoch, and decides when a member may sign them.
 
-In a ballot, a member first *prepares* an epoch. When a quorum has prepared it, the member *commits* it. A quorum of
-commits in one ballot chooses the epoch. The rule never lets two epochs be chosen, in whatever order messages arrive and
-whichever are lost, as long as at most `faults` members break it.
+In a ballot, a member first *prepares* an epoch. When a quorum has prepared that epoch, the member *commits* it. A
+quorum of commits in one ballot chooses the epoch. As long as at most `faults` members break these rules, two different
+epochs can never be chosen, regardless of which messages are reordered or lost.
 
 Spec: docs/spec/epochs.md section 6.
 """
@@ -21,18 +21,18 @@ from comity.protocol.serialization.verified import AnyRecord, has_body_type
 
 
 class BallotChoice(NamedTuple):
-    """An epoch in a ballot."""
+    """A ballot number and the ID of the epoch that is proposed in that ballot."""
 
     ballot: int
     epoch: bytes
 
 
 class MemberBallotState(NamedTuple):
-    """The last statements of one member.
+    """One member's progress in the ballots on the next epoch.
 
     Attributes:
-        last: the highest ballot in which it prepared or committed an epoch; -1 if there is none.
-        lock: the choice that it committed last.
+        last: the highest ballot in which the member prepared or committed an epoch, or -1 if there is none.
+        lock: the ballot and epoch of the member's latest commit.
     """
 
     last: int = -1
@@ -42,10 +42,13 @@ class MemberBallotState(NamedTuple):
 def may_prepare(
     member_state: MemberBallotState, choice: BallotChoice, prepared: AbstractSet[BallotChoice]
 ) -> bool:
-    """Whether a member may prepare an epoch in a ballot. `prepared` has the choices that a quorum has prepared.
+    """Check whether a member may sign a `prepare` vote for the ballot and epoch in `choice`.
 
-    The ballot must be after the member's last one. After a commit, the member prepares only the same epoch, or an
-    epoch that a quorum has prepared in a ballot between the two.
+    The ballot must be later than the member's last ballot. After a commit, the member may prepare only the same epoch,
+    or an epoch that a quorum prepared in a ballot between that commit and this ballot.
+
+    Args:
+        prepared: the choices that a quorum has prepared.
     """
     if choice.ballot <= member_state.last:
         return False
@@ -60,13 +63,19 @@ def may_prepare(
 def may_commit(
     member_state: MemberBallotState, choice: BallotChoice, prepared: AbstractSet[BallotChoice]
 ) -> bool:
-    """Whether a member may commit an epoch in a ballot: a quorum has prepared it, and the member is not further on."""
+    """Check whether a member may sign a `commit` vote for the ballot and epoch in `choice`.
+
+    A quorum must have prepared the choice, and the member must not have committed in this ballot or voted in a later
+    one.
+    """
     is_committed = member_state.lock is not None and member_state.lock.ballot == choice.ballot
     return choice in prepared and choice.ballot >= member_state.last and not is_committed
 
 
 class BallotTracker:
-    """The statements of one epoch's members in the ballots on the next one. The order of arrival does not matter.
+    """The prepare and commit votes that an epoch's members have cast in the ballots on the next epoch.
+
+    The order in which votes arrive doesn't matter.
 
     Attributes:
         prepared: the choices that a quorum has prepared.
@@ -85,10 +94,11 @@ class BallotTracker:
             self.add(record)
 
     def add(self, record: AnyRecord) -> None:
-        """Take a verified `prepare` or `commit`. Others, and those by keys without a say in this epoch, are ignored.
+        """Count a verified `prepare` or `commit` record, ignoring other records and keys that can't vote in this epoch.
 
-        A key has a say if the epoch lists it for ballots, or its organization has certified it since it was listed.
-        Distinct members count towards a quorum. A commit locks its member to the highest choice that it has committed.
+        A key can vote if the epoch lists it for ballots, or if its organization has certified it since the ballot key
+        was listed. Only distinct members count toward a quorum. A commit locks its member to the highest choice that
+        the member has committed.
         """
         if not (has_body_type(record, Prepare) or has_body_type(record, Commit)):
             return
@@ -96,7 +106,7 @@ class BallotTracker:
         if body.previous != self.epoch.id:
             return
         if record.header.subject != (body.epoch,):
-            # `select_quorum_commits` would not count it.
+            # `select_quorum_commits` wouldn't count this record.
             return
         if not self.epoch.is_valid_ballot_statement(record):
             return
@@ -122,13 +132,13 @@ class BallotTracker:
         self._member_states[record.member] = MemberBallotState(max(before.last, body.ballot), lock)
 
     def get_leader(self, ballot: int) -> str:
-        """The member that opens a ballot: it prepares first, and the others follow."""
+        """Return the member that opens `ballot`. It prepares first, and the other members follow."""
         return self._members[ballot % len(self._members)]
 
     def list_opened_ballots(self, until: int) -> list[BallotChoice]:
-        """For each member, the last ballot up to `until` that it has opened, and with which epoch. The newest first.
+        """Return each member's latest opened ballot up to `until`, with its proposed epoch, newest first.
 
-        One for each member: so a member that opens many ballots hides none of another.
+        There is one entry per member, so a member that opens many ballots can't hide another member's ballot.
         """
         choices: list[BallotChoice] = []
         for opened in self._opened.values():
@@ -137,10 +147,11 @@ class BallotTracker:
         return sorted(choices, reverse=True)
 
     def compute_backoff_exponent(self, member: str) -> int:
-        """How often a member has to double the pause between the ballots that it opens.
+        """Return how many times `member` must double the pause between the ballots that it opens.
 
-        It does so for each ballot since a quorum last took part, because the others may be away. Every third of
-        the earlier ballots counts, too, because messages may take longer than a ballot.
+        The pause doubles for each ballot that the member has opened since a quorum last took part, because the others
+        may be offline. Every third earlier ballot also counts, because messages may take longer than one ballot to
+        arrive.
         """
         last_ballots = sorted((self.get_member_state(voter).last for voter in self._members), reverse=True)
         opened = self._opened.get(member, [])
@@ -148,7 +159,10 @@ class BallotTracker:
         return len(opened) - answered + answered // 3
 
     def is_commit_in_progress(self, epochs: Container[bytes]) -> bool:
-        """Whether a quorum has prepared one of these epochs, and all may still commit it: nobody has gone further."""
+        """Check whether a quorum has prepared one of `epochs`, and no member has moved on to a later ballot.
+
+        In that case, all members can still commit the prepared epoch.
+        """
         last = max((member_state.last for member_state in self._member_states.values()), default=-1)
         return any(choice.ballot >= last and choice.epoch in epochs for choice in self.prepared)
 
@@ -156,6 +170,6 @@ class BallotTracker:
         return self._member_states.get(member, MemberBallotState())
 
     def get_quorum_commits(self, epoch: bytes) -> tuple[SignedRecord, ...]:
-        """The commits of the ballots in which a quorum has committed an epoch; empty if there is none."""
+        """Return the commit records from the ballots in which a quorum committed `epoch`, or an empty tuple if none."""
         chosen_in = sorted(choice for choice in self._committed if choice.epoch == epoch)
         return tuple(commit for choice in chosen_in for commit in self._commits[choice].values())

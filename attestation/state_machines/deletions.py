@@ -1,6 +1,7 @@
-"""The record by which a writer says that it has deleted the files of a version, or has looked and found none.
+"""Deletion records, in which a writer states that it deleted a version's files, or searched and found none.
 
-It is adverse by its outcome, so every member pulls it. Its subject is not the version, so no judgement reads it.
+A deletion record has an adverse outcome, so every member pulls it. Its subject isn't the version itself, so it doesn't
+affect the evaluation of any vote request.
 
 Spec: docs/spec/lineage.md section 5.1.
 """
@@ -18,7 +19,7 @@ from comity.protocol.serialization.verified import VerifiedRecord, filter_by_bod
 
 DELETED: Final = "deleted"
 EXCHANGE, STORE = "exchange", "store"
-"""The places: the copies for partners, and the writer's own files."""
+"""The locations of a version's files: the copies for partners, and the writer's own store."""
 
 
 def compute_deletion_subject(version: bytes) -> bytes:
@@ -28,7 +29,7 @@ def compute_deletion_subject(version: bytes) -> bytes:
 def sign_deletion_record(
     identity: SigningIdentity, version: bytes, location: str, files: int, at: int
 ) -> SignedRecord:
-    """Sign that some files of a version were deleted in a place, and that none was left there."""
+    """Sign a record stating that `files` files of a version were deleted from `location`, and that none remain."""
     body = Observation(
         NO_SALT, DELETED, parameters={"files": files, "place": location, "version": version.hex()}
     )
@@ -40,7 +41,10 @@ def sign_deletion_record(
 def list_deletion_records(
     record_set: RecordSet, version: bytes, writer: str, location: str
 ) -> list[VerifiedRecord[Observation]]:
-    """The deletions of a version in a place. Only the node of its writer can have seen them."""
+    """Return the records stating that a version's files were deleted from `location`.
+
+    Only records from the writer's node are included, because only that node can have observed the deletion.
+    """
     observations = filter_by_body_type(
         Observation, record_set.list_adverse_records({compute_deletion_subject(version)})
     )

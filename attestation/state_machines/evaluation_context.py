@@ -1,4 +1,4 @@
-"""Builds the case to judge for an ask: adds the held adverse records, rivals and authorities."""
+"""Builds the evaluation context for a vote request from locally known adverse, conflicting, and authority records."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ def build_evaluation_context(
     vote_request: VerifiedRecord[VoteRequest],
     dependency_records: dict[bytes, AnyRecord],
 ) -> EvaluationContext:
-    """An ask with the held records that may count against it: adverse or conflicting records, newer owner policies."""
+    """Build the context for evaluating a vote request, including the known records that may count against it.
+
+    Those are adverse records such as revocations, conflicting records, and newer owner policies.
+    """
     authorities = collect_authority_ids(intent, vote_request, dependency_records, record_set.get)
     voucher_epochs = (
         voucher.body.statement.epoch for voucher in filter_by_body_type(Voucher, dependency_records.values())
@@ -56,7 +59,7 @@ def collect_authority_ids(
     dependency_records: dict[bytes, AnyRecord],
     find: Callable[[bytes], AnyRecord | None],
 ) -> set[bytes]:
-    """The certificates and credentials over the keys of a case's records, and those behind its inputs."""
+    """Return the IDs of the certificates and credentials that authorize a vote request's records and its inputs."""
     ids = {
         record.authority
         for record in (intent, vote_request, *dependency_records.values())
@@ -68,9 +71,9 @@ def collect_authority_ids(
 def find_adverse_records(
     subject_ids: Iterable[bytes], record_set: RecordSet
 ) -> tuple[dict[bytes, AnyRecord], dict[bytes, AnyRecord]]:
-    """The adverse records against some records, and the credentials above the authors of reports, both by id.
+    """Return the adverse records against `subject_ids`, and the credentials of the reports' authors, both by ID.
 
-    Revocations and suspensions of these reports and credentials are among the adverse records.
+    The adverse records include any revocations and suspensions of those reports and credentials.
     """
     adverse = record_set.list_adverse_records(subject_ids)
     links = collect_reporter_credentials(adverse, record_set.get)

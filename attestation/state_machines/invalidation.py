@@ -1,8 +1,8 @@
-"""Decides whether a wrong version is rolled back or quarantined, and which versions made from it are marked.
+"""Decides whether an invalidated version is rolled back or quarantined, and which derived versions are tainted.
 
-This machine does no IO, like the other machines. The same records count against a version as against an input
-(`comity.attestation.evaluation.adverse`), so a node acts only on records that voters would weigh, too. The order in
-which records arrive does not matter: the consequences follow from the records that are held.
+Like the other state machines, this module does no I/O. The same records count against a version as against an input
+(`comity.attestation.evaluation.adverse`), so a node acts only on records that voters would also consider. The
+consequences follow from the set of known records, regardless of the order in which they arrived.
 
 Spec: docs/spec/lineage.md section 5.
 """
@@ -42,18 +42,19 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, fi
 VersionRecord: TypeAlias = VerifiedRecord[MaterializationRecord]
 
 VERIFICATION_FAILED: Final = "verification_failed"
-"""The code of the finding on which a writer takes back its own version."""
+"""The cause code that makes a writer roll back or quarantine its own version."""
 ROLLBACK_DEPTH_MAX: Final = 64
-"""The most versions that one slot goes back. Each of them was promoted and then found wrong."""
+"""The maximum number of versions that a rollback goes back through. Each of them was committed and then invalidated."""
 TAINT_RECORDS_MAX: Final = 8
-"""The most marks that a node writes for one version.
+"""The maximum number of taint records that a node writes for one version.
 
-A member may report an input and withdraw the report again and again. Without this limit, others would have to write as
-many records for each version that was made from the input."""
+A member can repeatedly report an input and withdraw the report. Without this limit, other members would have to write
+as many records for every version that is derived from the input.
+"""
 
 
 class VersionValidity(enum.IntEnum):
-    """The state of a version, as it bears on the versions that were made from it. The worst input counts."""
+    """The validity of a version, as it affects derived versions. The worst value among the inputs applies."""
 
     SOUND = 0
     WRONG = 1
@@ -62,11 +63,11 @@ class VersionValidity(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class VersionFindings:
-    """The findings against one version, weighed as this node would weigh them as a voter.
+    """The problems reported for one version, evaluated as this node would evaluate them when voting.
 
     Attributes:
-        codes: the codes of the findings against the version, and the reason if it was struck.
-        marked: an input of the version was found wrong.
+        codes: the cause codes that count against the version, and the reason if an adverse record disqualified it.
+        tainted: whether one of the version's inputs was invalidated.
     """
 
     codes: frozenset[str] = frozenset()
@@ -76,7 +77,10 @@ class VersionFindings:
 def get_version_findings(
     record_set: RecordSet, materialization: VersionRecord, now: int
 ) -> VersionFindings | None:
-    """The findings that count against a version now; None until the epoch's taxonomy and policies have arrived."""
+    """Return the problems that currently count against a version.
+
+    Return `None` until the epoch's taxonomy and policies have arrived.
+    """
     effects = compute_version_adverse_effects(record_set, materialization, now)
     if effects is None:
         return None
@@ -87,7 +91,7 @@ def get_version_findings(
 
 
 def is_version_out_of_date(record_set: RecordSet, version: bytes, now: int) -> bool:
-    """Whether a withdrawal has reached a version."""
+    """Check whether a person's withdrawal of consent has made a version out of date."""
     is_reported = any(
         is_out_of_date_report(adverse.body) for adverse in record_set.list_adverse_records({version})
     )
@@ -99,9 +103,10 @@ def is_version_out_of_date(record_set: RecordSet, version: bytes, now: int) -> b
 def compute_version_adverse_effects(
     record_set: RecordSet, version: VersionRecord, now: int
 ) -> AdverseEffects | None:
-    """The adverse records that count against a version now; None if they cannot be weighed yet.
+    """Return the current effects of adverse records, such as failed checks, on a version.
 
-    The intent is not needed. It may have been pruned while a result in another coalition descends from the version.
+    Return `None` if the epoch's taxonomy and policies haven't arrived yet. The version's intent isn't needed, because
+    it may have been pruned while a result in another coalition is still derived from the version.
     """
     governance = record_set.get_governance()
     if governance is None:
@@ -112,11 +117,11 @@ def compute_version_adverse_effects(
     return evaluate_adverse_records(adverse, version, None, {version.id: version}, {}, reporting_rights, now)
 
 
-# The newest version that stands
+# The latest version that wasn't rolled back
 
 
 def get_retraction_outcomes(record_set: RecordSet, materialization: AnyRecord) -> frozenset[str]:
-    """The outcomes with which a writer has taken its version back: `rolled_back` or `quarantined`. Otherwise empty."""
+    """Return the outcomes with which the writer retracted its version: `rolled_back`, `quarantined`, or none."""
     adverse = record_set.list_adverse_records({materialization.id})
     own = (
         record
@@ -127,11 +132,12 @@ def get_retraction_outcomes(record_set: RecordSet, materialization: AnyRecord) -
 
 
 def resolve_head_version(record_set: RecordSet, newest: bytes) -> bytes | None:
-    """The version that counts as a slot's newest, given the promoted version of the highest generation.
+    """Return the ID of a partition's effective latest version, taking rollbacks into account.
 
-    If `newest` was rolled back, this is the last earlier version that was not taken back, or None if none is held.
+    `newest` is the committed version with the highest generation. If it was rolled back, the result is the latest
+    earlier version that was neither rolled back nor quarantined, or `None` if no such version is known.
     """
-    # Most versions have no adverse records, and need not be read for this: an asset may have thousands of slots.
+    # Most versions have no adverse records, so avoid loading them. An asset may have thousands of partitions.
     version = (
         record_set.get(newest, MaterializationRecord) if record_set.list_adverse_records({newest}) else None
     )
@@ -153,9 +159,10 @@ def _find_rollback_target(record_set: RecordSet, version: VersionRecord) -> Vers
 
 
 def iter_previous_versions(record_set: RecordSet, version: VersionRecord) -> Iterator[VersionRecord]:
-    """The earlier versions of the same realm that a version replaced, the newest first, if they are held.
+    """Yield the known earlier versions that `version` replaced in the same environment, newest first.
 
-    A chain by an older node may lead through previews. These are skipped, because production never replaces a preview.
+    A chain that an older node wrote may pass through preview versions. Those are skipped, because production never
+    replaces a preview.
     """
     realm = version.header.realm
     for _ in range(ROLLBACK_DEPTH_MAX):
@@ -167,7 +174,7 @@ def iter_previous_versions(record_set: RecordSet, version: VersionRecord) -> Ite
             yield version
 
 
-# Rollbacks, quarantines and marks
+# Rollbacks, quarantines, and taint records
 
 
 def retract_failed_version(
@@ -179,18 +186,21 @@ def retract_failed_version(
     is_newest: bool,
     passes_access_check: Callable[[VersionRecord], bool],
 ) -> SignedRecord | None:
-    """Take back this organization's own version if a verification that counts has failed.
+    """Roll back or quarantine this organization's own version if a valid verification of it has failed.
 
-    The newest version of a slot is rolled back if the work is reversible, and an earlier version is cleared and has no
-    more than the permit of this one allows. Otherwise the version is quarantined.
-    The only candidate is the last earlier version of the same realm that was not taken back. There is no rollback in
-    the realms `APART`, or if this version was restricted by a list: the list may have grown since the earlier one.
+    A partition's latest version is rolled back if the step is reversible, and an earlier version passes the node's
+    access check and contains no more than this version's permit allows. Otherwise the version is quarantined.
+
+    The only rollback candidate is the latest earlier version in the same environment that wasn't itself retracted.
+    There is no rollback in the environments in `ISOLATED_ENVIRONMENTS`, or if this version was restricted by a filter
+    list, because the list may have grown since the earlier version.
 
     Args:
-        is_newest: whether the version counts as the newest of its slot.
-        is_cleared: whether the node clears an earlier version for a rollback.
+        is_newest: whether the version is the effective latest version of its partition.
+        passes_access_check: a predicate for whether the node allows rolling back to an earlier version.
 
-    Returns the record that takes the version back; None if there is nothing to take back.
+    Returns:
+        The signed record that retracts the version, or `None` if there is nothing to retract.
     """
     if (
         materialization.member != identity.member
@@ -225,17 +235,19 @@ def retract_failed_version(
             governance=header.governance,
         )
     except DecodeError:
-        # The header is full of the owners' obligations, and the version's id does not fit. The failed verification
-        # blocks the version anyway.
+        # The owners' obligations fill the header, so the version's ID doesn't fit. The failed verification blocks the
+        # version anyway.
         return None
 
 
 def _can_roll_back(
     record_set: RecordSet, version: VersionRecord, passes_access_check: Callable[[VersionRecord], bool]
 ) -> bool:
-    """Whether the work is reversible by its intent, and an earlier version is cleared and keeps to the newer permit.
+    """Check whether `version` can be rolled back to an earlier version.
 
-    Versions in one of the realms `APART` replace no earlier version.
+    The intent must declare the step reversible, and the earlier version must pass the access check and satisfy the
+    newer permit. Versions in the environments in `ISOLATED_ENVIRONMENTS` replace no earlier version, so they can't be
+    rolled back.
     """
     permitted = find_permitted_partition(version.body, record_set.get)
     if version.header.realm in ISOLATED_ENVIRONMENTS or permitted is None or not permitted.group.reversible:
@@ -250,7 +262,7 @@ def _can_roll_back(
 
 
 def _satisfies_later_permit(earlier: VersionRecord, later: VersionRecord, withheld: set[str]) -> bool:
-    """Whether an earlier version keeps to the permit of a later one. Policy may have become stricter between them."""
+    """Check whether an earlier version complies with a later version's permit, which may have a stricter policy."""
     earlier_restrictions = (
         earlier.header.governance.restrictions if earlier.header.governance is not None else ()
     )
@@ -266,11 +278,11 @@ def _satisfies_later_permit(earlier: VersionRecord, later: VersionRecord, withhe
 
 
 def is_as_strict(obligation: Obligation, other: Obligation) -> bool:
-    """Whether an obligation leaves out all that another one leaves out. A larger number leaves out more."""
+    """Check whether `obligation` withholds at least as much as `other`. Larger numeric parameters withhold more."""
     if obligation.code != other.code or obligation.parameters.keys() != other.parameters.keys():
         return False
     if obligation.code in VALUE_OBLIGATIONS:
-        # An earlier version may have rows of people who are in the list by now.
+        # An earlier version may contain rows of people who have since been added to the list.
         return obligation == other and obligation.code not in LIST_FILTERS
     pairs = ((obligation.parameters[name], value) for name, value in other.parameters.items())
     return all(a >= b if isinstance(a, int) and isinstance(b, int) else a == b for a, b in pairs)
@@ -285,21 +297,22 @@ def update_taint_records(
     *,
     knows_origins: bool = True,
 ) -> tuple[SignedRecord, ...]:
-    """Mark a version because of its inputs, or take this node's marks back.
+    """Sign records that mark a version as tainted by its inputs, or that revoke this node's earlier taint records.
 
-    An organization marks versions that it made or owns in part.
+    An organization does this for versions that it wrote or partly owns.
 
-    - If an input was found wrong and no member's mark counts yet, the node writes a mark.
-    - If an input is out of date and the version is not yet, the node writes a mark with that cause.
-    - If every input is held, the node takes back those of its marks whose cause has ended. After `TAINT_RECORDS_MAX` marks the
-      last mark stays.
+    - If an input was invalidated and no member's taint record applies yet, the node writes one.
+    - If an input is out of date and the version isn't yet, the node writes a taint record with that cause.
+    - If all inputs are known, the node revokes its taint records whose cause no longer applies. After
+      `TAINT_RECORDS_MAX` records, the last one is permanent.
 
-    An input is wrong if a finding or a mark counts against it, and out of date if a withdrawal has reached it. The
-    worst input or origin decides; out of date is worse than wrong.
+    An input counts as invalidated if a reported problem or a taint record applies to it, and as out of date if a
+    withdrawal of consent affects it. The worst input or origin decides, and out of date is worse than invalidated.
 
     Args:
-        origins: the origins of the crossings into the version, with what the writer knows of the data behind them.
-        knows_origins: whether the writer holds all versions behind the crossings.
+        origins: the origins of the version's cross-coalition inputs, each with the validity of its data as known to the
+            writer.
+        knows_origins: whether the writer has all the versions behind those cross-coalition inputs.
     """
     state = materialization.header.governance
     if materialization.header.outcome != "promoted" or state is None:
@@ -330,7 +343,7 @@ def update_taint_records(
         and worst not in map(_get_taint_cause, active)
         and (findings := get_version_findings(record_set, materialization, now)) is not None
     ):
-        # Without a number, the mark could be the same record as one that was taken back in the same second.
+        # Without a sequence number, this record could be identical to one that was revoked in the same second.
         cause: dict[str, Parameter] = (
             {"cause": OUT_OF_DATE, "number": len(taint_records)}
             if worst is VersionValidity.OUT_OF_DATE
@@ -350,7 +363,10 @@ def update_taint_records(
 
 
 def infer_input_validity(record_set: RecordSet, version: VersionRecord, now: int) -> VersionValidity:
-    """The worst state of a version's inputs, by the marks that count against it. The inputs need not be held."""
+    """Return the worst validity of a version's inputs, as shown by the taint records that apply to the version.
+
+    The inputs' own records don't have to be available.
+    """
     effects, inputs = (
         compute_version_adverse_effects(record_set, version, now),
         set(map(shorten_record_id, version.body.inputs)),
@@ -379,8 +395,11 @@ def get_version_validity(record_set: RecordSet, version: bytes, now: int) -> Ver
 
 
 def is_invalidated_or_tainted(record_set: RecordSet, version: bytes, now: int) -> bool:
-    """Whether a finding or a mark counts against a version now. Versions made from it are then to be marked."""
-    # Most inputs have no adverse records, and need not be read again for this.
+    """Check whether a reported problem or a taint record currently applies to a version.
+
+    If so, the versions that are derived from it must be marked as tainted.
+    """
+    # Most inputs have no adverse records, so avoid loading them again.
     if not record_set.list_adverse_records({version}):
         return False
     record = record_set.get(version, MaterializationRecord)
@@ -393,7 +412,7 @@ def is_invalidated_or_tainted(record_set: RecordSet, version: bytes, now: int) -
 def _list_own_taint_records(
     record_set: RecordSet, identity: SigningIdentity, version: bytes
 ) -> list[VerifiedRecord[Observation]]:
-    """The marks of a version that this node signed, including marks that it has taken back."""
+    """Return the taint records that this node signed for a version, including those that it has revoked."""
     observations = filter_by_body_type(Observation, record_set.list_adverse_records({version}))
     return [
         r for r in observations if r.header.key == identity.signer.key_id and r.body.claim == ANCESTOR_FAILED

@@ -1,10 +1,10 @@
-"""Keeps the drafts of the next epoch, reads their expiry and declines, and picks this member's vote in a ballot.
+"""Tracks drafts of the next epoch, their expiry and declines, and chooses this member's vote in each ballot.
 
-A machine without IO. It has no state of its own beside the drafts: what is due follows from the records that are held
-and from the time. So a restart changes nothing.
+This state machine does no I/O and has no state other than the drafts. What it must sign follows from the known records
+and the time, so a restart changes nothing.
 
-Time is divided into ballots of `BALLOT_S` seconds since the epoch began. Clocks only decide who opens a ballot when. No
-clock can make two epochs win (`ballots`).
+Time since the start of the epoch is divided into ballots of `BALLOT_S` seconds. Clocks only determine who opens a
+ballot and when. No clock error can cause two epochs to be chosen (see `attestation/state_machines/ballots.py`).
 
 Spec: docs/spec/epochs.md section 6.
 """
@@ -31,13 +31,15 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import VerifiedRecord
 
 BALLOT_S: Final = 5
-"""Seconds of one ballot: the members exchange two records each, and their clocks may differ by as much."""
+"""The length of one ballot in seconds. Each member sends two records in that time, and clocks may differ by as much."""
 DRAFTS_PER_MEMBER_MAX: Final = 8
-"""Drafts of one author. Beyond this, the oldest is dropped."""
+"""The maximum number of drafts per author. Above this limit, the oldest draft is dropped."""
 DRAFT_BYTES_PER_MEMBER_MAX: Final = 262_144
-"""Bytes of these drafts. Those of 13 members fit into one page of governance records."""
+"""The maximum total size of one author's drafts. The drafts of 13 members fit in one page of governance records."""
 BACKOFF_EXPONENT_MAX: Final = 6
-"""A member opens half as many ballots after each pause (`BallotTracker.compute_backoff_exponent`), and at last every 64th of its own."""
+"""Each backoff step (`BallotTracker.compute_backoff_exponent`) halves how many ballots a member opens, down to every
+64th of its turns.
+"""
 PROPOSED: Final = "epoch_proposed"
 DECLINED: Final = "epoch_declined"
 WITHDRAWN: Final = "epoch_withdrawn"
@@ -47,7 +49,7 @@ REASON: Final = "reason"
 
 @dataclass(frozen=True, slots=True)
 class EpochDraft:
-    """An epoch that could follow the newest one. It `is_signed` when it has all required signatures."""
+    """A candidate for the next epoch. `is_signed` is true once it has all required signatures."""
 
     verified: VerifiedRecord[Epoch]
     is_signed: bool
@@ -63,13 +65,13 @@ class EpochDraft:
 
 @dataclass(frozen=True, slots=True)
 class ProposalComments:
-    """The comments on a draft, which the members' nodes have signed.
+    """The status of a draft epoch, according to the comments that the members' nodes have signed about it.
 
-    They help people, and let a ballot begin or not. No epoch is valid or invalid because of them.
+    The comments inform people and determine whether a ballot starts. They never make an epoch valid or invalid.
 
     Attributes:
-        until: the time at which the proposal ends, in whole seconds since 1970.
-        reason: why its author proposes it, or has withdrawn it, as a code.
+        until: the time at which the proposal expires, in whole seconds since 1970.
+        reason: the code for why the author proposed the draft or withdrew it.
         declined: the members that declined, each with its reason.
     """
 
@@ -80,7 +82,10 @@ class ProposalComments:
 
 
 def read_proposal(record_set: RecordSet, draft: VerifiedRecord[Epoch]) -> ProposalComments:
-    """The comments on a draft. Only its author can withdraw it, and say until when it is proposed."""
+    """Return the status of a draft epoch, based on the comments about it.
+
+    Only the draft's author can withdraw the proposal or set its expiry.
+    """
     latest_expiry = draft.body.started + SIGNING_S_MAX
     until, reason, withdrawn = 0, "", False
     declined: dict[str, str] = {}
@@ -103,12 +108,12 @@ def read_proposal(record_set: RecordSet, draft: VerifiedRecord[Epoch]) -> Propos
 
 
 class EpochDrafts:
-    """The drafts of the next epoch, and the ballots on them.
+    """The drafts of the next epoch, and this node's participation in the ballots on them.
 
     Args:
-        author: the node's key. The node takes part in ballots if the epoch names this key, or the key that this one
-            has replaced.
-        earlier: earlier keys of the node, in case the epoch names one of them.
+        identity: the node's signing identity. The node takes part in ballots if the epoch lists its key, or the key
+            that its key replaced.
+        earlier: the node's earlier keys, in case the epoch lists one of them.
     """
 
     def __init__(self, author: SigningIdentity, holdings: RecordSet, earlier: Iterable[Signer] = ()) -> None:
@@ -119,7 +124,7 @@ class EpochDrafts:
 
     @property
     def drafts(self) -> tuple[EpochDraft, ...]:
-        """The drafts of the epoch after the newest one, with the signatures that have arrived, by their ids."""
+        """The drafts of the newest epoch's successor, with the signatures received so far, sorted by ID."""
         newest = self._record_set.newest_epoch
         stale_ids = [i for i, draft in self._drafts.items() if draft.verified.body.previous != newest.id]
         for draft in stale_ids:
@@ -127,13 +132,14 @@ class EpochDrafts:
         return tuple(self._drafts[i] for i in sorted(self._drafts))
 
     def add_draft(self, record: SignedRecord) -> bool:
-        """Take a draft, or more signatures for one. Returns whether anything was new.
+        """Add a draft epoch, or more signatures for a known draft, and return whether anything was new.
 
-        Needless signatures are dropped. If the author has too many drafts that lack signatures, the oldest are dropped,
-        which may be this one.
+        Unnecessary signatures are dropped. If the author has too many incompletely signed drafts, the oldest are
+        dropped, which may include this draft.
 
         Raises:
-            VerificationError, DecodeError: the record could not follow the newest epoch, or no member has drafted it.
+            `VerificationError`, `DecodeError`: if the record can't follow the newest epoch, or its author isn't a
+                member.
         """
         newest, known = self._record_set.newest_epoch, self._drafts.get(record.id)
         keys = {signature.key for signature in record.signatures}
@@ -157,7 +163,7 @@ class EpochDrafts:
         return True
 
     def _evict_old_drafts(self, member: str) -> None:
-        """Drop the oldest drafts of a member that has too many, but none that could be in a ballot."""
+        """Drop a member's oldest drafts if it has too many, except for fully signed drafts, which may be in a ballot."""
         own = [draft for draft in self.drafts if draft.verified.member == member and not draft.is_signed]
         size = 0
         for index, draft in enumerate(sorted(own, key=_get_draft_sort_key, reverse=True)):
@@ -166,7 +172,7 @@ class EpochDrafts:
                 del self._drafts[draft.verified.id]
 
     def _list_fully_signed(self) -> list[EpochDraft]:
-        """The drafts of the next epoch that have all required signatures, the oldest first."""
+        """Return the drafts of the next epoch that have all required signatures, oldest first."""
         newest = self._record_set.newest_epoch.id
         signed = (draft for draft in self._drafts.values() if draft.is_signed)
         return sorted(
@@ -174,7 +180,7 @@ class EpochDrafts:
         )
 
     def find_chosen_epoch(self) -> SignedRecord | None:
-        """A draft that is the next epoch, by its signatures and the ballots that are held."""
+        """Return the draft that has become the next epoch through its signatures and any ballots, or `None`."""
         newest, ballots = self._record_set.newest_epoch, self._record_set.ballots
         for draft in self._list_fully_signed():
             if not newest.has_ballots or ballots.get_quorum_commits(draft.verified.id):
@@ -182,13 +188,15 @@ class EpochDrafts:
         return None
 
     def sign_next_ballot_vote(self, now: int) -> SignedRecord | None:
-        """The `commit` that this organization may sign now, else its `prepare` in the newest open ballot, else None.
+        """Sign and return the ballot vote that this organization should cast now, or `None` if there is none.
 
-        Store it durably before it is sent, and ask again.
-        Only fully signed drafts that begin by `now + ASK_AHEAD_S` count. A commit needs a quorum's prepares, and no own
-        statement in a later ballot. A prepare needs a ballot after the member's last. After a commit, another draft is
-        prepared only if a quorum has prepared it in a ballot in between. A withdrawn or expired proposal is prepared
-        only if a quorum has prepared it.
+        A `commit` takes priority over a `prepare` in the newest open ballot. Store the record durably before sending
+        it, and then call this method again.
+
+        Only fully signed drafts that start by `now` plus `VOTE_REQUEST_AHEAD_S` are considered. A commit requires
+        prepares from a quorum, and no vote from this member in a later ballot. A prepare requires a ballot after the
+        member's last one. After a commit, a different draft is prepared only if a quorum prepared it in an intervening
+        ballot. A withdrawn or expired proposal is prepared only if a quorum has already prepared it.
         """
         epoch, ballots = self._record_set.epoch, self._record_set.ballots
         ready = {
@@ -216,7 +224,8 @@ class EpochDrafts:
             and (preferred := self._choose_preferred_draft(ready, now)) is not None
         ):
             open_now.append(BallotChoice(current, preferred))
-        # An old ballot is as good as a new one: a member that was away completes it, and nobody has to open another.
+        # An old ballot is as good as a new one. A member that was offline can complete it, so nobody has to open
+        # another.
         for choice in sorted(open_now, reverse=True):
             draft = ready.get(choice.epoch)
             if draft is None or not may_prepare(member_state, choice, prepared):
@@ -226,11 +235,11 @@ class EpochDrafts:
         return None
 
     def _find_ballot_signer(self) -> tuple[Signer, bytes] | None:
-        """The key with which this node takes part in ballots, and the certificate to bring; None if it takes no part.
+        """Return the key that this node uses in ballots and the certificate to attach, or `None` if it doesn't vote.
 
-        An organization has one voice. If the key that the epoch lists is gone, the node that had it goes on with its
-        new key, and the organization's other nodes stay silent.
-        An organization key of this epoch must have certified the new key, not before the old key was listed.
+        An organization has one vote. If the key that the epoch lists is gone, the node that had it continues with its
+        new key, and the organization's other nodes don't vote. An organization key of this epoch must have certified
+        the new key, no earlier than when the old key was listed.
         """
         epoch, member = self._record_set.epoch, self._identity.member
         listed = epoch.get_ballot_key_id(member)
@@ -251,22 +260,23 @@ class EpochDrafts:
         return signer, own.record.to_bytes()
 
     def get_next_ballot_time(self, now: int) -> float | None:
-        """When the next ballot begins, if this organization may have something to say in it."""
+        """Return when the next ballot starts, or `None` if this organization has nothing to vote on."""
         if not self._list_fully_signed() or not self._record_set.epoch.has_ballots:
             return None
         return float(self._record_set.epoch.body.started + (self._compute_clock_ballot(now) + 1) * BALLOT_S)
 
     def update_certificate(self, identity: SigningIdentity) -> None:
-        """Go on with the same key, under a new certificate."""
+        """Switch to the certificate of `identity`, while continuing to sign with the same key."""
         self._certificate = identity.authority
 
     def get_voting_resume_time(self, now: int) -> int | None:
-        """When this organization can take part in ballots again; None if it can now.
+        """Return when this organization can vote in ballots again, or `None` if it can vote now.
 
-        If the clock was ahead, it has taken part in a ballot that is still to come. It says nothing in those before.
+        If its clock was ahead, the organization may have voted in a future ballot, and it can't vote in any earlier
+        ballot.
         """
         last = self._record_set.ballots.get_member_state(self._identity.member).last
-        # Members take part up to one ballot after the current one.
+        # Members vote up to one ballot ahead of the current ballot.
         ballots_ahead = last - 1 - self._compute_current_ballot(now)
         return self._record_set.epoch.body.started + (last - 1) * BALLOT_S if ballots_ahead > 0 else None
 
@@ -274,10 +284,10 @@ class EpochDrafts:
         return (now - self._record_set.epoch.body.started) // BALLOT_S
 
     def _compute_current_ballot(self, now: int) -> int:
-        """The present ballot: that of the clock, or a later one if too few members can still speak in it.
+        """Return the current ballot number by the clock, or a later number if too few members can still vote in it.
 
-        Clocks may have been ahead during a ballot. Their members say nothing in those before, and without them the
-        others may be no quorum. So all go on after the ballot that a quorum has not passed yet.
+        Members whose clocks were ahead can't vote in ballots before their last one, and the others may not form a
+        quorum without them. In that case, everyone continues after the lowest ballot that a quorum hasn't passed yet.
         """
         ballots, by_clock = self._record_set.ballots, self._compute_clock_ballot(now)
         last_ballots = sorted(ballots.get_member_state(member).last for member in ballots.epoch.members)
@@ -285,22 +295,22 @@ class EpochDrafts:
         return by_clock if reached <= by_clock + 1 else reached + 1 + by_clock % len(last_ballots)
 
     def _should_open_ballot(self, ballot: int, now: int) -> bool:
-        """Whether this organization opens a ballot. The more of its ballots were in vain, the fewer it opens."""
+        """Check whether this organization should open `ballot`, backing off as more of its ballots fail."""
         ballots, member = self._record_set.ballots, self._identity.member
         pause = 1 << min(ballots.compute_backoff_exponent(member), BACKOFF_EXPONENT_MAX)
         is_turn = ballot // len(ballots.epoch.members) % pause == 0
-        # Ballots beyond the clock do not become more with time, so nobody has to pause.
+        # Ballot numbers that are ahead of the clock don't grow over time, so no backoff is needed for them.
         return ballots.get_leader(ballot) == member and (is_turn or ballot > self._compute_clock_ballot(now))
 
     def _choose_preferred_draft(self, ready: Mapping[bytes, EpochDraft], now: int) -> bytes | None:
-        """The draft to open a ballot with: the one that a quorum prepared last, else the oldest."""
+        """Return the ID of the draft to open a ballot with: the last that a quorum prepared, or the oldest active one."""
         prepared = max((c for c in self._record_set.ballots.prepared if c.epoch in ready), default=None)
         if prepared is not None:
             return prepared.epoch
         return next((i for i, draft in ready.items() if self._is_proposal_active(draft, now)), None)
 
     def _is_proposal_active(self, draft: EpochDraft, now: int) -> bool:
-        """Whether a draft may still be chosen: its author has not withdrawn it, and its time is not over."""
+        """Check whether a draft epoch can still be chosen, because it is neither withdrawn nor expired."""
         proposal = read_proposal(self._record_set, draft.verified)
         return not proposal.withdrawn and now < proposal.until
 

@@ -1,4 +1,4 @@
-"""Selects the node certificates that are in force, have ended, or belong to former members; never revoked ones."""
+"""Selects node certificates that are valid, expired, or from former members, always excluding revoked ones."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 
 def list_valid_certificates(record_set: RecordSet, now: int) -> list[VerifiedRecord[NodeCertificate]]:
-    """The certificates of members' nodes that are in force at `now` and not taken back, the newest first.
+    """Return the members' node certificates that are valid at `now` and not revoked or suspended, newest first.
 
-    Only the organization's own key can take its certificate back. Records by other members or by the organization's
-    agents disconnect no node.
+    Only the organization's own key can revoke its certificate. Records from other members, or from the organization's
+    agents, can't disconnect a node.
 
-    If an organization has given up a key, certificates by the old key count until it has certified a node with its
-    current key. Other members learn of the new certificate over the old connections.
+    If an organization has replaced its key, certificates signed with the old key stay valid until it certifies a node
+    with its current key. This lets other members receive the new certificate over existing connections.
     """
     certificates = record_set.list_by_type(NodeCertificate)
     members_on_current_key = {
@@ -34,9 +34,10 @@ def list_valid_certificates(record_set: RecordSet, now: int) -> list[VerifiedRec
 
 
 def list_expired_certificates(record_set: RecordSet, now: int) -> list[VerifiedRecord[NodeCertificate]]:
-    """The newest certificate of each node of the members that have none in force, if it has ended and nothing else.
+    """Return the expired node certificates of the members that have no valid certificate.
 
-    The organization may have signed a new one that has not arrived here. If so, only its own node can bring it.
+    Only each node's newest certificate is included, and only if expiry is its sole problem. The organization may have
+    signed a new certificate that hasn't arrived yet, in which case only its own node can deliver it.
     """
     members_with_valid_nodes = {record.member for record in list_valid_certificates(record_set, now)}
     newest: dict[str, VerifiedRecord[NodeCertificate]] = {}
@@ -51,10 +52,10 @@ def list_expired_certificates(record_set: RecordSet, now: int) -> list[VerifiedR
 
 
 def list_former_member_certificates(record_set: RecordSet, now: int) -> list[VerifiedRecord[NodeCertificate]]:
-    """The newest certificate of each node of the organizations that have left the coalition, also after its end.
+    """Return the newest certificate, even if expired, of each node whose organization has left the coalition.
 
-    Such a node may have been away when the others changed the coalition. It learns from them that it has left. Nobody
-    could bring them a new certificate.
+    Such a node may have been offline when the others changed the coalition, and has to learn from them that it has
+    left. It has no way to deliver a new certificate to them.
     """
     newest: dict[str, VerifiedRecord[NodeCertificate]] = {}
     for record in sorted(record_set.list_by_type(NodeCertificate), key=_get_signing_order):
@@ -73,14 +74,14 @@ def _is_revoked_or_suspended(certificate: AnyRecord, record_set: RecordSet, now:
 
 
 def is_signed_by_current_key(certificate: AnyRecord, record_set: RecordSet) -> bool:
-    """Whether the newest epoch gives the organization the key that signed a certificate."""
+    """Check whether `certificate` was signed with a key that the current epoch lists for its organization."""
     return certificate.root_key in record_set.epoch.get_organization_key_ids(certificate.member)
 
 
 def get_node_certificates_by_member(
     record_set: RecordSet, now: int
 ) -> dict[str, dict[str, VerifiedRecord[NodeCertificate]]]:
-    """The newest certificate in force of each node, by member and by the name of the node."""
+    """Return each node's newest valid certificate, keyed by member and then by node name."""
     nodes: dict[str, dict[str, VerifiedRecord[NodeCertificate]]] = {}
     for record in list_valid_certificates(record_set, now):
         nodes.setdefault(record.member, {}).setdefault(record.body.node, record)

@@ -1,4 +1,4 @@
-"""Finds the terms, offers and questions of pooled queries in a coalition's records, and says if they have ended.
+"""Looks up the table definitions (terms), offers, and queries of pooled queries, and checks if they are active.
 
 Spec: docs/spec/pooling.md.
 """
@@ -31,13 +31,13 @@ def get_current_pool_tables(record_set: RecordSet) -> dict[str, TableTerms]:
 
 
 def find_terms_by_digest(record_set: RecordSet, digest: bytes) -> TableTerms | None:
-    """The terms with a digest, in force or not."""
+    """Return the pooled table definition with `digest` from any policy, current or not, or `None` if not found."""
     tables = (terms for policy in record_set.list_by_type(Policy) for terms in policy.body.tables)
     return next((terms for terms in tables if compute_terms_digest(terms) == digest), None)
 
 
 def get_latest_offers(record_set: RecordSet, table: str) -> dict[str, OfferRecord]:
-    """By member: its newest offer of a table that it has not withdrawn. The offer may have ended."""
+    """Return each member's newest offer of `table` that it hasn't withdrawn, even if that offer has expired."""
     offers = (offer for offer in record_set.list_by_type(Offer) if offer.body.table == table)
     newest: dict[str, OfferRecord] = {}
     for offer in sorted(offers, key=lambda offer: (offer.header.at, offer.id)):
@@ -59,7 +59,7 @@ def _describe_kind(record: OfferRecord | QuestionRecord) -> str:
 
 
 def explain_why_inactive(record_set: RecordSet, record: OfferRecord | QuestionRecord, t: int) -> str:
-    """Why an offer or a question is not in force at t; empty if it is."""
+    """Return why an offer or a pooled query is no longer valid at time `t`, or an empty string if it is valid."""
     terms = get_current_pool_tables(record_set).get(record.body.table)
     if terms is None or compute_terms_digest(terms) != record.body.terms:
         return (
@@ -74,7 +74,10 @@ def explain_why_inactive(record_set: RecordSet, record: OfferRecord | QuestionRe
 def find_originating_query(
     record_set: RecordSet, materialization: VerifiedRecord[MaterializationRecord]
 ) -> QuestionRecord | None:
-    """The question of an answer, or of pooled figures. Only the question's coalition has it."""
+    """Return the pooled query that produced a site response or a combined result, or `None` if it isn't known.
+
+    Only the coalition in which the query was sent has its record.
+    """
     intent = record_set.get(materialization.body.intent, Intent)
     return record_set.get(intent.body.code.digest, PooledQuery) if intent is not None else None
 
@@ -82,7 +85,7 @@ def find_originating_query(
 def find_originating_offer(
     record_set: RecordSet, version: VerifiedRecord[MaterializationRecord]
 ) -> OfferRecord | None:
-    """The offer under which an answer was made; None for any other version."""
+    """Return the offer under which a site's response to a pooled query was written, or `None` for other versions."""
     intent = (
         record_set.get(version.body.intent, Intent) if is_site_response_asset(version.body.asset) else None
     )
@@ -90,7 +93,10 @@ def find_originating_offer(
 
 
 def list_required_approvals(record_set: RecordSet, offer: OfferRecord | None) -> tuple[str, ...]:
-    """The classes of authority that approve each answer under an offer: that of the terms, and the site's own."""
+    """Return the authority classes that must approve each site response under `offer`.
+
+    These are the class in the table definition and the class that the site itself requires.
+    """
     if offer is None:
         return ()
     terms = find_terms_by_digest(record_set, offer.body.terms)

@@ -1,4 +1,4 @@
-"""The records of decisions that a member keeps in memory: those in use, up to a number of bytes."""
+"""A size-limited, in-memory cache of the execution log records that a member has used recently."""
 
 from __future__ import annotations
 
@@ -8,17 +8,19 @@ from typing import Any, Final
 from comity.protocol.serialization.verified import AnyRecord
 
 RECENT_BYTES_MAX: Final = 24 * 1_048_576
-"""Bytes of the signed records, some 26,000 records. Their objects take about five times as much memory.
+"""The maximum total size of the signed records, about 26,000 records. Their Python objects use about five times as much
+memory.
 
-The lineage of an asset from 10,000 partitions has up to 18 MiB, so its records are loaded only once."""
+The lineage of an asset that is derived from 10,000 partitions takes up to 18 MiB, so its records are loaded only once.
+"""
 
 
 class RecentRecords(OrderedDict[bytes, AnyRecord]):
-    """Verified records by id, the oldest first.
+    """A cache of verified records by ID, ordered from oldest to newest.
 
     Attributes:
-        size: the bytes of all headers and bodies.
-        used: the ids of the records that were held or read since the last call of `evict_unused`.
+        size: the total size of all headers and bodies, in bytes.
+        used: the IDs of the records that were added or read since the last call to `evict_unused`.
     """
 
     def __init__(self) -> None:
@@ -38,11 +40,11 @@ class RecentRecords(OrderedDict[bytes, AnyRecord]):
         self.size += _get_record_size(record)
 
     def evict_oldest(self) -> AnyRecord | None:
-        """Remove the oldest record if there are too many bytes. Returns the record."""
+        """Remove and return the oldest record if the cache exceeds its size limit, or else return `None`."""
         return self._remove(next(iter(self))) if self.size > RECENT_BYTES_MAX else None
 
     def evict_unused(self) -> list[AnyRecord]:
-        """Remove the records that were not used since the last call. Returns them."""
+        """Remove and return the records that haven't been used since the last call."""
         unused, self.used = [i for i in self if i not in self.used], set()
         return [self._remove(record_id) for record_id in unused]
 

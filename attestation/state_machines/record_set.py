@@ -1,8 +1,10 @@
-"""Admits, parks or rejects a member's records, indexes them, and keeps the epochs and policies in force.
+"""Admits, parks, or rejects a member's records, indexes them, and tracks the current epoch and policies.
 
-Records are verified on the way in, and found again by id, subject and name.
-The order of arrival does not matter. If the authority of a record has not arrived yet, the record is parked, up to a
-limit. It is looked at again when the authority arrives. A record that does not verify is rejected with the reason.
+Records are verified when they arrive, and can be looked up by ID, subject, and name.
+
+The order of arrival doesn't matter. If the certificate or credential that authorizes a record hasn't arrived yet, the
+record is parked, up to a limit, and is retried when that authority arrives. A record that fails verification is
+rejected with the reason.
 """
 
 from __future__ import annotations
@@ -65,26 +67,33 @@ from comity.protocol.serialization.verified import (
 
 _LAZY_KINDS: Final = list_kinds_with_trait("read_later")
 LOADED_PERMITS_MAX: Final = 1_024
-"""Permits whose records were read from the store. That is more than the permits that are in use at one time."""
+"""How many permits are remembered as having had their records loaded from the store. This exceeds the number in use at
+any one time.
+"""
 CACHED_SLOTS_MAX: Final = 16_384
-"""Slots whose actuations are remembered. For other slots the store is read again."""
+"""How many version slots have their materialization record IDs cached. Other slots are read from the store again."""
 SLOT_RIVALS_MAX: Final = ADVERSE_PER_VOTE_MAX + 1
-"""Actuations of one slot that are remembered, the first by id. A vote could not name more of them."""
+"""How many materialization records are remembered per slot, lowest IDs first. A vote couldn't list more than this."""
 FUTURE_EPOCHS_MAX: Final = 16
-"""Epochs that all members have signed and that have not begun. This organization has signed each of them, too."""
+"""The maximum number of fully signed epochs that haven't started yet. This organization has signed each of them too."""
 TRACKED_ROUNDS_MAX: Final = 65_536
-"""Asks and votes that are remembered, to notice a second one for the same intent and t."""
+"""How many vote requests and votes are remembered in order to detect a second one for the same intent and time."""
 COMMENTS_PER_MEMBER_MAX: Final = 16
-"""Comments of one member on one record that are read. A member proposes, declines or withdraws an epoch once."""
+"""How many comments are read per member and record. A member proposes, declines, or withdraws an epoch only once."""
 INDEXED_VOUCHERS_MAX: Final = 1_024
-"""Vouchers of one member that are looked at: those that end last. A carrier joins small ones, so it has far fewer."""
+"""How many vouchers are indexed per member, latest expiry first. A carrier consolidates small vouchers, so it has far
+fewer.
+"""
 CONTRADICTIONS_MAX: Final = 4
-"""Contradictions of one member that wait for a proof. They are enough to expose a member that has more of them."""
+"""How many contradictions per member can be queued for a proof. This is enough to expose a member that has more."""
 
 
 @dataclass(frozen=True, slots=True)
 class AdmissionResult:
-    """The result of offering records: each new record was admitted, parked or rejected."""
+    """The result of submitting records to a `RecordSet`: each new record was admitted, parked, or rejected.
+
+    A parked record is waiting for the certificate or credential that authorizes its signer.
+    """
 
     admitted: tuple[AnyRecord, ...]
     parked: tuple[SignedRecord, ...]
@@ -92,7 +101,7 @@ class AdmissionResult:
 
 
 class VoucherEntry(NamedTuple):
-    """A voucher in the index of its member. The order of the fields is the order of that index."""
+    """An entry in the index of a member's vouchers. The field order determines how the index is sorted."""
 
     not_after: int
     onward_crossings: int
@@ -100,26 +109,26 @@ class VoucherEntry(NamedTuple):
 
 
 def validate_policy_rules(record: AnyRecord) -> None:
-    """Reject a policy whose rules do not compile, like any other malformed record.
+    """Check that the rules in a policy record compile, so that it can be rejected like any malformed record if not.
 
     Raises:
-        DecodeError: naming line and column.
+        `DecodeError`: if the rules don't compile. The message gives the line and column.
     """
     if isinstance(record.body, Policy | OwnerPolicy) and record.body.rules:
         compile_rules(record.body.rules)
 
 
 class RecordSet:
-    """The records that one member holds in one coalition.
+    """The verified records that one member has in one coalition, with indexes for looking them up.
 
     Args:
-        engines: the engines that this member can judge by, by their ids.
-        load: finds a record that is stored but not in memory, by its id.
-        load_about: finds stored records of the execution log that name a subject.
-        load_slot: finds stored promoted actuations of a slot.
-        load_launches: finds stored intents under a launch ticket, one for each of the first runs.
-        examines: whether rules are compiled, and contradictions looked for, when records arrive. A reader of a bundle
-            does both later, for the records that it keeps.
+        engines: the evaluation engines that this member supports, by ID.
+        load: a function that loads a stored record that isn't in memory, by ID.
+        load_about: a function that loads the stored execution log records that refer to a subject.
+        load_slot: a function that loads the stored, committed materialization records of a version slot.
+        load_launches: a function that loads the stored intents under a launch ticket, one for each of the first runs.
+        validates: whether to compile rules and detect contradictions as records arrive. A bundle reader does both
+            later, for the records that it retains.
     """
 
     def __init__(
@@ -142,7 +151,7 @@ class RecordSet:
         self._epochs: list[EpochState] = []
         self._future_epochs: list[EpochState] = []
         self.domains: set[str] = set()
-        """The domains in which members write or have written assets, with those of former members."""
+        """The domains in which current and former members write or have written assets."""
         self._ballots: BallotTracker | None = None
         self._comment_ids: dict[tuple[bytes, str], list[bytes]] = {}
         self._cached_engine: tuple[int, tuple[bytes, Edition]] | None = None
@@ -155,14 +164,16 @@ class RecordSet:
         self._rounds: OrderedDict[bytes, bytes] = OrderedDict()
         self._contradictions: dict[str, list[tuple[bytes, bytes]]] = {}
         self.vouchers: dict[str, list[VoucherEntry]] = {}
-        """The vouchers of each member, in ascending order."""
+        """Each member's vouchers, in ascending order."""
         self.launches = TicketRunIndex(load_launches)
         self.accusations = AccusationIndex()
         self.acknowledgments = AcknowledgmentIndex()
         self.is_set_aside: Callable[[bytes], bool] = lambda _: False
-        """Whether this member does not rely on one of its own credentials for now. It changes no judgement."""
+        """A predicate for whether this member temporarily avoids relying on one of its own credentials. It doesn't
+        affect evaluations.
+        """
         self.local_member = ""
-        """The member whose node holds the records, if a node does."""
+        """The member whose node owns this record set, or an empty string if no node does."""
         self._new_records = NewRecordIndex()
         self._governance: Governance | None = None
 
@@ -171,17 +182,19 @@ class RecordSet:
     def adopt_epoch(
         self, record: SignedRecord, now: int | None = None, commits: Iterable[SignedRecord] = ()
     ) -> EpochState:
-        """Verify the next epoch, or first a genesis, and add it to the chain. A known epoch is only returned.
+        """Verify the next epoch (or the genesis epoch, at first), add it to the chain, and return its state.
+
+        An epoch that is already in the chain is returned unchanged.
 
         Args:
-            commits: commits of a ballot, beside those that are held.
-            now: this node's clock, in whole seconds. An epoch that begins later than `VOTE_REQUEST_AHEAD_S` from now is kept,
-                and comes into force with `begin`. If `now` is None, the time is ignored, for example to read old
-                records.
+            commits: ballot commits to consider in addition to those already in this record set.
+            now: this node's clock, in whole seconds. An epoch that starts more than `VOTE_REQUEST_AHEAD_S` from now is
+                stored, and takes effect through `activate_due_epochs`. If `now` is `None`, the start time is ignored,
+                for example to read old records.
 
         Raises:
-            VerificationError, DecodeError: the record is not the next epoch, lacks a required signature or the commits
-                that chose it, or `FUTURE_EPOCHS_MAX` epochs already wait to begin.
+            `VerificationError`, `DecodeError`: if the record isn't the next epoch, if it lacks a required signature or
+                the commits that chose it, or if `FUTURE_EPOCHS_MAX` epochs are already waiting to start.
         """
         chain, number = self.chain, record.header.number
         if number < len(chain) and chain[number].id == record.id:
@@ -199,7 +212,7 @@ class RecordSet:
                 "cannot accept this epoch, because too many earlier epochs have not started yet",
                 record.id,
             )
-        # Records of new members verify from now on. The epoch in force decides which records count.
+        # Records from new members verify from this point on. The current epoch still determines which records count.
         self.directory.add_member_keys(state.body.members, state.body.ballot_keys)
         (self._future_epochs if is_early or self._future_epochs else self._epochs).append(state)
         self.domains.update(domain for member in state.members.values() for domain in member.namespaces)
@@ -210,11 +223,11 @@ class RecordSet:
         return state
 
     def has_epoch(self, record_id: bytes) -> bool:
-        """Whether an epoch is in the chain, including epochs that have not begun."""
+        """Check whether the chain contains an epoch, including epochs that haven't started."""
         return any(state.id == record_id for state in self.chain)
 
     def activate_due_epochs(self, now: int) -> tuple[EpochState, ...]:
-        """Put the epochs in force whose time has come. Returns them."""
+        """Activate the epochs whose start time has been reached, and return them."""
         due = [state for state in self._future_epochs if state.body.started <= now + VOTE_REQUEST_AHEAD_S]
         if due:
             self._epochs += due
@@ -224,7 +237,7 @@ class RecordSet:
 
     @property
     def next_activation_time(self) -> int | None:
-        """The time from which `begin` puts another epoch in force; None if no epoch waits."""
+        """The time from which `activate_due_epochs` will activate another epoch, or `None` if no epoch is waiting."""
         return self._future_epochs[0].body.started - VOTE_REQUEST_AHEAD_S if self._future_epochs else None
 
     @property
@@ -235,12 +248,12 @@ class RecordSet:
 
     @property
     def newest_epoch(self) -> EpochState:
-        """The last epoch of the chain, whether or not it has begun."""
+        """The last epoch in the chain, whether or not it has started."""
         return self.ballots.epoch
 
     @property
     def ballots(self) -> BallotTracker:
-        """The ballots on the epoch after the newest one."""
+        """The ballots on the successor of the newest epoch."""
         if self._ballots is None:
             raise LocalProtocolError("no epoch has been loaded yet")
         return self._ballots
@@ -251,7 +264,7 @@ class RecordSet:
 
     @property
     def chain(self) -> tuple[EpochState, ...]:
-        """All epochs, including those that have not begun."""
+        """All epochs in order, including those that haven't started."""
         return (*self._epochs, *self._future_epochs)
 
     def list_epoch_records(self) -> tuple[SignedRecord, ...]:
@@ -259,7 +272,7 @@ class RecordSet:
 
     @property
     def engine(self) -> bytes:
-        """The engine that judges now."""
+        """The ID of the engine that evaluates vote requests in the current epoch."""
         return self._select_engine()[0]
 
     @property
@@ -267,16 +280,19 @@ class RecordSet:
         return self._select_engine()[1]
 
     def _select_engine(self) -> tuple[bytes, Edition]:
-        """The engine for the epoch in force, and its edition. Every record that arrives asks for it."""
+        """Return the ID and protocol edition of the current epoch's evaluation engine.
+
+        The result is cached, because it is needed for every incoming record.
+        """
         epoch = self.epoch
         if self._cached_engine is None or self._cached_engine[0] != epoch.number:
             self._cached_engine = (epoch.number, select_engine(epoch.body.engines, self.engines))
         return self._cached_engine[1]
 
     def get_governance(self) -> Governance | None:
-        """The governance in force, compiled; None until the taxonomy and the policies of the epoch have arrived.
+        """Return the current epoch with its taxonomy and compiled policies, or `None` until those have arrived.
 
-        A former member still gets epochs, and no policies. It keeps the last governance that it holds.
+        A former member still receives epochs but no policies, so it uses the latest epoch whose policies it has.
         """
         if self._governance is None and self._epochs:
             epochs = reversed(self._epochs) if self._is_former_member() else [self.epoch]
@@ -289,13 +305,16 @@ class RecordSet:
         return any(self.local_member in epoch.members for epoch in self._epochs)
 
     def with_governance(self, governance: Governance) -> RecordSet:
-        """The same holdings, as if another governance were in force. They are for dry runs: do not add to them."""
+        """Return a shallow copy of this record set in which `governance` is in effect.
+
+        The copy is only for dry runs, so don't add records to it.
+        """
         dry_run_copy = copy(self)
-        dry_run_copy._governance = governance  # noqa: SLF001  # an object of this class
+        dry_run_copy._governance = governance  # noqa: SLF001  # an instance of this class
         return dry_run_copy
 
     def list_missing_governance_digests(self) -> tuple[bytes, ...]:
-        """Digests of the taxonomy and the policies that the epoch names and that are not held."""
+        """Return the digests of the current epoch's taxonomy and policies that haven't arrived yet."""
         if not self._epochs:
             return ()
         return tuple(
@@ -307,10 +326,11 @@ class RecordSet:
     def compile_governance(
         self, epoch: EpochState, engine_and_edition: tuple[bytes, Edition] | None = None
     ) -> Governance | None:
-        """An epoch with its taxonomy and compiled policies; None if one of them is not held or does not compile.
+        """Return `epoch` with its taxonomy and compiled policies, or `None` if any is missing or fails to compile.
 
         Args:
-            judged_by: the engine and its edition. By default, the engine with which this member judges in that epoch.
+            engine_and_edition: the evaluation engine and its protocol edition. The default is the engine that this
+                member uses in that epoch.
         """
         body = epoch.body
         taxonomy = self._find_body(Taxonomy, body.taxonomy)
@@ -327,15 +347,15 @@ class RecordSet:
                     CompiledPolicy(digest, policy, compile_rules(policy.rules), edition, epoch.coalition)
                 )
             except DecodeError:
-                # The policy arrived before the epoch that names it, so its rules were not compiled then. It binds
-                # nobody.
+                # The policy arrived before the epoch that lists it, so its rules weren't compiled on arrival. It isn't
+                # binding on anyone.
                 return None
-        # A voter knows its own epoch and the earlier ones. Anyone who judges again later must not use later epochs.
+        # A voter knows only its own epoch and earlier epochs, so a later reevaluation must not use later epochs either.
         known_epochs = {state.id: state for state in self._epochs[: epoch.number + 1]}
         return Governance(epoch, MappingProxyType(known_epochs), taxonomy, tuple(bundles), engine, edition)
 
     def get_rule_descriptions(self, epoch: bytes) -> dict[str, str]:
-        """The sentences that the held policies of an epoch give their rules. No rule is compiled for that."""
+        """Return the human-readable description of each rule in an epoch's available policies, without compiling them."""
         state = self.epochs.get(epoch)
         if state is None:
             return {}
@@ -343,14 +363,14 @@ class RecordSet:
         return {rule: text for policy in filter(None, policies) for rule, text in policy.sentences.items()}
 
     def list_governing_records(self, epoch: Epoch) -> list[SignedRecord]:
-        """The records of the taxonomy and the policies of an epoch. Records that are not held are left out."""
+        """Return the records of an epoch's taxonomy and policies, omitting any that haven't arrived."""
         records = (
             self.find_by_body_digest(kind, digest) for kind, digest in epoch.list_taxonomy_and_policies()
         )
         return [verified.record for verified in records if verified is not None]
 
     def find_by_body_digest(self, kind: str, digest: bytes) -> AnyRecord | None:
-        """The record of a taxonomy or policy with this body. If there are several, the one with the smallest id."""
+        """Return the taxonomy or policy record whose body has `digest`, choosing the smallest ID if several match."""
         return self.get(self._by_body.get((kind, digest)))
 
     def _find_body(self, body_type: type[B], digest: bytes) -> B | None:
@@ -367,16 +387,17 @@ class RecordSet:
         already_validated: bool = False,
         verified_before: bool = False,
     ) -> AdmissionResult:
-        """Verify and hold records, and then the parked records that waited for them.
+        """Verify and add `records`, and then any parked records that were waiting for them.
 
-        A record is parked until its authority arrives: the certificate or credential for its key. Epochs, records of
-        other coalitions and records that fail a check are returned as rejected. Records in memory are skipped.
+        A record is parked until its authority (the certificate or credential for its key) arrives. Epochs, records from
+        other coalitions, and records that fail a check are returned as rejected. Records that are already in memory are
+        skipped.
 
         Args:
-            source: the sender of the records. If a source has too many parked records, its oldest are dropped.
-            examined: skip the checks that the epoch's engines can read a record, and that binding rules compile.
-                An earlier process has made them. They are also skipped for records that this call unparks.
-            verified_before: skip the checks of signatures, names and proofs, except for unparked records.
+            source: the sender of the records. If a sender has too many parked records, its oldest are dropped.
+            already_validated: skip checking that the epoch's engines can read a record and that binding rules compile,
+                because an earlier process did so. The checks are also skipped for records that this call unparks.
+            verified_before: skip checking signatures, names, and proofs, except for unparked records.
         """
         admitted: list[AnyRecord] = []
         parked: list[SignedRecord] = []
@@ -415,7 +436,10 @@ class RecordSet:
         return AdmissionResult(tuple(admitted), still_parked, tuple(rejected))
 
     def _find_missing_authority(self, record: SignedRecord) -> bytes | None:
-        """The id of an authority that a record has to wait for, or None. Stored authorities are read first."""
+        """Return the ID of a certificate or credential that `record` must wait for, or `None` if none is missing.
+
+        Authorities that are stored but not yet in memory are loaded first.
+        """
         authority = self.directory.find_missing_authority(record)
         while authority is not None and authority in self.state.unread:
             # Reading the authority admits it, which adds its key to the directory.
@@ -424,9 +448,10 @@ class RecordSet:
         return authority
 
     def register_stored_headers(self, headers: Iterable[tuple[bytes, bytes]]) -> None:
-        """Take note of stored governance records that this member has held before, by their ids and headers.
+        """Register previously admitted governance records from the store, given as (ID, header) pairs.
 
-        Most of them are read when a query needs them. Kinds of which there are few are read now.
+        Most of the records are loaded lazily, when a query needs them. Kinds that have few records are loaded
+        immediately.
         """
         unread = self.state.unread
         briefs = {record_id: decode_header_summary(header) for record_id, header in headers}
@@ -450,14 +475,15 @@ class RecordSet:
         )
 
     def add_verified(self, verified: AnyRecord) -> None:
-        """Hold a record of the execution log that was verified under this directory already."""
+        """Add an execution log record that was already verified against this record set's key directory."""
         if self.peek(verified.id) is None:
             self._index_record(verified)
 
     def _must_compile_rules(self, record: AnyRecord) -> bool:
-        """Whether the rules of a record have to compile now: the rules of owners, and of policies that an epoch names.
+        """Check whether the rules in `record` must compile before the record is admitted.
 
-        Any member can publish a policy. It binds nobody, and is not compiled, until an epoch names it.
+        This applies to owners' rules and to policies that an epoch lists. Any member can publish a policy, but it isn't
+        binding, and isn't compiled, until an epoch lists it.
         """
         if not self._validates:
             return False
@@ -467,10 +493,11 @@ class RecordSet:
         return any(digest in state.body.policies for state in self.chain)
 
     def _require_readable(self, record: AnyRecord) -> None:
-        """Reject a record that members with an older edition refuse. Otherwise it would bind these members, too.
+        """Reject a record that members on an older protocol edition would reject, so that it can't bind them too.
 
         Raises:
-            DecodeError: the record is larger than the epoch's engines can read, or has a rule that they do not know.
+            `DecodeError`: if the record exceeds the limits of the epoch's engines, or has a rule that they don't
+                support.
         """
         size = len(record.record.body_bytes or b"")
         overrun = find_limit_violation(record.body, self.edition, size) if self._validates else None
@@ -495,7 +522,7 @@ class RecordSet:
         return None
 
     def list_missing_authorities(self) -> tuple[bytes, ...]:
-        """Ids of the authorities that parked records wait for."""
+        """Return the IDs of the certificates and credentials that parked records are waiting for."""
         return self._parking.list_missing_authorities()
 
     def _index_record(self, verified: AnyRecord) -> None:
@@ -507,7 +534,7 @@ class RecordSet:
             for subject in header.subject:
                 self._ids_by_subject.setdefault(subject, set()).add(verified.id)
             if self._load is not None:
-                # Old records may leave memory only if they can be loaded again.
+                # Old records may be evicted from memory only if they can be loaded again.
                 while (oldest := self._execution.evict_oldest()) is not None:
                     self._remove_from_indexes(oldest)
         if self._validates:
@@ -530,12 +557,12 @@ class RecordSet:
             self._governance = None
 
     def evict_unused(self) -> None:
-        """Remove the decisions' records that were not used since the last call. The store still has them."""
+        """Evict the execution log records that haven't been used since the last call. They remain in the store."""
         for record in self._execution.evict_unused():
             self._remove_from_indexes(record)
 
     def _remove_from_indexes(self, record: AnyRecord) -> None:
-        """Remove a record from the indexes. The next query about its subjects or its slot reads the store again."""
+        """Remove `record` from the indexes, so that the next query about its subjects or slot reads the store again."""
         slot = get_version_slot(record)
         if slot is not None:
             self._slots.pop(slot, None)
@@ -547,14 +574,14 @@ class RecordSet:
                 self._ids_by_subject.pop(subject, None)
 
     def _index_and_find_contradictions(self, verified: AnyRecord) -> None:
-        """Index a record, and note its contradictions for a later proof of misbehaviour. The record stays held.
+        """Index a record, and queue any contradiction that it reveals for a later proof of misbehavior.
 
-        A key may sign one ask and one vote per intent and t (a round), and a member may promote one version per
-        generation of a partition (a slot).
+        A key may sign one vote request and one vote per intent and time (a round), and a member may commit one version
+        per generation of a partition (a slot). A contradictory record stays in the record set.
         """
         round_ = get_voting_round(verified)
         if round_ is not None:
-            # A digest takes less memory than the names and ids in a round.
+            # A digest uses less memory than the names and IDs in a round.
             digest = sha256(encode(list(round_)))
             self._record_contradiction(verified, self._rounds.setdefault(digest, verified.id))
             if len(self._rounds) > TRACKED_ROUNDS_MAX:
@@ -572,7 +599,7 @@ class RecordSet:
         self._new_records.add(verified)
 
     def drain_new_records(self) -> NewRecordIndex:
-        """The records that were held since the last call."""
+        """Return the records that were added since the last call, and start a new batch."""
         news, self._new_records = self._new_records, NewRecordIndex()
         return news
 
@@ -582,9 +609,9 @@ class RecordSet:
             self.queue_contradiction(verified.member, pair)
 
     def queue_contradiction(self, member: str, pair: tuple[bytes, bytes]) -> None:
-        """Keep a contradiction for the next call of `drain_contradictions`.
+        """Queue a pair of contradictory record IDs for the next call to `drain_contradictions`.
 
-        The newest `CONTRADICTIONS_MAX` of each member are kept, so no member crowds out the others.
+        Only the newest `CONTRADICTIONS_MAX` pairs are retained per member, so no member can crowd out the others.
         """
         waiting = self._contradictions.setdefault(member, [])
         if pair not in waiting:
@@ -592,7 +619,7 @@ class RecordSet:
             del waiting[:-CONTRADICTIONS_MAX]
 
     def drain_contradictions(self) -> tuple[tuple[AnyRecord, AnyRecord], ...]:
-        """Pairs of records that contradict each other, found since the last call, without those that were proved."""
+        """Return the queued pairs of contradictory records that have no proof yet, and clear the queue."""
         if not self._contradictions:
             return ()
         pairs, self._contradictions = self._contradictions, {}
@@ -614,24 +641,24 @@ class RecordSet:
         )
 
     def find_double_voters(self, epoch: bytes) -> frozenset[str]:
-        """Members that are shown to have cast two votes under an epoch. Their votes do not count towards a quorum."""
+        """Return the members proven to have voted twice in `epoch`, whose votes don't count toward a quorum."""
         state = next((state for state in reversed(self._epochs) if state.id == epoch), None)
         return self.accusations.find_double_voters(state) if state is not None else frozenset()
 
     def get_committed_version_ids(self, slot: VersionSlot) -> frozenset[bytes]:
-        """Ids of the promoted actuations of a slot that are held or stored."""
+        """Return the IDs of the committed materialization records of a version slot, whether in memory or stored."""
         return frozenset(self._load_slot_version_ids(slot))
 
     def list_adverse_records(self, subjects: Iterable[bytes]) -> tuple[AnyRecord, ...]:
-        """Adverse records about any of the subjects, in the order of their ids.
+        """Return the adverse records, such as revocations and failed checks, about any of `subjects`, sorted by ID.
 
-        Revocations and suspensions are included if the subject is held and their author may take it back. Those by
-        other authors have no effect, and crowd out no valid ones.
+        A revocation or suspension is included if its subject is known and its author may revoke that subject. Those
+        from other authors have no effect, and can't crowd out valid ones.
         """
         return self.state.find_adverse_records(subjects, self._find_authorized_revokers)
 
     def list_comments(self, subject: bytes) -> list[VerifiedRecord[Comment]]:
-        """The members' comments on a record, in the order of their ids: the first `COMMENTS_PER_MEMBER_MAX` of each member."""
+        """Return the members' comments on a record, sorted by ID and limited to `COMMENTS_PER_MEMBER_MAX` per member."""
         by_member = (self._comment_ids.get((subject, member), ()) for member in self.epoch.members)
         return filter_by_body_type(
             Comment, map(self.peek, sorted(comment for ids in by_member for comment in ids))
@@ -644,8 +671,8 @@ class RecordSet:
         return get_allowed_revokers(target, collect_author_credentials([target], self.get))
 
     def peek(self, record_id: bytes) -> AnyRecord | None:
-        """A record that is in memory."""
-        # Most are of the execution log.
+        """Return a record if it is in memory, or else `None`."""
+        # Most lookups are for execution log records, so try those first.
         return self._execution.get(record_id) or self.state.get(record_id)
 
     @overload
@@ -655,12 +682,12 @@ class RecordSet:
     def get(
         self, record_id: bytes | None, body_type: type[CanonicalStruct] = CanonicalStruct
     ) -> AnyRecord | None:
-        """A record that is held. If it is not in memory, it is loaded and verified again.
+        """Return a record by ID, loading and verifying it again if it isn't in memory, or `None` if it is unknown.
 
         Args:
-            record_id: None, as in a field that names no record, finds nothing.
-            form: the form of the body. A record of another kind counts as absent. If that difference matters, ask
-                without a form.
+            record_id: the record's ID. `None`, as in an unset reference field, finds nothing.
+            body_type: the expected type of the body. A record of another type is treated as absent, so omit this
+                argument if that difference matters.
         """
         if record_id is None:
             return None
@@ -673,15 +700,18 @@ class RecordSet:
         return record if has_body_type(record, body_type) else None
 
     def get_all(self, ids: Iterable[bytes | None], body_type: type[B]) -> list[VerifiedRecord[B]]:
-        """The held records with these ids whose bodies have this form, in the order of `ids`."""
+        """Return the known records among `ids` whose bodies are of `body_type`, in the order of `ids`."""
         return filter_by_body_type(body_type, map(self.get, ids))
 
     def list_by_type(self, body_type: type[B]) -> list[VerifiedRecord[B]]:
-        """The governance records of one kind, in the order of their ids."""
+        """Return all governance records whose bodies are of `body_type`, sorted by ID."""
         return cast("list[VerifiedRecord[B]]", self.state.list_by_kind(KIND_BY_BODY_TYPE[body_type]))
 
     def find_conflicting_versions(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
-        """Other promoted actuations of the same slot, held or stored. If there is one, neither counts as lineage."""
+        """Return other committed versions with the same writer, asset, partition, and generation as `record`.
+
+        Stored records are included. If there is such a conflict, neither version is valid as lineage.
+        """
         slot = get_version_slot(record)
         if slot is None:
             return ()
@@ -689,14 +719,15 @@ class RecordSet:
         return tuple(self.get_all(rival_ids, CanonicalStruct))
 
     def find_ticket_reuses(self, intent: AnyRecord, tickets: Collection[AnyRecord]) -> tuple[AnyRecord, ...]:
-        """Intents of other runs under the launch ticket of an intent, if that ticket is valid for one run only."""
+        """Return the intents of other runs that use the same launch ticket as `intent`, if the ticket is single-use."""
         others = self.get_all(self.launches.list_other_run_intents(intent), CanonicalStruct)
         return tuple(run for run in others if any(is_second_run(intent, run, ticket) for ticket in tickets))
 
     def _load_slot_version_ids(self, slot: VersionSlot) -> set[bytes]:
-        """The ids of the promoted versions of a slot: the first `SLOT_RIVALS_MAX` by id.
+        """Return the IDs of a slot's committed versions, limited to the lowest `SLOT_RIVALS_MAX` IDs.
 
-        The result is the cached set itself. The store is read once, and again if the slot has left the cache.
+        The result is the cached set itself, not a copy. The store is read once, and again only if the slot was evicted
+        from the cache.
         """
         version_ids = self._slots.get(slot)
         if version_ids is None:
@@ -709,10 +740,10 @@ class RecordSet:
         return version_ids
 
     def list_permit_records(self, permit: bytes) -> tuple[AnyRecord, ...]:
-        """The records of starts and outputs under a permit, as `about` returns them.
+        """Return the start records and output records under `permit`, sorted by ID.
 
-        The store is read once per permit, because new records are admitted here when they are written. That matters for
-        a permit with many partitions, each of which has its own start.
+        The store is read only once per permit, because new records are admitted here as they are written. That matters
+        for a permit with many partitions, each of which has its own start record.
         """
         if permit not in self._loaded_permits:
             self._loaded_permits[permit] = None
@@ -723,7 +754,7 @@ class RecordSet:
         return self._list_indexed_by_subject(permit)
 
     def list_by_subject(self, subject: bytes) -> tuple[AnyRecord, ...]:
-        """Held records of the execution log that name a subject, in the order of their ids.
+        """Return the execution log records that refer to `subject`, sorted by ID.
 
         Use `list_adverse_records` for records that count against the subject.
         """

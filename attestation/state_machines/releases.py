@@ -1,9 +1,10 @@
-"""Decides whether a partner may get a copy of a version now, and signs approvals, declines and records of copies.
+"""Decides whether a partner may get a copy of a version now, and signs approvals, declines, and copy records.
 
-A copy depends on policy, on approvals, and on the agreement of the other owners.
-People and organizations agree by an observation with the claim `released_to`. It always has an end. If it is about
-every version of an asset, its subject is a digest of the asset's name. If it is about one version, its subject is the
-actuation.
+Whether a copy is allowed depends on policy, on approvals, and on the consent of the other owners.
+
+People and organizations approve copies with an observation record whose claim is `released_to`, which always has an
+expiry. If the approval covers every version of an asset, its subject is a digest of the asset's name. If it covers one
+version, its subject is the materialization record.
 
 Spec: docs/spec/policy.md section 8.
 """
@@ -44,33 +45,41 @@ from comity.protocol.serialization.identifiers import is_pattern_within, sha256
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 RELEASED_TO: Final = "released_to"
-"""The claim of an agreement to copies (outcome `approved`), and of the record that a copy is made (`observed`)."""
+"""The claim of an approval of copies (outcome `approved`), and of a record that a copy is made (outcome `observed`)."""
 COPY_WAITS: Final = "copy_waits"
-"""The claim by which a writer says that its store keeps a version until people approve a copy (`observed`)."""
+"""The claim by which a writer states that a version stays in its store until a person approves a copy (outcome
+`observed`).
+"""
 COPY_DECLINED: Final = "copy_declined"
-"""The claim by which a person declines a copy of one version (`observed`). The parameter `reason` says why."""
+"""The claim by which a person declines a copy of one version (outcome `observed`). The `reason` parameter explains why.
+"""
 MEMBER: Final = "member"
-"""The parameter that names the recipient, or `EVERYBODY`."""
+"""The parameter that specifies the recipient, or `EVERYBODY`."""
 DELIVERY_PARAMETER: Final = "way"
 THROUGH_NODE: Final = "node"
-"""The parameter and the value by which the record of a copy says that the member gets it from the writer's node."""
+"""The parameter and value by which a copy record states that the member downloads the version from the writer's node.
+"""
 PERMIT: Final = "permit"
-"""The parameter of such a record that names the permit of the member's first fetch. Without it, nothing has left."""
+"""The copy record parameter that specifies the permit for the member's first download. Without it, no data has been
+sent.
+"""
 LISTED_APPROVALS_MAX: Final = 14
-"""Approvals that the record of a copy names. An observation has 16 parameters, so a fetch names one approval less."""
+"""The maximum number of approvals that a copy record lists. An observation has 16 parameters, so a download record
+lists one fewer.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ReleaseNeeds:
-    """The reasons why a member may not get a copy yet. If there are none, it may.
+    """The reasons why a member may not get a copy of a version yet. The object is falsy if the copy is allowed.
 
     Attributes:
-        withheld: the data classes that no release of a policy gives to the member.
-        approvals: the classes of authority of which nobody has approved.
-        owners: the other owners of the data that have neither agreed nor released their say.
-        needed: the classes of authority whose approvals policy asks for, given or not.
-        each_version: those of `needed` that have to approve the version itself.
-        out_of_date: the asset, if a withdrawal has reached the version.
+        withheld: the data classes that no policy releases to the member.
+        approvals: the authority classes whose approval is still missing.
+        owners: the other owners of the data that have neither consented nor waived their right to consent.
+        needed: the authority classes whose approval the policy requires, whether or not it has been given.
+        each_version: the classes in `needed` that must approve this specific version.
+        out_of_date: the asset, if a withdrawal of consent affects the version.
     """
 
     withheld: tuple[str, ...] = ()
@@ -85,14 +94,14 @@ class ReleaseNeeds:
 
 
 def compute_release_subject(asset: str) -> bytes:
-    """The subject of agreements to copies of an asset."""
+    """Return the digest that approvals use as their subject when they cover copies of every version of `asset`."""
     return sha256(asset.encode())
 
 
 def sign_asset_release_approval(
     identity: SigningIdentity, asset: str, member: str, not_after: int, at: int
 ) -> SignedRecord:
-    """Sign that a member, or `EVERYBODY`, may get copies of an asset until a time."""
+    """Sign an approval for `member` (or `EVERYBODY`) to get copies of `asset` until `not_after`."""
     body = Observation(salt=NO_SALT, claim=RELEASED_TO, not_after=not_after, parameters={MEMBER: member})
     return identity.create_record(
         "observation", body, at, subject=(compute_release_subject(asset),), outcome="approved"
@@ -102,7 +111,10 @@ def sign_asset_release_approval(
 def sign_version_release_approval(
     identity: SigningIdentity, version: bytes, digest: bytes, member: str, not_after: int, at: int
 ) -> SignedRecord:
-    """Sign that a member, or `EVERYBODY`, may get a copy of one version, whose content has a digest, until a time."""
+    """Sign an approval for `member` (or `EVERYBODY`) to get a copy of one version until `not_after`.
+
+    `digest` is the digest of the version's content.
+    """
     body = Observation(NO_SALT, RELEASED_TO, shown=digest, not_after=not_after, parameters={MEMBER: member})
     return identity.create_record("observation", body, at, subject=(version,), outcome="approved")
 
@@ -110,7 +122,7 @@ def sign_version_release_approval(
 def sign_version_release_decline(
     identity: SigningIdentity, version: bytes, member: str, reason: str, at: int
 ) -> SignedRecord:
-    """Sign that a member, or `EVERYBODY`, is to get no copy of one version."""
+    """Sign a record that declines to let `member` (or `EVERYBODY`) get a copy of one version."""
     body = Observation(NO_SALT, COPY_DECLINED, parameters={MEMBER: member, "reason": reason})
     return identity.create_record("observation", body, at, subject=(version,), outcome="observed")
 
@@ -124,10 +136,12 @@ def sign_copy_record(
     claim: str = RELEASED_TO,
     through_node: bool = False,
 ) -> SignedRecord:
-    """Sign that a member, or `EVERYBODY`, gets a copy of a version; or, with `COPY_WAITS`, that the copy waits.
+    """Sign a record stating that `member` (or `EVERYBODY`) gets a copy of a version.
+
+    If `claim` is `COPY_WAITS`, the record states that the copy is waiting for approval instead.
 
     Args:
-        approvals: the approvals of the version itself on which the copy rests.
+        approvals: the IDs of the approvals of this specific version that authorize the copy.
     """
     numbered = enumerate(approvals[:LISTED_APPROVALS_MAX], 1)
     approval_parameters = {f"approval_{number}": approval.hex() for number, approval in numbered}
@@ -146,7 +160,10 @@ def sign_first_fetch_record(
     permit: bytes,
     at: int,
 ) -> SignedRecord:
-    """Sign that the writer's node gives a member a version. It repeats the approvals of a result's release."""
+    """Sign a record stating that the writer's node is sending a version to `member` for the first time.
+
+    The record repeats any approvals that are listed in the version's earlier copy record.
+    """
     released = record_set.get(find_copy_record_id(record_set, materialization, member), Observation)
     approvals = list_copy_approval_ids(released.body) if released is not None else []
     approval_parameters = {
@@ -166,22 +183,22 @@ def sign_first_fetch_record(
 
 
 def list_copy_approval_ids(copy: Observation) -> list[str]:
-    """The ids (hex) of the approvals that the record of a copy names."""
+    """Return the hex IDs of the approvals that are listed in the record of a copy for a partner."""
     return [str(value) for name, value in copy.parameters.items() if name.startswith("approval_")]
 
 
 def is_delivered_by_node(copy: Observation) -> bool:
-    """Whether the member of a copy's record gets the version from the writer's node, and not from an exchange."""
+    """Check whether a copy record's recipient gets the version from the writer's node rather than an exchange."""
     return copy.parameters.get(DELIVERY_PARAMETER) == THROUGH_NODE
 
 
 def is_fetch(copy: Observation) -> bool:
-    """Whether the record of a copy says that the writer's node has given the version."""
+    """Check whether a copy record states that the writer's node has actually sent the version."""
     return is_delivered_by_node(copy) and PERMIT in copy.parameters
 
 
 def is_fetch_permission_only(copy: Observation) -> bool:
-    """Whether the record of a copy says no more than that its member may fetch the version."""
+    """Check whether a copy record only allows its recipient to download the version, without recording a download."""
     return is_delivered_by_node(copy) and PERMIT not in copy.parameters
 
 
@@ -195,9 +212,10 @@ def _iter_version_observations(
 def find_copy_record_id(
     record_set: RecordSet, materialization: AnyRecord, member: str, *, in_exchange: bool = False
 ) -> bytes | None:
-    """The id of the record by which the writer says that a member gets a copy of a version; None if there is none.
+    """Return the ID of the record in which the writer states that `member` gets a copy of a version, or `None`.
 
-    The record of a fetch comes last: a result's approval stood at its release, and may have ended before the fetch.
+    The record of a download is chosen only as a last resort, because an approval that was valid at the release may have
+    expired before the download.
     """
     copies = _iter_copy_records(record_set, materialization, member, in_exchange=in_exchange)
     first = min(copies, key=lambda record: is_fetch(record.body), default=None)
@@ -209,7 +227,7 @@ def has_fetched(record_set: RecordSet, materialization: AnyRecord, member: str) 
 
 
 def was_exported_to(record_set: RecordSet, materialization: AnyRecord, member: str) -> bool:
-    """Whether a version was copied for a member, or fetched by it."""
+    """Check whether a version was copied for `member` or downloaded by it."""
     return not all(
         is_fetch_permission_only(record.body)
         for record in _iter_copy_records(record_set, materialization, member)
@@ -231,9 +249,10 @@ def _iter_copy_records(
 def list_versions_since_last_copy(
     record_set: RecordSet, newest: VersionRecord, member: str
 ) -> list[VersionRecord]:
-    """The versions from one back to the newest that a member can have. Empty if it has none.
+    """Return the versions from `newest` back to the latest version that `member` can have, or `[]` if it has none.
 
-    Under `each_version` the member has the version that was copied last. Otherwise it is the version itself.
+    If each version needs its own approval (`each_version`), the member has the version that was copied last. Otherwise
+    the result is just `newest`.
     """
     if member == newest.member or not _needs_per_version_approval(record_set, newest, member):
         return [newest]
@@ -247,10 +266,11 @@ def list_versions_since_last_copy(
 
 
 def _needs_per_version_approval(record_set: RecordSet, version: VersionRecord, member: str) -> bool:
-    """Whether a member gets a version only with an approval of its own, by the policy here or by the writer's word.
+    """Check whether `member` can get a version only if that specific version is approved.
 
-    Another coalition of the writer may ask for it. A version exists just before its store says that it waits, so the
-    word about the version before counts, too.
+    The requirement can come from this coalition's policy, or from the writer's statement that the copy is waiting,
+    because another of the writer's coalitions may impose it. A version exists briefly before that statement does, so a
+    statement about the previous version also counts.
     """
     governance = record_set.get_governance()
     policies = [bundle.policy for bundle in governance.policies] if governance is not None else []
@@ -267,7 +287,7 @@ def _list_version_and_previous(record_set: RecordSet, version: VersionRecord) ->
 
 
 def iter_pending_approval_evidence(record_set: RecordSet, newest: VersionRecord) -> Iterator[AnyRecord]:
-    """The records by which a reader knows that a version, or the one before it, has waited."""
+    """Yield the records showing that a copy of `newest`, or of the previous version, had to wait for approval."""
     for version in _list_version_and_previous(record_set, newest):
         for record in filter_by_body_type(Observation, record_set.list_by_subject(version.id)):
             if (record.member, record.body.claim) == (version.member, COPY_WAITS):
@@ -275,14 +295,14 @@ def iter_pending_approval_evidence(record_set: RecordSet, newest: VersionRecord)
 
 
 def list_recipients_awaiting_approval(record_set: RecordSet, version: AnyRecord) -> list[str]:
-    """The members, or `EVERYBODY`, for which the writer's store has kept a version."""
+    """Return the members (or `EVERYBODY`) whose copy of a version the writer has held back for approval."""
     return list_copy_recipients(record_set, version, COPY_WAITS)
 
 
 def list_copy_recipients(
     record_set: RecordSet, version: AnyRecord, claim: str = RELEASED_TO, *, in_exchange: bool = False
 ) -> list[str]:
-    """The members, or `EVERYBODY`, that the writer's node names in its records of copies of a version."""
+    """Return the members (or `EVERYBODY`) that the writer's node has recorded as recipients of a version."""
     statements = _iter_version_observations(record_set, version, in_exchange=in_exchange)
     copies = (copy for copy in statements if copy.body.claim == claim)
     own = (copy for copy in copies if (copy.member, copy.role) == (version.member, version.role))
@@ -292,11 +312,14 @@ def list_copy_recipients(
 def iter_copy_decisions(
     record_set: RecordSet, governance: Governance, materialization: VersionRecord, member: str, t: int
 ) -> Iterator[tuple[VerifiedRecord[Observation], tuple[str, ...]]]:
-    """The approvals and declines of a copy of one version that stand at t, each with the classes that it counts for.
+    """Yield the approvals and declines of a version's copy that are valid at `t`, each with its authority classes.
 
-    Only people of the writer's organization count. A decline does not end, and counts against `EVERYBODY` too.
-    An approval must name this content, be within its period, and not be set aside by a restore. Either answer falls if
-    it or a credential above it is revoked or suspended. The classes are empty for outsiders, and for one's own work.
+    Only people in the writer's organization count. The classes are empty for anyone else, and for people who decide on
+    their own work.
+
+    A decline never expires, and also counts against a copy for `EVERYBODY`. An approval must specify this content, be
+    within its validity period, and not have been set aside by a restore from backup. Either decision is void if it, or
+    a credential that authorizes it, is revoked or suspended.
     """
     for observation in filter_by_body_type(Observation, record_set.list_by_subject(materialization.id)):
         to = observation.body.parameters.get(MEMBER)
@@ -322,7 +345,10 @@ def iter_copy_decisions(
 def get_version_approver_classes(
     record_set: RecordSet, governance: Governance, credential: bytes | None, version: VersionRecord, t: int
 ) -> tuple[str, ...]:
-    """The classes in which a credential may approve one version. Only people of the writer's organization may."""
+    """Return the authority classes in which `credential` may approve a copy of `version`.
+
+    The result is empty unless the credential belongs to a person in the writer's organization.
+    """
     approver_chain = CredentialChain(tuple(get_credential_chain(credential, record_set)))
     is_own = is_person(approver_chain) and all(link.member == version.member for link in approver_chain.links)
     return _get_approver_classes(record_set, governance, credential, version, t) if is_own else ()
@@ -331,13 +357,16 @@ def get_version_approver_classes(
 def find_release_needs(
     record_set: RecordSet, governance: Governance, version: VersionRecord, member: str, t: int
 ) -> ReleaseNeeds:
-    """Find what a copy of a version for one member lacks at t. For `EVERYBODY`, only agreements for everybody count.
+    """Return what is still required at time `t` before `member` may get a copy of `version`.
 
-    An out-of-date version is never copied. Others lack nothing unless a policy has releases, or an offer or its terms
-    demand approval. Then a copy needs the release of each data class, the approvals, and the other owners' agreement.
-    Nobody approves their own work. The classes of `each_version` and of an offer need a person of the writer to approve
-    this very content. An owner agrees with its organization key, or by a `release` transition for asset and purpose.
-    Writer, recipient and owners that never were members need not agree. Ended, revoked or suspended agreements lapse.
+    An out-of-date version is never copied. Other versions require nothing unless a policy defines releases, or an offer
+    or its table definition requires approval. In that case, a copy needs a release of each data class, the required
+    approvals, and the consent of the other owners. For `EVERYBODY`, only approvals for everybody count.
+
+    Nobody can approve their own work. The authority classes in `each_version` and in an offer require a person in the
+    writer's organization to approve this exact content. An owner consents with its organization key, or through a
+    `release` transition for the asset and purpose. The writer, the recipient, and owners that were never members don't
+    have to consent. Expired, revoked, and suspended approvals are ignored.
     """
     if is_version_out_of_date(record_set, version.id, t):
         return ReleaseNeeds(out_of_date=(version.body.asset,))
@@ -346,7 +375,7 @@ def find_release_needs(
     offer_approvals = list_required_approvals(record_set, find_originating_offer(record_set, version))
     if state is None or not (offer_approvals or any(policy.releases for policy in policies)):
         return ReleaseNeeds()
-    # A version is also released as what its asset is today.
+    # The release must also cover the data classes that the asset has today.
     current_classes = (rule.data_class for rule in governance.list_asset_rules(version.body.asset))
     classes = tuple(sorted({*state.data_classes, *current_classes}))
     terms = get_release_terms(policies, msgspec.structs.replace(state, data_classes=classes), member)
@@ -380,7 +409,7 @@ def find_release_needs(
 
 
 def find_consenting_owners(record_set: RecordSet, version: VersionRecord, member: str, t: int) -> set[str]:
-    """Return the organizations that approve copies of a version's asset for a member at t, or have waived consent."""
+    """Return the organizations that approve copies of a version's asset for `member` at `t`, or have waived consent."""
     asset, state = version.body.asset, version.header.governance
     approving = {
         record.member
@@ -397,7 +426,7 @@ def find_consenting_owners(record_set: RecordSet, version: VersionRecord, member
 def iter_valid_release_approvals(
     record_set: RecordSet, records: Iterable[AnyRecord], t: int
 ) -> Iterator[VerifiedRecord[Observation]]:
-    """Those of the records that agree to copies at t."""
+    """Yield the items in `records` that approve copies for a partner and are valid at time `t`."""
     for observation in filter_by_body_type(Observation, records):
         agrees = observation.body.claim == RELEASED_TO and observation.header.outcome == "approved"
         if agrees and _is_approval_valid(record_set, observation, t):
@@ -405,9 +434,9 @@ def iter_valid_release_approvals(
 
 
 def uses_per_version_approval(record_set: RecordSet) -> bool:
-    """Whether any policy of the coalition, in force or not, asks for the approval of each version.
+    """Check whether any of the coalition's policies, current or not, can require approval of each version.
 
-    Under a policy with tables, any site can ask for the approval of its answers.
+    A policy that defines pooled tables counts, because any site can require approval of its query responses.
     """
     policies = [policy.body for policy in record_set.list_by_type(Policy)]
     if any(policy.tables for policy in policies):
@@ -422,7 +451,10 @@ def may_approve_site_response(
     site_response: VersionRecord,
     t: int,
 ) -> bool:
-    """Whether a person may approve an answer: in a class that its offer asks for, or in any if it asks for none."""
+    """Check whether the person with `credential` may approve a site's response to a pooled query.
+
+    The person needs one of the authority classes that the offer requires, or any class if it requires none.
+    """
     classes = set(get_version_approver_classes(record_set, governance, credential, site_response, t))
     return bool(
         classes.intersection(
@@ -434,7 +466,10 @@ def may_approve_site_response(
 def is_suppression_override_approved(
     record_set: RecordSet, governance: Governance, site_response: VersionRecord, t: int
 ) -> bool:
-    """Whether a person has approved sending the figures that are withheld because of earlier answers."""
+    """Check whether a person has approved sending the statistics that are withheld because of earlier responses.
+
+    This applies to a site's response to a pooled query.
+    """
     for record in filter_by_body_type(Observation, record_set.list_by_subject(site_response.id)):
         if (record.body.claim, record.header.outcome, record.role) != (
             AGGREGATES_RELEASED,
@@ -454,7 +489,10 @@ def _is_release_to_member(record: VerifiedRecord[Observation], member: str) -> b
 
 
 def _is_approval_valid(record_set: RecordSet, record: VerifiedRecord[Observation], t: int) -> bool:
-    """Whether an agreement has not ended, and neither it nor the authority over its key was taken back."""
+    """Check whether an approval is within its validity period at `t`, and neither it nor its credential is revoked.
+
+    A suspension, or a credential that this member has temporarily set aside, also makes the approval invalid.
+    """
     if not record.header.at <= t < record.body.not_after:
         return False
     is_set_aside = record.authority is not None and record_set.is_set_aside(record.authority)
@@ -473,10 +511,11 @@ def _is_not_revoked_or_suspended(record_set: RecordSet, record: AnyRecord, t: in
 def _get_approver_classes(
     record_set: RecordSet, governance: Governance, credential: bytes | None, version: VersionRecord, t: int
 ) -> tuple[str, ...]:
-    """The classes of authority for which a credential approves. Nobody approves copies of their own work.
+    """Return the authority classes in which `credential` can approve copies of `version`.
 
-    Its chain must be valid at t, and share no subject or key with the requester's. It must allow `approve` for the
-    version's asset, realm and purpose.
+    The credential chain must be valid at `t`, and must allow `approve` for the version's asset, environment, and
+    purpose. It must share no subject or key with the requester's chain, because nobody may approve copies of their own
+    work.
     """
     state, intent = version.header.governance, record_set.get(version.body.intent, Intent)
     if credential is None or state is None or intent is None:
@@ -497,14 +536,17 @@ def _get_approver_classes(
 def _iter_valid_transitions(
     record_set: RecordSet, asset: str, purpose: str, t: int
 ) -> Iterator[VerifiedRecord[Transition]]:
-    """The transitions for an asset and purpose that are neither ended, revoked nor suspended at t."""
+    """Yield the transitions for `asset` and `purpose` that aren't expired, revoked, or suspended at time `t`."""
     by_id = {record.id: record for record in record_set.list_by_type(Transition)}
     applicable = find_applicable_transitions(asset, purpose, by_id, record_set.epoch, t)
     return (record for record in applicable if _is_not_revoked_or_suspended(record_set, record, t))
 
 
 def allows_transfer(record_set: RecordSet, owner: str, to: bytes, asset: str, purpose: str, t: int) -> bool:
-    """Whether an owner agrees at t that its data cross into another coalition, into all assets of a pattern."""
+    """Check whether `owner` allows, at time `t`, its data to be transferred to the coalition `to`.
+
+    The permission must cover `purpose` and every asset that matches the pattern `asset`.
+    """
     for record in _iter_valid_transitions(record_set, asset, purpose, t):
         body = record.body
         if is_pattern_within(asset, body.asset) and (record.member, body.type, body.to) == (

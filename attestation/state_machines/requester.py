@@ -1,12 +1,14 @@
-"""Asks for votes on an intent, signs its permit or refusal, and retries or expires it while it is deferred.
+"""Requests votes on an intent, signs its permit or refusal, and retries or expires it while it is deferred.
 
-A machine without IO: `handle(now, event) -> effects`. Only the requester's node opens a new t: when a record
-arrives that changes what can be relied on, when a silent member becomes reachable, or when votes timed out.
+This state machine does no I/O: `handle(now, event) -> effects`. Only the requester's node starts a new voting round,
+which is identified by its time `t`. It does so when a new record changes the available evidence, when a member that
+didn't vote becomes reachable, or when the votes time out.
 
-Laws:
-1. Never two asks for one (intent, t).
-2. An ask is stored before it is sent; a permit before it is used.
-3. The choice of votes gives no advantage: the tally alone decides what the votes support.
+Invariants:
+
+1. There are never two vote requests for the same intent and `t`.
+2. A vote request is stored before it is sent, and a permit is stored before it is used.
+3. Choosing among the votes gives no advantage, because the tally alone decides what they support.
 
 Spec: docs/spec/decision.md sections 1 and 5.
 """
@@ -74,40 +76,52 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import VerifiedRecord
 
 MIN_REQUEST_INTERVAL_S: Final = 1.0
-"""Least time between two asks of one intent when news arrives: t is a whole second and never used twice."""
+"""The minimum time between two vote requests for one intent when updates arrive. A request's `t` is a whole second and
+is never reused.
+"""
 
 EVIDENCE_WAIT_S: Final = 30.0
-"""How long the first ask waits for a device or for vouchers. Otherwise the intent could be permitted without them."""
+"""How long the first vote request waits for hardware evidence or vouchers. Otherwise the intent could be permitted
+without them.
+"""
 
 REPLACEMENT_VOTES_WAIT_S: Final = 3 * VOTES_WAIT_S
-"""How long silent members are asked again if a permit would need a contradicted vote. One lost message is common."""
+"""How long to keep resending a request to unresponsive members if the permit would otherwise need a possibly dishonest
+vote. A single lost message is common.
+"""
 
 FAST_RETRIES_MAX: Final = 5
-"""Asks of one intent that come early because a member says that it is starting, or lacks a part of the lineage.
+"""The maximum number of early retries per intent for a member that reports that it is starting or lacks part of the
+lineage.
 
-A liar could always say so."""
+Without a limit, a dishonest member could report this indefinitely.
+"""
 RECONNECT_RETRIES_MAX: Final = 3
-"""Asks of one intent that come early because a certain member is back.
+"""The maximum number of early retries per intent because one particular member has reconnected.
 
-A liar can leave and return as it likes, and the number of asks is limited. With 13 members, four of them liars, these
-are 12 of 50 asks."""
+A dishonest member can disconnect and reconnect at will, and the total number of vote requests is limited. With 13
+members, four of them dishonest, these retries use 12 of the 50 requests.
+"""
 CACHED_FINISHED_INTENTS_MAX: Final = 64
-"""Finished intents that stay in memory: the last ones that were used. Others are loaded when they are needed."""
+"""How many of the most recently used finished intents stay in memory. The others are loaded on demand."""
 
 _TRANSIENT_DECLINE_CODES: Final = frozenset({"epoch_changing", "epoch_other", "starting"})
-"""Codes of members that vote again after a few seconds."""
+"""The decline codes of members that will be able to vote again within a few seconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class IntentFiled:
-    """An intent of this organization, with records that came with it (a launch ticket, evidence).
+    """An event that submits one of this organization's intents, with records such as a launch ticket or evidence.
 
     Attributes:
-        after: the last t of an ask in an earlier process. New asks have a later t.
-        asks: the number of asks in earlier processes. The limit of asks and the growing pauses apply to all processes.
-        together: as in `TrackedIntent`.
-        attests: whether a device is about to give evidence. The first ask waits for it, for a limited time.
-        collects: whether vouchers are about to be collected. The first ask waits for them in the same way.
+        after: the time `t` of the last vote request that an earlier process sent. New requests use a later time.
+        request_count: the number of vote requests that earlier processes sent. The request limit and the backoff apply
+            across processes.
+        together: whether the outputs must be written together, as in `TrackedIntent`.
+        expects_evidence: whether a hardware device is about to provide evidence. The first vote request waits for it,
+            for a limited time.
+        expects_vouchers: whether vouchers are about to be collected. The first vote request waits for them in the same
+            way.
     """
 
     intent: SignedRecord
@@ -121,7 +135,7 @@ class IntentFiled:
 
 @dataclass(frozen=True, slots=True)
 class EvidenceArrived:
-    """New evidence replaces that of an intent. With `asks`, the members are asked again in any case."""
+    """An event that replaces an intent's attestation evidence. `force_request` always triggers a new vote request."""
 
     intent: bytes
     attestation: SignedRecord
@@ -136,7 +150,7 @@ class VoteArrived:
 
 @dataclass(frozen=True, slots=True)
 class VoterAbstained:
-    """A voter abstains. `missing` are records that it wants with the ask."""
+    """An event reporting that a voter abstained. `missing` lists the records that it wants sent with the request."""
 
     member: str
     ask: bytes
@@ -146,28 +160,34 @@ class VoterAbstained:
 
 @dataclass(frozen=True, slots=True)
 class UpdatesArrived:
-    """Records were admitted, or members became reachable: deferred intents may go on."""
+    """An event reporting new records or newly reachable members, which may let deferred intents proceed."""
 
     members: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class RevoteRequested:
-    """Open a new t for an intent now: its permit expired unused, or an operator wants it."""
+    """An event that starts a new vote on an intent, because its permit expired unused or an operator requested it."""
 
     intent: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class IntentWithdrawn:
-    """An undecided intent is withdrawn. The sender of this event also informs the other members, by a revocation."""
+    """An event that withdraws an undecided intent.
+
+    The sender of this event also notifies the other members by publishing a revocation.
+    """
 
     intent: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class PermitNarrowed:
-    """Another coalition permits less of the same work. The votes of a permit support every narrower claim."""
+    """An event that narrows a permit because another coalition permits less of the same step.
+
+    No new vote is needed, because the votes for a permit also support any narrower claims.
+    """
 
     intent: bytes
     claims: tuple[Claim, ...]
@@ -193,14 +213,17 @@ Event: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class StoreOwnRecords:
-    """Commit these own records to the store before any effect that follows."""
+    """An effect that commits this node's own records to the store before any later effect is applied."""
 
     records: tuple[SignedRecord, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class SendVoteRequest:
-    """Ask these members (the own one among them). `attached` are the execution records that the ask names."""
+    """An effect that sends a vote request to `members`, which may include this node's own organization.
+
+    `attached` has the execution log records that the request refers to.
+    """
 
     ask: SignedRecord
     attached: tuple[SignedRecord, ...]
@@ -215,7 +238,7 @@ class StatusChanged:
 
 @dataclass(frozen=True, slots=True)
 class WakeAt:
-    """Send `TimePassed` at this time, in seconds."""
+    """An effect that schedules a `TimePassed` event for the time `at`, in seconds."""
 
     at: float
 
@@ -224,13 +247,15 @@ Effect: TypeAlias = StoreOwnRecords | SendVoteRequest | StatusChanged | WakeAt
 
 
 class Requester:
-    """One organization's requester in one coalition.
+    """The state machine that collects votes on one organization's intents in one coalition.
 
     Args:
-        author: the node's key.
-        started: when this process started, in whole seconds. Every t lies after it by more than the margin by which t
-            may lie ahead. So no ask contradicts an ask that was forgotten in a crash.
-        load: finds a finished intent of this node that is not in memory. Without `load` all intents stay in memory.
+        identity: the node's signing identity.
+        started: when this process started, in whole seconds. Every request time `t` is later than this by more than the
+            margin by which `t` may be ahead of the clock, so no request can contradict a request that was lost in a
+            crash.
+        load: a function that loads one of this node's finished intents that isn't in memory. Without it, all intents
+            stay in memory.
     """
 
     def __init__(
@@ -250,20 +275,20 @@ class Requester:
         self._turn = 0
 
     def update_certificate(self, identity: SigningIdentity) -> None:
-        """Go on with the same key, under a new certificate."""
+        """Switch to `identity`, which has the same key under a new certificate."""
         self._identity = identity
 
     def adjust_for_clock_rollback(self, now: int) -> None:
-        """If the clock was set back to before the start of this process, go on as after a start at this time."""
+        """Treat `now` as the process's start time if the clock was turned back to before the actual start."""
         if now + VOTE_REQUEST_PAST_S < self._started:
             self._started = now
 
     def peek(self, intent: bytes) -> TrackedIntent | None:
-        """The state of an intent if it is in memory. Intents that are under way are always in memory."""
+        """Return an intent's state if it is in memory. Intents that are still in progress are always in memory."""
         return self._active.get(intent) or self._finished.get(intent)
 
     def get_tracked_intent(self, intent: bytes) -> TrackedIntent | None:
-        """The state of an intent of this node. If the intent is not in memory, it is loaded from the store."""
+        """Return the state of one of this node's intents, loading it from the store if it isn't in memory."""
         tracked = self.peek(intent)
         if tracked is None and self._load is not None:
             tracked = self._load(intent)
@@ -272,11 +297,11 @@ class Requester:
         return tracked
 
     def list_active_intents(self) -> tuple[TrackedIntent, ...]:
-        """The intents that news or time may change, in the order of their ids."""
+        """Return the intents whose status can still change through new records or the passage of time, sorted by ID."""
         return tuple(self._active[intent_id] for intent_id in sorted(self._active))
 
     def list_tracked_intents(self) -> tuple[TrackedIntent, ...]:
-        """The intents in memory: all that are under way, and the finished ones that were used last."""
+        """Return the intents in memory: all that are in progress, and the most recently used finished ones."""
         in_memory = {**self._finished, **self._active}
         return tuple(in_memory[intent_id] for intent_id in sorted(in_memory))
 
@@ -293,7 +318,10 @@ class Requester:
             self._finished.popitem(last=False)
 
     def handle(self, now: float, event: Event) -> tuple[Effect, ...]:
-        """Process one event. Apply the effects in their order: records are stored before they are sent or used."""
+        """Process one event, and return the resulting effects.
+
+        Apply the effects in order, so that records are stored before they are sent or used.
+        """
         match event:
             case IntentFiled():
                 return self._handle_new_intent(now, event)
@@ -315,9 +343,10 @@ class Requester:
                 return self._handle_timer(now)
 
     def _handle_new_intent(self, now: float, event: IntentFiled) -> tuple[Effect, ...]:
-        """Store a new intent, and send or schedule its first ask. For a known intent, only report its standing.
+        """Store a new intent and send or schedule its first vote request, or report the status of a known intent.
 
-        The ask waits up to `EVIDENCE_WAIT_S` for announced evidence or vouchers. A rejected record raises its error.
+        The request waits up to `EVIDENCE_WAIT_S` for expected evidence or vouchers. If a record is rejected, its error
+        is raised.
         """
         admission = self._record_set.admit((*event.offered, event.intent))
         if admission.rejected:
@@ -344,7 +373,7 @@ class Requester:
         unparked = (record for record in admitted if record not in event.offered and record.id != intent.id)
         stored = StoreOwnRecords((*event.offered, *unparked, event.intent))
         if event.request_count:
-            # The process is starting and sends nothing yet. The wait for votes begins when the ask can be sent.
+            # The process is starting and can't send yet. The timeout for votes starts when the request can be sent.
             tracked.status, tracked.next_request_at = "held", now
             return (stored, WakeAt(now))
         if event.expects_evidence or event.expects_vouchers:
@@ -354,7 +383,10 @@ class Requester:
         return (stored, *self._request_votes(now, tracked))
 
     def _handle_new_evidence(self, now: float, event: EvidenceArrived) -> tuple[Effect, ...]:
-        """Replace an intent's evidence. Ask again if the event demands it, or a waiting intent's judgement changes."""
+        """Replace an intent's attestation evidence, and request new votes if necessary.
+
+        Votes are requested if the event forces it, or if the evidence changes the evaluation of a waiting intent.
+        """
         tracked = self.get_tracked_intent(event.intent)
         if tracked is None or tracked.status in FINAL_STATUSES:
             return ()
@@ -365,7 +397,7 @@ class Requester:
         other_offers = (record for record in tracked.offered if record.header.kind != "attestation")
         tracked.offered = (*other_offers, evidence)
         if tracked.status == "asking" and not event.force_request:
-            # A set, even an empty one, marks news to look at when the open ask is over.
+            # Any set, even an empty one, marks that there are updates to process when the open vote request finishes.
             tracked.newly_reachable = tracked.newly_reachable or set()
         stored = StoreOwnRecords((event.attestation,))
         must_request = event.force_request or (
@@ -374,14 +406,14 @@ class Requester:
         return (stored, *self._request_votes(now, tracked)) if must_request else (stored,)
 
     def _request_votes(self, now: float, tracked: TrackedIntent) -> tuple[Effect, ...]:
-        """Send all members an ask with a new t. Hold the intent instead while that t is too far ahead of the clock.
+        """Send all members a vote request with a new time `t`, or pause the intent if `t` is too far in the future.
 
-        The intent expires if it is too old or has used up its asks.
+        The intent expires instead if it is too old or has reached its limit of vote requests.
         """
         if tracked.request_count >= VOTE_REQUESTS_PER_INTENT_MAX or tracked.is_too_old(now):
             return self._expire(tracked)
         last_t = max(tracked.ask.body.t if tracked.ask is not None else 0, tracked.after)
-        # No vote on a t before the epoch counts.
+        # Votes with a `t` before the start of the epoch are invalid.
         epoch_start = self._record_set.epoch.body.started
         t = max(int(now), last_t + 1, self._started + START_MARGIN_S + 1, epoch_start)
         if t > now + VOTE_REQUEST_AHEAD_S - 1:
@@ -421,15 +453,17 @@ class Requester:
         return self._active.get(intent) if intent is not None else None
 
     def _count_vote(self, now: float, event: VoteArrived) -> tuple[Effect, ...]:
-        """Count a member's first valid vote on an open ask. A vote that verifies but cannot count is an abstention.
+        """Count a member's first valid vote on an open request, and decide the intent if possible.
 
-        The intent is then settled if the votes so far decide it, or all members have answered.
+        A vote that verifies but can't be counted is treated as an abstention. The intent is settled if the votes so far
+        decide it, or if all members have responded.
         """
         tracked = self._find_intent_for_request(event.ask)
         if tracked is None or tracked.status != "asking" or tracked.ask is None:
             return ()
         if event.vote.header.kind != "vote":
-            # A record of another kind would be held but not stored, and then ignored when another peer sends it.
+            # A record of another kind would be admitted but not stored, and would then be ignored when another peer
+            # sends it.
             return ()
         self._record_set.admit((event.vote,))
         vote = self._record_set.get(event.vote.id, Vote)
@@ -442,7 +476,7 @@ class Requester:
         return self._try_to_decide(now, tracked)
 
     def _handle_abstention(self, now: float, event: VoterAbstained) -> tuple[Effect, ...]:
-        """Send a declining member the records that it lacks. If none are left to send, the decline is its answer."""
+        """Send an abstaining member the records that it lacks, or record its abstention if none are left to send."""
         tracked = self._find_intent_for_request(event.ask)
         if tracked is None or tracked.status != "asking" or tracked.ask is None:
             return ()
@@ -452,7 +486,7 @@ class Requester:
         if not available:
             tracked.declined[event.member] = event.code
             return self._try_to_decide(now, tracked)
-        # Send the same ask, with the same t, together with the records that the voter lacks.
+        # Resend the same request, with the same `t`, together with the records that the voter lacks.
         first_attached = () if sent else tracked.attached
         to_send = select_records_within_size(
             FRAME_BYTES_MAX // 2, (available[record_id].record for record_id in sorted(available))
@@ -460,8 +494,8 @@ class Requester:
         sent.update(record.id for record in to_send)
         attached = tuple({record.id: record for record in (*first_attached, *to_send)}.values())
         resend = SendVoteRequest(tracked.ask.record, attached, (event.member,))
-        # The wait for votes starts again, within the time in which members vote on this t: the voter may lack more
-        # records than it can name or one frame can hold.
+        # Restart the timeout, within the window in which members vote on this `t`. The voter may lack more records than
+        # it can list or than fit in one frame.
         until = min(
             now + compute_vote_timeout_s(attached),
             tracked.requested_at + VOTE_REQUEST_PAST_S - VOTE_REQUEST_AHEAD_S,
@@ -472,14 +506,16 @@ class Requester:
     def _try_to_decide(
         self, now: float, tracked: TrackedIntent, *, timed_out: bool = False
     ) -> tuple[Effect, ...]:
-        """Settle an intent when no better result is possible, all members have answered, or the wait is over.
+        """Decide an intent once no better result is possible, all members have responded, or the votes time out.
 
-        A quorum's refusal is final at once. Without a quorum for a permit or refusal, the intent is left waiting.
-        If its outputs must be made `together`, a partial permit counts only if its votes refuse an omitted output.
+        A refusal by a quorum is final immediately. Without a quorum for a permit or a refusal, the intent is left
+        waiting. If its outputs must be written together, a partial permit is accepted only if its votes refuse an
+        omitted output.
 
         Args:
-            waited: whether the wait is over. Only `TimePassed` says so: this node may have judged for longer than the
-                wait, and the answers that arrived meanwhile come before that event.
+            timed_out: whether the wait for votes is over. Only a `TimePassed` event sets this, because this node's own
+                evaluation may have outlasted the timeout, and the responses that arrived in the meantime come before
+                that event.
         """
         if tracked.ask is None:
             return ()
@@ -516,10 +552,11 @@ class Requester:
         *,
         is_final: bool,
     ) -> tuple[Effect, ...]:
-        """Sign the permit, or wait briefly if a silent member could replace a contradicted vote or widen the claims.
+        """Sign the permit, or wait briefly if a pending member could replace a suspect vote or widen the permit.
 
-        A contradicted vote may be a lie: it differs from a group that must include an honest member. After the wait or
-        all answers (`is_final`), only such a vote delays the permit, while silent members get `REPLACEMENT_VOTES_WAIT_S` to vote.
+        A vote is suspect if it differs from a group of identical votes that must include an honest member. After the
+        timeout or once all members have responded (`is_final`), only a suspect vote delays the permit, and the members
+        that haven't responded get `REPLACEMENT_VOTES_WAIT_S` to vote.
         """
         vote_request, epoch, votes = (
             tracked.require_last_vote_request(),
@@ -529,7 +566,7 @@ class Requester:
         suspects = find_contradicted_voters(votes, epoch)
         has_suspect_vote = any(vote.member in suspects for vote in permitted.votes)
         if has_suspect_vote:
-            # A false vote does no harm to a claim. But no bundle with it can be judged again.
+            # A dishonest vote does no harm to the claims, but a bundle that contains it would fail reevaluation.
             honest = tally_votes(votes, vote_request, tracked.intent, epoch, double_voters | suspects)
             if isinstance(honest, PermitTally) and honest.claims == permitted.claims:
                 permitted = honest
@@ -569,7 +606,7 @@ class Requester:
         return (StoreOwnRecords(stored), *self._set_status(tracked, "permitted"))
 
     def _narrow_permit(self, event: PermitNarrowed) -> tuple[Effect, ...]:
-        """Replace a permit by a narrower one with the same votes. Its later time says that it is the newer one."""
+        """Replace a permit with a narrower permit that has the same votes. A later timestamp marks it as the newer."""
         tracked = self.get_tracked_intent(event.intent)
         if tracked is None or tracked.permit is None:
             return ()
@@ -597,7 +634,7 @@ class Requester:
         return (StoreOwnRecords(stored), *self._set_status(tracked, "refused"))
 
     def _sign_intent_record(self, tracked: TrackedIntent, body: B, at: int) -> VerifiedRecord[B]:
-        """Sign a record about an intent. It is not held yet."""
+        """Sign a record about an intent, without adding it to the record set."""
         intent, directory = tracked.intent, self._record_set.directory
         return self._identity.create_verified_record(
             directory, body, at, subject=(intent.id,), realm=intent.header.realm
@@ -606,28 +643,28 @@ class Requester:
     def _defer(
         self, now: float, tracked: TrackedIntent, undecided: UndecidedTally, quorum: int
     ) -> tuple[Effect, ...]:
-        """Let an intent wait: `held` if fewer than a quorum voted, else `deferred`. After its last ask it expires.
+        """Set an undecided intent to `held` if fewer than a quorum voted, or else to `deferred`, and plan any retry.
 
-        If a vote is missing or the own vote refuses, it is asked for again after a pause that doubles. Up to
-        `FAST_RETRIES_MAX` pauses are short, for a member that is starting, in another or a changing epoch, or was sent
-        missing records.
+        The intent expires instead if it has used its last vote request. If a vote is missing or this organization's own
+        vote refuses, the request is retried with exponential backoff. Up to `FAST_RETRIES_MAX` retries happen sooner,
+        for a member that is starting, is in a different or changing epoch, or was just sent missing records.
         """
         tracked.causes, tracked.needs = undecided.causes, undecided.needs
         if tracked.request_count >= VOTE_REQUESTS_PER_INTENT_MAX:
-            # That was the last ask. Its causes and needs can still be shown.
+            # That was the last allowed vote request. Its causes and needs can still be shown.
             return self._expire(tracked)
         status: IntentStatus = "held" if len(undecided.votes) < quorum else "deferred"
         lacks_votes = len(tracked.votes) < len(self._record_set.epoch.members)
-        # This ends the intent even if all members have voted and no news ever arrives.
+        # This timer expires the intent even if all members have voted and no updates ever arrive.
         timers = [WakeAt(float(tracked.intent.header.at + VOTE_REQUEST_AGE_S_MAX + 1))]
         if lacks_votes or self._is_refused_by_own_vote(tracked):
-            # A member did not answer, or does not know yet why this organization refuses. So the node asks again by
-            # itself. If all members answered, only news can change the result.
+            # A member didn't respond, or doesn't know yet why this organization refuses, so retry automatically. If all
+            # members responded, only new records can change the result.
             has_transient_decline = not _TRANSIENT_DECLINE_CODES.isdisjoint(tracked.declined.values())
             may_vote_soon = has_transient_decline or tracked.is_waiting_on_resent_records()
             if may_vote_soon and tracked.fast_retries < FAST_RETRIES_MAX:
-                # The member is starting, chooses or learns the next epoch, or has received a part of the lineage. It
-                # votes on an ask that is sent a few seconds later.
+                # The member is starting, is choosing or learning the next epoch, or has received part of the lineage.
+                # It will vote on a request that is sent a few seconds later.
                 tracked.fast_retries += 1
                 tracked.next_request_at = now + START_MARGIN_S + 1
             else:
@@ -635,7 +672,7 @@ class Requester:
                 tracked.backoff = min(tracked.backoff * 2, VOTE_REQUEST_BACKOFF_S_MAX)
             timers.append(WakeAt(tracked.next_request_at))
         settled = (*self._set_status(tracked, status), *timers)
-        # News is reported only once. So the news that arrived during the wait is used now.
+        # Updates are reported only once, so apply those that arrived while waiting for the votes.
         if tracked.newly_reachable:
             tracked.newly_reachable = tracked.newly_reachable - tracked.declined.keys()
         return (*settled, *self._apply_updates_to_batch(now))
@@ -650,22 +687,25 @@ class Requester:
         tracked.status = status
         self._cache_intent(tracked)
         if tracked.ask is not None:
-            # Votes that arrive later are ignored.
+            # Ignore any votes that arrive later.
             self._intent_by_request.pop(tracked.ask.id, None)
         return (StatusChanged(tracked.intent.id, status),)
 
     def _expire(self, tracked: TrackedIntent) -> tuple[Effect, ...]:
-        """End an intent without a decision. The last votes are stored, so people can see what was missing."""
+        """Expire an intent without a decision, storing its last votes so that people can see what was missing."""
         tracked.next_request_at = None
         return (StoreOwnRecords(tracked.list_signed_votes()), *self._set_status(tracked, "expired"))
 
     def _handle_updates(self, now: float, members: Iterable[str]) -> tuple[Effect, ...]:
-        """Apply news to waiting intents, and to intents with an open ask when that ask is over."""
+        """Reconsider the waiting intents that new records or newly reachable `members` may affect.
+
+        An intent with an open vote request is reconsidered when that request finishes.
+        """
         reachable, new_records = set(members), self._record_set.drain_new_records()
         tracked_intents, epoch = self.list_active_intents(), self._record_set.epoch.id
         self._turn += 1
         for number, tracked in enumerate(tracked_intents):
-            # One intent in turn is looked at in any case: time changes what counts, too.
+            # Always recheck one intent in rotation, because the passage of time also changes which records are valid.
             in_turn = number == self._turn % len(tracked_intents)
             is_voting = tracked.status == "asking"
             if (
@@ -679,7 +719,7 @@ class Requester:
         return self._apply_updates_to_batch(now)
 
     def _apply_updates_to_batch(self, now: float) -> tuple[Effect, ...]:
-        """Apply news to one batch of the waiting intents that it concerns. The others follow in the next event."""
+        """Reconsider one batch of the waiting intents that have pending updates. The rest follow in the next event."""
         affected = [
             tracked
             for tracked in self.list_active_intents()
@@ -690,7 +730,7 @@ class Requester:
         for tracked in batch:
             reachable, tracked.newly_reachable = tracked.newly_reachable, None
             if not tracked.request_count:
-                # Its first ask is due already, or waits for a device.
+                # Its first vote request is already due, or is waiting for hardware evidence.
                 continue
             effects.extend(self._request_votes_if_changed(now, tracked, reachable or set()))
         return tuple(effects)
@@ -708,7 +748,10 @@ class Requester:
         return ()
 
     def _count_reconnections(self, tracked: TrackedIntent, reachable: set[str]) -> bool:
-        """Count a return for each member that did not vote and is reachable again. Returns whether any was counted."""
+        """Count a reconnection for each member that didn't vote and is reachable again, and return whether any was.
+
+        At most `RECONNECT_RETRIES_MAX` reconnections are counted per member.
+        """
         pending_voters = (set(self._record_set.epoch.members) - set(tracked.votes)) & reachable
         counted = {
             member
@@ -720,17 +763,21 @@ class Requester:
         return bool(counted)
 
     def _has_evaluation_changed(self, now: float, tracked: TrackedIntent) -> bool:
-        """Whether new records change this organization's own judgement. They count as a change if it cannot compare.
+        """Check whether new records change this organization's own evaluation of a waiting intent.
 
-        Other members judge by the same function of the same records. Records that change nothing cause no ask, because
-        the number of asks is limited. The new records are noted as considered, so they are news only once.
-        Only mode, extent, obligations, needs and `live` are compared; other causes or weights alone are no change.
+        Other members apply the same function to the same records. Records that change nothing don't trigger a vote
+        request, because the number of requests is limited. If no comparison is possible, new records count as a change.
+        They are marked as considered, so each is treated as new only once.
+
+        Only the outcome, extent, obligations, needs, and required owners (`live`) are compared. Different causes or
+        weights alone aren't a change.
         """
         request_records = gather_supporting_records(
             tracked.intent, self._record_set, int(now), tracked.offered
         )
         relevant_ids = self._collect_relevant_record_ids(tracked, request_records)
-        # A withdrawn statement about code is left out, so its withdrawal is not at hand. That can lift a rule.
+        # A withdrawn statement about code is simply omitted, so its withdrawal isn't among the relevant records. The
+        # withdrawal can still unblock a rule.
         absent = self._record_set.get_all(tracked.considered - relevant_ids, Observation)
         withdrawn = {record.id for record in absent if is_unexpired_code_statement(record, 0)}
         if relevant_ids <= tracked.considered and not withdrawn:
@@ -759,10 +806,10 @@ class Requester:
     def _collect_relevant_record_ids(
         self, tracked: TrackedIntent, gathered: VoteRequestRecords
     ) -> frozenset[bytes]:
-        """The ids of the records that an ask can rely on, and of the adverse records against them.
+        """Return the IDs of the records that a vote request can rely on, and of the adverse records against them.
 
-        Adverse records are included, because people must not be asked to approve an intent that is refused.
-        This also updates `tracked.awaited`.
+        Adverse records are included so that people aren't asked to approve an intent that would be refused. This method
+        also updates `TrackedIntent.watched` on `tracked`.
         """
         request_records = gathered.to_dict()
         adverse, links = find_adverse_records({tracked.intent.id, *request_records}, self._record_set)
@@ -783,7 +830,7 @@ class Requester:
         tracked = self.get_tracked_intent(intent)
         if tracked is None or tracked.status in ("asking", *FINAL_STATUSES):
             return ()
-        # A permit that has lapsed must not be the answer meanwhile.
+        # Request votes immediately for a permitted intent, so that its expired permit isn't returned in the meantime.
         return (
             self._request_votes(now, tracked)
             if tracked.status == "permitted"
@@ -791,7 +838,7 @@ class Requester:
         )
 
     def _withdraw(self, intent: bytes) -> tuple[Effect, ...]:
-        """Stop asking for an intent, and ignore votes that arrive later. A decided intent stays decided."""
+        """Stop requesting votes on an intent, and ignore any that arrive later. A decided intent is left unchanged."""
         tracked = self._active.get(intent)
         if tracked is None or tracked.status not in UNDECIDED_STATUSES:
             return ()
@@ -800,7 +847,7 @@ class Requester:
         return (StoreOwnRecords(tracked.list_signed_votes()), *self._set_status(tracked, "withdrawn"))
 
     def _handle_timer(self, now: float) -> tuple[Effect, ...]:
-        """Conclude the asks whose wait is over, expire old intents, and send one batch of the asks that are due."""
+        """Finish the vote requests that timed out, expire old intents, and send one batch of the requests that are due."""
         effects = list(self._apply_updates_to_batch(now))
         due: list[TrackedIntent] = []
         for tracked in self.list_active_intents():

@@ -1,7 +1,8 @@
-"""Finds the columns, obligations and refusals that newer policies or owners' rules add to an existing version.
+"""Finds the withheld columns, obligations, and refusals that newer rules would add to an existing version.
 
-A version stays as it was made when the policies of its coalition become stricter. Its writer makes it again, and nobody
-reads such a column in the meantime. Everybody who holds the lineage of a version finds the same columns.
+An existing version doesn't change when the coalition's policies or its owners' rules become stricter. Its writer has to
+materialize it again, and until then nobody reads a newly withheld column. Everyone who has the version's lineage finds
+the same columns.
 
 Spec: docs/spec/policy.md section 8.1.
 """
@@ -48,12 +49,13 @@ from comity.protocol.serialization.verified import VerifiedRecord
 def find_newly_withheld_columns(
     record_set: RecordSet, governance: Governance, materialization: VersionRecord
 ) -> tuple[str, ...]:
-    """The columns of a version that policies withhold, and that those of its time did not withhold.
+    """Return the columns of a version that `governance` withholds but that its original policies didn't.
 
-    The rules see the step that made the version, its purpose and its governance state. Approvals, reviews, a ticket and
-    fresh evidence are supposed: whoever makes the version again can bring them.
+    The rules see the step that wrote the version, its purpose, and its governance state. Approvals, reviews, a ticket,
+    and fresh evidence are assumed, because whoever materializes the version again can provide them.
 
-    `governance` may be that of a draft. The names keep the version's order; there are none under unchanged policies.
+    `governance` may come from a draft. The columns are in the version's order, and there are none if the policies are
+    unchanged.
     """
     permit = record_set.get(materialization.body.permit, Permit)
     intent = record_set.get(materialization.body.intent, Intent)
@@ -65,8 +67,8 @@ def find_newly_withheld_columns(
     withheld = _compute_withheld_columns(record_set, governance, materialization, intent)
     earlier_governance = record_set.compile_governance(epoch) if withheld and epoch is not None else None
     if earlier_governance is not None:
-        # The rules may read facts that are not known here. Then both policies withhold the column, and the same step
-        # would get it again.
+        # The rules may read facts that aren't known here. In that case both the old and new policies withhold the
+        # column, and the same step would be allowed it again.
         withheld -= _compute_withheld_columns(record_set, earlier_governance, materialization, intent)
     return tuple(name for name in materialization.body.content.columns if name in withheld)
 
@@ -74,7 +76,7 @@ def find_newly_withheld_columns(
 def _compute_withheld_columns(
     record_set: RecordSet, governance: Governance, version: VersionRecord, intent: VerifiedRecord[Intent]
 ) -> set[str]:
-    """The columns of a version that any policy of a governance withholds."""
+    """Return the columns of a version that any policy in `governance` withholds."""
     if not governance.is_governed(version.body.asset):
         return set()
     return _collect_excluded_columns(_evaluate_version(record_set, governance, version, intent, ()), version)
@@ -87,7 +89,7 @@ def _collect_excluded_columns(outcomes: Iterable[Outcome], version: VersionRecor
 
 @dataclass(frozen=True, slots=True)
 class AddedRestrictions:
-    """The ways in which today's rules are stricter with a version than the rules of its permit."""
+    """The restrictions that the current rules place on a version beyond those that applied to its permit."""
 
     refuses: bool = False
     columns: tuple[str, ...] = ()
@@ -101,11 +103,11 @@ def find_added_restrictions(
     intent: VerifiedRecord[Intent],
     permit: VerifiedRecord[Permit],
 ) -> AddedRestrictions:
-    """Compare the policies and owners' rules in force with those of a version's permit, as in `columns_withheld`.
+    """Return the restrictions that current policies and owners' rules add to those behind a version's permit.
 
-    Only additions count: a new refusal, columns that are newly withheld or unlisted, and obligations that no earlier
-    one meets. A larger threshold meets a smaller, a fixed value meets any replacement of its column, and periods are
-    ignored.
+    The rules are evaluated as in `find_newly_withheld_columns`. Only additions count: a new refusal, columns that are
+    newly withheld or no longer listed, and obligations that no earlier obligation satisfies. A larger threshold
+    satisfies a smaller one, a fixed value satisfies any replacement of its column, and periods are ignored.
     """
     epoch = record_set.epochs[permit.body.epoch]
     is_same = set(epoch.body.policies) == {bundle.digest for bundle in governance.policies}
@@ -152,7 +154,7 @@ def find_added_restrictions(
 def would_withhold(
     record_set: RecordSet, governance: Governance, version: VersionRecord, intent: VerifiedRecord[Intent]
 ) -> bool:
-    """Whether the policies of a coalition that never decided on a version would withhold anything of it."""
+    """Check whether the policies of a coalition that never voted on `version` would withhold any part of it."""
     outcomes = _evaluate_version(record_set, governance, version, intent, ())
     obligations = [
         obligation for outcome in outcomes for obligation in _split_obligations_by_column(outcome, version)
@@ -166,7 +168,11 @@ def would_withhold(
 def _find_unlisted_columns(
     governance: Governance, earlier: Governance | None, version: VersionRecord, intent: VerifiedRecord[Intent]
 ) -> set[str]:
-    """The columns that a policy's list of columns leaves out today. It stands in for those that no step declares."""
+    """Return the version's columns that the current policy's column list omits.
+
+    The policy's list serves as the declared columns if the step declares none. If the step did declare columns, only
+    those on the earlier policy's list are returned.
+    """
 
     def get_listed_keys(source_governance: Governance) -> set[bytes]:
         return set(map(compute_column_key, get_policy_columns(source_governance, version.body.asset)))
@@ -185,7 +191,7 @@ def _find_unlisted_columns(
 
 
 def get_policy_columns(governance: Governance, asset: str) -> tuple[str, ...]:
-    """The columns that signed policy lists for an asset. An output has them if its definition declares none."""
+    """Return the columns that the signed policy lists for `asset`, which apply if its definition declares none."""
     for rule in governance.list_asset_rules(asset):
         if rule.columns:
             return tuple(column.name for column in rule.columns)
@@ -197,7 +203,10 @@ def _has_refusal(outcomes: Iterable[Outcome]) -> bool:
 
 
 def _split_obligations_by_column(outcome: Outcome, version: VersionRecord) -> Iterator[Obligation]:
-    """The obligations without their periods, and a replacement once for each column that the version has."""
+    """Yield an outcome's obligations without their periods, splitting each value replacement by column.
+
+    A replacement, such as masking, is yielded once for each of its columns that `version` has.
+    """
     present = {unescape_column_name(name).casefold() for name in version.body.content.columns}
     for obligation in outcome.obligations:
         parameters = {name: value for name, value in obligation.parameters.items() if name != PERIOD}
@@ -212,7 +221,7 @@ def _split_obligations_by_column(outcome: Outcome, version: VersionRecord) -> It
 
 
 def _satisfies_obligation(applied: Obligation, required: Obligation) -> bool:
-    """Whether an obligation has withheld all that another one would. A larger threshold withholds more."""
+    """Check whether the obligation `applied` withheld all that `required` would. A larger threshold withholds more."""
     if applied.code == FIXED and required.code in REPLACEMENTS:
         return applied.parameters.get("column") == required.parameters.get("column")
     return applied == required or is_as_strict(applied, required)
@@ -221,7 +230,7 @@ def _satisfies_obligation(applied: Obligation, required: Obligation) -> bool:
 def _list_current_owner_policies(
     record_set: RecordSet, intent: VerifiedRecord[Intent]
 ) -> list[VerifiedRecord[OwnerPolicy]]:
-    """The rules in force of the owners of an intent's inputs."""
+    """Return the current owner policies of the owners of an intent's inputs."""
     current_policies = {
         rules.id: rules
         for rules in record_set.list_by_type(OwnerPolicy)
@@ -257,7 +266,7 @@ def _list_permit_owner_policies(
 def list_owners_with_new_rules(
     record_set: RecordSet, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
 ) -> list[str]:
-    """The owners of an intent's inputs whose rules in force the ask of a permit did not name."""
+    """Return the owners of an intent's inputs whose current rules weren't part of the vote that led to `permit`."""
     current_policies = _list_current_owner_policies(record_set, intent)
     dependency_ids = (
         {rules.id for rules in _list_permit_owner_policies(record_set, permit)}
@@ -274,9 +283,9 @@ def _evaluate_version(
     intent: VerifiedRecord[Intent],
     owners: Iterable[VerifiedRecord[OwnerPolicy]],
 ) -> list[Outcome]:
-    """The outcomes for a version of all policies of a governance, and of some owners' rules.
+    """Evaluate every policy in `governance`, and the owner policies in `owners`, against an existing version.
 
-    All approvals, a ticket and fresh evidence are supposed. Rules that fail to evaluate give no outcome.
+    All approvals, a ticket, and fresh evidence are assumed. Rules that fail to evaluate produce no outcome.
     """
     bundles, asset, state = governance.policies, version.body.asset, version.header.governance
     if state is None:
@@ -317,7 +326,7 @@ def _build_policy_request(
     intent: VerifiedRecord[Intent],
     state: GovernanceState,
 ) -> PolicyRequest:
-    """The facts of a version, as one policy classes them."""
+    """Build the Cedar evaluation request for an existing version, using the classification in `bundle`."""
     asset, columns, purpose = version.body.asset, version.body.content.columns, state.purpose
     links = tuple(get_credential_chain(intent.body.credential, record_set))
     labels = get_column_labels(governance, state.column_classes, columns, asset)

@@ -1,4 +1,4 @@
-"""Collects a credential's chain, and the records that a reader needs to check a version."""
+"""Collects a credential's chain, and the records that a reader needs in order to verify a version."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, ha
 
 
 def get_credential_chain(credential: bytes | None, record_set: RecordSet) -> list[VerifiedRecord[Credential]]:
-    """A credential and the credentials above it, up to the first one that is not held."""
+    """Return a credential followed by its issuers' credentials, stopping at the first one that isn't available."""
     return collect_credential_links(credential, record_set.get)
 
 
 def collect_version_evidence(materialization_id: bytes, record_set: RecordSet) -> list[AnyRecord]:
-    """An actuation and the records that check it. Records that are not held are left out."""
+    """Return a materialization record and the records that justify it, such as its permit, omitting missing ones."""
     lineage, _ = collect_lineage((materialization_id,), record_set.get)
     return (
         list(lineage.values())
@@ -27,7 +27,10 @@ def collect_version_evidence(materialization_id: bytes, record_set: RecordSet) -
 
 
 def collect_verification_records(record_set: RecordSet, materialization_id: bytes) -> list[SignedRecord]:
-    """The records that a consumer needs to check an actuation: certificate, start, and authorities over the keys."""
+    """Return all the records that a consumer needs in order to verify a materialization record, sorted by ID.
+
+    These include its permit and votes, its start record, and the certificates and credentials of the signing keys.
+    """
     records: dict[bytes, AnyRecord] = {
         r.id: r for r in collect_version_evidence(materialization_id, record_set)
     }
@@ -39,7 +42,7 @@ def collect_verification_records(record_set: RecordSet, materialization_id: byte
 
 
 def get_authority_chain(record_set: RecordSet, record_id: bytes) -> list[AnyRecord]:
-    """A node certificate, or a credential with the credentials above it. Empty if the record is not held."""
+    """Return a node certificate, or a credential with its issuers' credentials, or `[]` if the ID is unknown."""
     record = record_set.get(record_id)
     if record is None:
         return []

@@ -1,7 +1,7 @@
-"""An index of the runs under each launch ticket, taken from the intents that are held.
+"""An index of the runs that have used each launch ticket, built from the known intents.
 
-A ticket that names no run is valid for one run. The index keeps the first two runs under each ticket, with one intent
-for each. That is enough to tell for any run whether there was another one.
+A ticket that doesn't specify a run is valid for one run only. The index stores the first two runs under each ticket,
+with one intent each, which is enough to tell whether any given run shares its ticket with another.
 
 Spec: docs/spec/credentials.md section 6.
 """
@@ -20,18 +20,23 @@ from comity.protocol.serialization.verified import AnyRecord, has_body_type
 
 RUNS_PER_TICKET_MAX: Final = 2
 CACHED_TICKETS_MAX: Final = 16_384
-"""Tickets in memory. Tickets expire, and the store still has those that are forgotten here."""
+"""The maximum number of tickets in memory. Tickets expire, and evicted tickets remain in the store."""
 
 
 class TicketRunIndex:
-    """`load` finds the stored intents under a ticket, one for each of the first `RUNS_PER_TICKET_MAX` runs."""
+    """An index of the first runs that used each launch ticket, for detecting reuse of a ticket.
+
+    Args:
+        load: a function that loads the stored intents under a ticket, one for each of the first `RUNS_PER_TICKET_MAX`
+            runs.
+    """
 
     def __init__(self, load: Callable[[MemberTicket], Iterable[SignedRecord]] | None = None) -> None:
         self._load = load
         self._runs: OrderedDict[MemberTicket, dict[str, bytes]] = OrderedDict()
 
     def add(self, record: AnyRecord) -> MemberTicket | None:
-        """Add an intent. Returns its ticket if it is the first intent of one of the runs that are kept."""
+        """Index an intent, and return its member and ticket if it is the first intent of an indexed run, or `None`."""
         ticket = get_ticket_id(record)
         if ticket is None or not has_body_type(record, Intent):
             return None
@@ -46,7 +51,7 @@ class TicketRunIndex:
         return key
 
     def list_other_run_intents(self, record: AnyRecord) -> tuple[bytes, ...]:
-        """Ids of intents under the same ticket for other runs."""
+        """Return the IDs of the intents that use the same launch ticket as `record` for a different run."""
         ticket = get_ticket_id(record)
         if ticket is None or not has_body_type(record, Intent):
             return ()
@@ -54,7 +59,7 @@ class TicketRunIndex:
         return tuple(sorted(intent_id for run, intent_id in runs.items() if run != record.body.run.run))
 
     def find_first_run(self, member: str, ticket: bytes) -> str | None:
-        """The first run that was found under a ticket; None if there was no run."""
+        """Return the first run that was seen using a launch ticket, or `None` if no run has used it."""
         return next(iter(self._load_runs((member, ticket))), None)
 
     def _load_runs(self, key: MemberTicket) -> dict[str, bytes]:

@@ -1,4 +1,4 @@
-"""Keeps the requester's state of one intent in memory, and says which new records concern a waiting intent.
+"""The requester's in-memory state for one intent, and an index of which new records may affect a waiting intent.
 
 Spec: docs/spec/decision.md section 1.
 """
@@ -36,35 +36,39 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, ha
 IntentStatus: TypeAlias = Literal[
     "asking", "permitted", "refused", "deferred", "held", "expired", "withdrawn"
 ]
-"""The standing of an intent. `held` means that fewer members than a quorum answered.
+"""The status of an intent. `held` means that fewer members than a quorum responded.
 
-It is a local state, and the node goes on by itself under the same intent."""
+That status is local, and the node retries automatically with the same intent.
+"""
 WAITING_STATUSES: Final[frozenset[IntentStatus]] = frozenset({"deferred", "held"})
-"""The standings of intents that wait for news, or for the time of their next ask."""
+"""The statuses of intents that are waiting for new records, or for the time of their next vote request."""
 UNDECIDED_STATUSES: Final[frozenset[IntentStatus]] = frozenset({"asking", *WAITING_STATUSES})
-"""The standings of intents that may still be decided."""
+"""The statuses of intents that may still be decided."""
 FINAL_STATUSES: Final[frozenset[IntentStatus]] = frozenset({"refused", "expired", "withdrawn"})
-"""The standings that never change again. A permitted intent is not among them: it may be asked for again."""
+"""The statuses that never change again. `permitted` isn't final, because votes may be requested again."""
 
 BATCH_SIZE_MIN: Final = 3
 BATCHES_MAX: Final = 200
-"""Events in which all waiting intents are looked at."""
+"""The number of events over which a pass through all waiting intents is spread."""
 KEYS_MAX: Final = 16_384
-"""Keys that `NewRecordIndex` remembers, about 2 MB. If there are more, the news may concern every intent."""
+"""The maximum number of keys in a `NewRecordIndex`, about 2 MB. Above this limit, every intent is assumed to be
+affected.
+"""
 
 
 @dataclass(slots=True)
 class TrackedIntent:
-    """One intent on its way to a decision.
+    """The requester's state for one intent, from its submission to its decision.
 
     Attributes:
-        considered: the records that were relied on, and the adverse records against them, by id.
-        awaited: what else new records may speak of that concerns the intent, as in `VoteRequestRecords`.
-        together: whether the classes have to be made together. If so, a permit is not used while some classes wait.
-        collects: whether the first ask waits for vouchers, and for nothing else.
-        waits_until: the end of the wait for votes. It is later if more of the lineage is sent.
-        resent: by member, the ids of records that it lacked and that were sent with the same ask.
-        meanwhile: the members that became reachable since the last ask; None if no news arrived.
+        considered: the IDs of the records that were relied on, and of the adverse records against them.
+        watched: other things that new records may refer to and that affect the intent, as in `VoteRequestRecords`.
+        together: whether the outputs must be written together. If so, a permit isn't used while some outputs are still
+            waiting.
+        awaits_vouchers: whether the first vote request is waiting for vouchers and nothing else.
+        waits_until: the deadline for votes, which is extended when more lineage is sent.
+        resent: for each member, the IDs of the missing records that were sent with the same request.
+        newly_reachable: the members that became reachable since the last request, or `None` if no updates have arrived.
     """
 
     intent: VerifiedRecord[Intent]
@@ -94,7 +98,10 @@ class TrackedIntent:
     resent: dict[str, set[bytes]] = field(default_factory=dict[str, set[bytes]])
 
     def is_active(self) -> bool:
-        """Whether news or time may change the standing. A permitted intent may have another ask scheduled."""
+        """Check whether new records or the passage of time may still change the intent's status.
+
+        This includes a permitted intent that has another vote request scheduled.
+        """
         return self.status in UNDECIDED_STATUSES or self.next_request_at is not None
 
     def is_waiting(self) -> bool:
@@ -102,35 +109,42 @@ class TrackedIntent:
 
     @property
     def current_permit(self) -> VerifiedRecord[Permit] | None:
-        """The permit, unless the intent is asked for again or has ended. It may have expired."""
+        """The permit, which may have expired, or `None` unless the intent's status is `permitted`."""
         return self.permit if self.status == "permitted" else None
 
     def get_attestation(self) -> VerifiedRecord[Attestation] | None:
-        """The evidence that the next ask names."""
+        """Return the attestation evidence that the next vote request will list, or `None` if there is none."""
         return next((record for record in self.offered if has_body_type(record, Attestation)), None)
 
     def is_too_old(self, now: float) -> bool:
         return now - self.intent.header.at > VOTE_REQUEST_AGE_S_MAX
 
     def is_from_future(self, now: float) -> bool:
-        """Whether a clock that was ahead has dated it or its last ask. No later ask could have an earlier time."""
+        """Check whether the intent or its last vote request was timestamped by a clock that was ahead.
+
+        In that case, a later request can't use the current time, because request times must increase.
+        """
         last_t = self.ask.body.t if self.ask is not None else 0
         return max(self.intent.header.at, last_t, self.after) > now + VOTE_REQUEST_PAST_S
 
     def is_from_earlier_epoch(self, epoch: bytes) -> bool:
-        """Whether the last ask was under an epoch before this one. Its needs may no longer apply."""
+        """Check whether the last vote request was sent under an epoch before `epoch`, so its needs may be obsolete."""
         return self.ask is not None and all(scope.epoch != epoch for scope in self.ask.body.epochs)
 
     def list_signed_votes(self) -> tuple[SignedRecord, ...]:
-        """The votes on the last ask, including votes that no decision rests on: people are shown them all."""
+        """Return all votes on the last request, including those that no decision uses, because people see them all."""
         return tuple(vote.record for vote in self.votes.values())
 
     def is_waiting_on_resent_records(self) -> bool:
-        """Whether a member was sent records that it lacked, and has not voted yet."""
+        """Check whether a member was sent records that it lacked, and hasn't voted yet."""
         return any(sent and member not in self.votes for member, sent in self.resent.items())
 
     def require_last_vote_request(self) -> VerifiedRecord[VoteRequest]:
-        """The ask that settles the intent. Raises `LocalProtocolError` if there was no ask."""
+        """Return the intent's most recent vote request.
+
+        Raises:
+            `LocalProtocolError`: if no vote request has been sent.
+        """
         if self.ask is None:
             raise LocalProtocolError(
                 "cannot settle an intent that has no vote request; the members must first be asked to vote"
@@ -140,13 +154,13 @@ class TrackedIntent:
 
 
 class NewRecordIndex:
-    """The ids of records that arrived since the last look at the waiting intents, and the things that they speak of.
+    """The IDs and subjects of the records that arrived since the waiting intents were last reconsidered.
 
-    Hundreds of intents may wait, and gathering the records for one of them takes longer than admitting a record. So the
-    requester gathers again only for the intents that news may concern.
+    Hundreds of intents may be waiting, and gathering the records for one intent takes longer than admitting a record.
+    The requester therefore gathers records again only for the intents that may be affected.
 
-    A record may concern an intent in three ways: the intent lacked it, it is about a record that the intent relies on,
-    or it speaks of owners, code or assets.
+    A record can affect an intent in three ways: the intent was missing it, it is about a record that the intent relies
+    on, or it refers to the intent's owners, code, or assets.
     """
 
     def __init__(self) -> None:
@@ -169,7 +183,7 @@ class NewRecordIndex:
             self._patterns.add(body.asset)
 
     def may_affect(self, tracked: TrackedIntent) -> bool:
-        """Whether the records may change what an ask for this intent relies on, or what counts against it."""
+        """Check whether the new records may change the evidence for or against the intent in `tracked`."""
         if len(self._keys) > KEYS_MAX:
             return True
         if not self._keys.isdisjoint(tracked.considered) or not self._keys.isdisjoint(tracked.watched):
@@ -179,7 +193,7 @@ class NewRecordIndex:
 
 
 def compute_retry_backoff(request_count: int) -> float:
-    """The pause after the next ask that is not answered, if this number of asks came before it."""
+    """Return the delay after the next unanswered vote request, given how many requests came before it."""
     return min(
         VOTE_REQUEST_BACKOFF_S_MIN * 2.0 ** min(request_count, VOTE_REQUESTS_PER_INTENT_MAX),
         VOTE_REQUEST_BACKOFF_S_MAX,
@@ -187,12 +201,15 @@ def compute_retry_backoff(request_count: int) -> float:
 
 
 def select_next_batch(waiting: list[TrackedIntent]) -> list[TrackedIntent]:
-    """The intents that are looked at, or asked for, in one event. Each takes over a millisecond, and votes wait."""
+    """Return the intents to reconsider, or to request votes on, in one event.
+
+    The batch is limited because each intent takes over a millisecond, and incoming votes wait in the meantime.
+    """
     return waiting[: max(BATCH_SIZE_MIN, len(waiting) // BATCHES_MAX)]
 
 
 def extract_decisive_fields(evaluations: Iterable[GroupEvaluation]) -> tuple[tuple[object, ...], ...]:
-    """The parts of judgements that can change a decision. Notes and weights alone change nothing."""
+    """Return the parts of `evaluations` that can change a decision, which excludes causes and weights."""
     return tuple(
         (
             evaluation.outcome.mode,

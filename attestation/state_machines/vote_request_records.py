@@ -1,9 +1,11 @@
-"""Chooses the approvals, reviews and other records that an ask names and sends, and sets the wait for votes.
+"""Selects the approvals, reviews, and other records that a vote request lists and sends, and sets its timeout.
 
-It gathers every favourable record at hand that may help the intent.
-An ask may name more records than it needs, because the judgement uses only those that fit. The number of named records
-is limited. So the most important records come first, and each member has a share of the rest. The lineage of the inputs
-is not limited: an ask says that it relies on the lineage, without naming its records.
+The module gathers every known favorable record that may help the intent. A vote request may list more records than it
+needs, because the evaluation uses only those that apply.
+
+The number of listed records is limited, so the most important records come first, and each member gets a share of the
+remainder. The lineage of the inputs isn't limited, because a vote request can state that it depends on the lineage
+without listing its records.
 """
 
 from __future__ import annotations
@@ -57,27 +59,28 @@ from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 ADVERSE_RECORD_BUDGET: Final = ADVERSE_PER_VOTE_MAX // 2
-"""Adverse records that votes may name because of favourable records by others.
+"""How many adverse records a vote may have to list because of other parties' favorable records.
 
-The remaining names are for adverse records against what the work itself rests on."""
+The rest of a vote's capacity is reserved for adverse records against what the step itself depends on.
+"""
 VOTES_WAIT_S: Final = 5.0
-"""How long votes of one ask are waited for before it counts as timed out."""
+"""How many seconds to wait for the votes on a request before it times out."""
 RECORDS_WITHOUT_EXTRA_WAIT: Final = 256
-"""Records that travel with an ask without making anybody wait longer."""
+"""How many records can be attached to a vote request without extending the timeout."""
 RECORDS_PER_S: Final = 200
-"""How many more records a busy voter admits in a second. An idle one admits twenty times as many."""
+"""How many additional records a busy voter admits per second. An idle voter admits twenty times as many."""
 
 
 @dataclass(frozen=True, slots=True)
 class VoteRequestRecords:
-    """The records that an ask can rely on.
+    """The records that a vote request can rely on, such as credentials, approvals, and lineage.
 
     Attributes:
-        named: the records that the ask names, by id, at most `DEPENDENCY_RECORDS_MAX`.
-        lineage: the lineage of the intent's inputs, by id. Empty if the ask names these records, too.
-        awaited: other things that new records may speak of: the intent, missing records, owners of inputs, code, the
-            kind of evidence, and recognised coalitions.
-        epochs: the epochs of recognised coalitions behind the vouchers, by id.
+        listed: the records that the request lists explicitly, by ID, up to `DEPENDENCY_RECORDS_MAX`.
+        lineage: the lineage of the intent's inputs, by ID. Empty if the request lists these records explicitly.
+        watched: other things that newly arriving records may refer to: the intent, missing records, the owners of
+            inputs, code, the kind of evidence, and recognized coalitions.
+        epochs: the epochs of the recognized coalitions that the vouchers depend on, by ID.
     """
 
     listed: dict[bytes, AnyRecord]
@@ -98,11 +101,15 @@ class VoteRequestRecords:
 def gather_supporting_records(
     intent: VerifiedRecord[Intent], record_set: RecordSet, t: int, offered: Iterable[AnyRecord] = ()
 ) -> VoteRequestRecords:
-    """The records for an ask at t, in whole seconds. `offered` came with the intent: a launch ticket, evidence.
+    """Select the records that support a vote request for `intent` at time `t`, in whole seconds.
 
-    At most `DEPENDENCY_RECORDS_MAX` are named, in this order: credentials, offered records, owners' newest rules, vouchers, then
-    approvals and other support in fair shares by member. The lineage is named, before the rules, only if it has a gap
-    or in the first edition. Adverse records, and credentials that a restore has set aside, are left out.
+    At most `DEPENDENCY_RECORDS_MAX` records are listed, in this order: credentials, `offered` records, the owners'
+    newest rules, vouchers, and then approvals and other support, shared fairly among members. The lineage is listed,
+    ahead of the owners' rules, only if it has a gap or under the first protocol edition. Adverse records are omitted,
+    as are credentials that were set aside by a restore from backup.
+
+    Args:
+        offered: the records that came with the intent, such as a launch ticket or attestation evidence.
     """
     chosen: dict[bytes, AnyRecord] = {}
     watched: set[bytes | str] = {intent.id, intent.body.credential}
@@ -126,8 +133,8 @@ def gather_supporting_records(
     inputs = sorted(intent.body.collect_input_ids())
     lineage, missing = collect_lineage(inputs, record_set.get)
     if record_set.edition is Edition.FIRST or missing:
-        # If a record is missing, the ask is deferred, and the answer names the missing record. For that the ask has to
-        # name the held records one by one.
+        # If a record is missing, the request is deferred and the response identifies that record. For this to work, the
+        # request must list the available records individually.
         for materialization_id in inputs:
             for record in collect_version_evidence(materialization_id, record_set):
                 include_record(record)
@@ -165,20 +172,21 @@ def _list_candidate_records(
     record_set: RecordSet,
     t: int,
 ) -> list[AnyRecord]:
-    """Records that may help the intent, the most likely first: approvals, reviews, transitions, and so on.
+    """Return the records that may help the intent, such as approvals, reviews, and transitions, most useful first.
 
-    A release or a statement about code is left out if an adverse or rival record counts against it or its signer's
-    authority. From the third edition on, so are reference values and endorsements. Revoked reports on inputs are, too.
+    A release or a statement about code is omitted if an adverse or conflicting record counts against it or against its
+    signer's authority. From the third protocol edition on, the same applies to reference values and endorsements.
+    Revoked reports on inputs are also omitted.
     """
     observations = filter_by_body_type(Observation, record_set.list_by_subject(intent.id))
-    # Declined approvals inform people, and are no evidence.
+    # Declined approvals are informational, and aren't evidence.
     favorable = [
         record for record in observations if not record.is_adverse() and record.body.claim != DECLINED
     ]
     transitions = [
         record
         for record in list_intent_transitions(record_set, intent.body)
-        # The state of an output follows from the ask alone. So a release that was taken back would still count for it.
+        # An output's state is derived from the vote request alone, so a revoked release would still affect it.
         if record.body.type != "release" or not _count_adverse_records(record, intent, record_set, t)
     ]
     return [
@@ -200,10 +208,11 @@ def _list_candidate_records(
 
 
 def _select_code_statements(intent: VerifiedRecord[Intent], record_set: RecordSet, t: int) -> list[AnyRecord]:
-    """The statements in force about the code of an intent. Authors come first, because they limit who can review.
+    """Return the unexpired authorship statements and reviews about an intent's code.
 
-    A statement is left out if its signer's longer-lasting statements say the same about all outputs that it covers.
-    So is one that a restore has set aside, or with an adverse or rival record against it or its signer's credentials.
+    Authorship statements come first, because they limit who can review. A statement is omitted if its signer's
+    longer-lasting statements say the same about all the outputs that it covers, if a restore from backup has set it
+    aside, or if an adverse or conflicting record counts against it or its signer's credentials.
     """
     covered: dict[bytes, set[str]] = {}
     statements_by_id: dict[bytes, VerifiedRecord[Observation]] = {}
@@ -233,11 +242,11 @@ def _select_code_statements(intent: VerifiedRecord[Intent], record_set: RecordSe
 def _limit_to_adverse_budget(
     records: Iterable[AnyRecord], intent: AnyRecord, record_set: RecordSet, t: int
 ) -> list[AnyRecord]:
-    """Leave out favourable records that would make votes name too many adverse records.
+    """Filter out the favorable records that would force votes to list too many adverse records.
 
-    All favourable records together may cost `ADVERSE_RECORD_BUDGET` names. Otherwise a member could support an intent, take its
-    records back, and so have the ask refused for too many adverse records. At most `DEPENDENCY_RECORDS_MAX` records of each member
-    are looked at.
+    All favorable records together may add at most `ADVERSE_RECORD_BUDGET` adverse records. Otherwise, a member could
+    support an intent and then revoke its records, causing the request to be refused for having too many adverse
+    records. At most `DEPENDENCY_RECORDS_MAX` records are considered per member.
     """
     budget = ADVERSE_RECORD_BUDGET
     count_by_member: Counter[str] = Counter()
@@ -254,7 +263,7 @@ def _limit_to_adverse_budget(
 
 
 def _count_adverse_records(record: AnyRecord, intent: AnyRecord, record_set: RecordSet, t: int) -> int:
-    """The number of adverse records that a vote would name because of a record and the authorities over its key."""
+    """Return how many adverse records a vote would have to list because of `record` and its signer's credentials."""
     links = get_credential_chain(record.authority, record_set)
     rivals = sum(len(record_set.state.find_conflicting_records(link)) for link in (record, *links))
     authority = record_set.get(record.authority)
@@ -276,9 +285,9 @@ def _count_adverse_records(record: AnyRecord, intent: AnyRecord, record_set: Rec
 def _order_by_fair_share(
     records: Iterable[AnyRecord], chosen_count: int, record_set: RecordSet
 ) -> list[AnyRecord]:
-    """The records with the chains above their keys, ordered so that a fair share of each member comes first.
+    """Return `records` with their credential chains, ordered so that each member's fair share comes first.
 
-    So a member that publishes many records cannot keep the records of other members out of the ask.
+    This prevents a member that publishes many records from crowding other members' records out of the vote request.
     """
     share = max(1, (DEPENDENCY_RECORDS_MAX - chosen_count) // max(1, len(record_set.epoch.members)))
     used: dict[str, int] = {}
@@ -300,7 +309,10 @@ def _list_attestations(chosen: Mapping[bytes, AnyRecord]) -> list[Attestation]:
 def _select_reference_values(
     chosen: Mapping[bytes, AnyRecord], record_set: RecordSet, t: int
 ) -> list[AnyRecord]:
-    """The publishers' reference values for the software at hand, and then for its kind of machine, the newest first."""
+    """Return the publishers' reference values for the attested software, and then for its kind of hardware.
+
+    The hardware values are sorted newest first, with those that contain root certificates ahead of the rest.
+    """
     evidence, publishers = _list_attestations(chosen), record_set.epoch.body.publishers
     published = [r for r in record_set.list_by_type(ReferenceValues) if r.member in publishers]
     software = [r for r in published if any(matches_software(r.body, body.context) for body in evidence)]
@@ -313,7 +325,10 @@ def _select_reference_values(
 def _select_endorsements(
     chosen: Mapping[bytes, AnyRecord], intent: AnyRecord, record_set: RecordSet, t: int
 ) -> list[VerifiedRecord[Endorsement]]:
-    """Endorsements by the requester or a publisher: those that the evidence needs, and then the newest."""
+    """Return the hardware vendor endorsements that the requester or a publisher has published for the evidence.
+
+    If there are too many, those that the evidence needs are chosen first, and then the newest.
+    """
     kinds = {body.type for body in _list_attestations(chosen)} - {"software"}
     authors = {intent.member, *record_set.epoch.body.publishers}
     published = record_set.list_by_type(Endorsement) if kinds else ()
@@ -335,13 +350,13 @@ def _select_endorsements(
 
 
 def has_approval_set_aside(records: Iterable[SignedRecord], record_set: RecordSet) -> bool:
-    """Whether one of some records is an approval under a credential that this member has set aside."""
+    """Check whether `records` contains an approval under a credential that this member temporarily doesn't rely on."""
     credentials = (record.header.authority for record in records if record.header.outcome == "approved")
     return any(credential is not None and record_set.is_set_aside(credential) for credential in credentials)
 
 
 def list_intent_transitions(record_set: RecordSet, intent: Intent) -> list[VerifiedRecord[Transition]]:
-    """Transitions that apply to at least one of the intent's outputs."""
+    """Return the transitions that apply to at least one of the intent's outputs."""
     return [
         record
         for record in record_set.list_by_type(Transition)
@@ -350,9 +365,9 @@ def list_intent_transitions(record_set: RecordSet, intent: Intent) -> list[Verif
 
 
 def _list_favorable_reports(input_ids: Iterable[bytes], record_set: RecordSet) -> list[AnyRecord]:
-    """The favourable observations and verifications of inputs, without those that were revoked.
+    """Return the favorable observations and verifications of the inputs, excluding any that were revoked.
 
-    A revoked record would cost each vote one of its names for adverse records.
+    A revoked record would use up one of the limited entries that each vote has for adverse records.
     """
     reports: list[AnyRecord] = [
         record
@@ -366,16 +381,17 @@ def _list_favorable_reports(input_ids: Iterable[bytes], record_set: RecordSet) -
 
 
 def compute_vote_timeout_s(attached: Sized) -> float:
-    """How long to wait for votes on an ask, by the records that travel with it."""
+    """Return how many seconds to wait for votes, which grows with the number of records attached to the request."""
     return VOTES_WAIT_S + max(0, len(attached) - RECORDS_WITHOUT_EXTRA_WAIT) / RECORDS_PER_S
 
 
 def select_attached_records(
     intent: VerifiedRecord[Intent], dependency_records: dict[bytes, AnyRecord]
 ) -> tuple[SignedRecord, ...]:
-    """The intent and the execution records that an ask relies on, up to the size that is sent with an ask.
+    """Return the intent and the execution log records to send with a vote request, up to the size limit.
 
-    Every member already holds most governance records. A voter that lacks a governance record asks for it.
+    Governance records aren't attached, because every member already has most of them. A voter requests any that it
+    lacks.
     """
     records = (dependency_records[i].record for i in sorted(dependency_records))
     return select_records_within_size(
@@ -384,7 +400,10 @@ def select_attached_records(
 
 
 def select_records_within_size(bytes_max: int, records: Iterable[SignedRecord]) -> tuple[SignedRecord, ...]:
-    """The first records that fit into a part of a frame: at least one, and at most half of `VOTE_REQUEST_RECORDS_MAX`."""
+    """Return the leading `records` that fit in `bytes_max` bytes of a network frame.
+
+    The first record is always included, and the count is limited to half of `VOTE_REQUEST_RECORDS_MAX`.
+    """
     chosen: list[SignedRecord] = []
     size = 0
     for record in records:

@@ -1,15 +1,19 @@
-"""Answers an ask with this organization's vote, or abstains: wrong clock, other epoch, missing records, starting.
+"""Responds to a vote request with this organization's vote, or abstains if it can't vote safely.
 
-A machine without IO: `handle(now, event) -> effects`. It keeps no timers and no deferred intents (law: only the
-requester opens a new t). A vote is an effect to store before the effect to send it; asked again about the
-same intent and t it answers with the same bytes.
+The voter abstains if the clocks differ, the epoch differs, records are missing, or the node is still starting.
 
-Laws:
-1. At most one vote for one (intent, t), ever, by this key (docs/spec/decision.md section 4).
-2. No vote on a t that lies outside of the window around the own clock, or before the own start plus a margin. So no
-   vote contradicts a vote that was forgotten in a crash. After a start the node first goes through the records that
-   others hold, so that its first vote takes into account the records that it missed.
-3. No vote on an ask that cannot be read, or cannot be judged without a fault. An abstention supports nothing.
+This state machine does no I/O: `handle(now, event) -> effects`. It has no timers and tracks no deferred intents,
+because only the requester starts a new voting round (a new time `t`). The effect that stores a vote comes before the
+effect that sends it, and a repeated request for the same intent and `t` gets the same bytes.
+
+Invariants:
+
+1. This key casts at most one vote per intent and `t`, ever (docs/spec/decision.md section 4).
+2. It doesn't vote on a `t` outside the window around its own clock, or before its own start plus a margin, so no vote
+   can contradict a vote that was lost in a crash. After starting, the node first syncs the other members' records, so
+   that its first vote accounts for the records that it missed.
+3. It doesn't vote on a request that can't be read, or can't be evaluated without a fault. An abstention supports
+   nothing.
 """
 
 from __future__ import annotations
@@ -50,7 +54,10 @@ from comity.protocol.serialization.verified import VerifiedRecord, has_body_type
 
 @dataclass(frozen=True, slots=True)
 class VoteRequestArrived:
-    """An ask arrives, over any transport. `attached` are the records in the same frame, `source` is the sender."""
+    """An event that delivers a vote request, over any transport.
+
+    `attached` has the records that arrived in the same frame, and `source` is the sender.
+    """
 
     ask: SignedRecord
     attached: tuple[SignedRecord, ...] = ()
@@ -59,14 +66,14 @@ class VoteRequestArrived:
 
 @dataclass(frozen=True, slots=True)
 class StoreRecords:
-    """Store these records before any effect that follows in the list."""
+    """An effect that stores `records` before any later effect is applied."""
 
     records: tuple[SignedRecord, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class StoreVote:
-    """Keep this vote before it is sent."""
+    """An effect that persists a vote before it is sent."""
 
     intent: bytes
     t: int
@@ -81,9 +88,10 @@ class SendVote:
 
 @dataclass(frozen=True, slots=True)
 class SendDecline:
-    """Answer the ask without a vote: this voter abstains, and says why.
+    """An effect that responds to a vote request with an abstention and the reason for it.
 
-    `missing` are records that the ask names and that are not here: the requester may send them with the same ask.
+    `missing` lists the records that the request refers to but that this node lacks. The requester may resend the same
+    request with those records.
     """
 
     ask: bytes
@@ -96,14 +104,14 @@ Effect: TypeAlias = StoreRecords | StoreVote | SendVote | SendDecline
 
 
 class Voter:
-    """One organization's voter in one coalition.
+    """The state machine that casts one organization's votes in one coalition.
 
     Args:
-        author: the node's key.
-        holdings: what this member holds; asks add to it.
+        identity: the node's signing identity.
+        record_set: this member's records. Records that arrive with vote requests are added to it.
         started: when this process started, in whole seconds.
-        catches_up: whether the voter first goes through the records that others hold (`mark_synced`). It then knows
-            the records that were written while it was away.
+        sync_first: whether the voter must sync other members' records before voting (see `mark_synced`), so that it
+            knows the records that were written while it was offline.
     """
 
     def __init__(
@@ -116,34 +124,34 @@ class Voter:
         self._votes: OrderedDict[tuple[bytes, int], tuple[bytes, SignedRecord]] = OrderedDict()
 
     def update_certificate(self, identity: SigningIdentity) -> None:
-        """Go on with the same key, under a new certificate."""
+        """Switch to `identity`, which has the same key under a new certificate."""
         self._identity = identity
 
     def adjust_for_clock_rollback(self, now: int) -> None:
-        """If the clock was set back to before the start of this process, go on as after a start at this time."""
+        """Treat `now` as the process's start time if the clock was turned back to before the actual start."""
         if now + VOTE_REQUEST_PAST_S < self._started:
             self._started = now
 
     def mark_synced(self, member: str) -> None:
-        """Note that this process has gone through all governance records of a member."""
+        """Record that this process has synced all governance records from `member`."""
         if self._synced_members is not None:
             self._synced_members.add(member)
 
     def mark_out_of_sync(self, member: str) -> None:
-        """Note that this process has to go through the governance records of a member again."""
+        """Record that this process has to sync the governance records from `member` again."""
         if self._synced_members is not None:
             self._synced_members.discard(member)
 
     def is_synced_with(self, members: AbstractSet[str]) -> bool:
-        """Whether this process has gone through the governance records of all these members."""
+        """Check whether this process has synced the governance records from all of `members`."""
         return self._synced_members is not None and members <= self._synced_members
 
     def is_ready_to_vote(self, now: int) -> bool:
-        """Whether the voter votes on an ask that is made now."""
+        """Check whether the voter has finished starting and syncing, so that it can vote on a request sent at `now`."""
         return now > self._started + START_MARGIN_S and not self._count_members_to_sync()
 
     def _count_members_to_sync(self) -> int:
-        """How many more members' records the voter must read before it votes. It needs a quorum, counting itself."""
+        """Return how many more members the voter must sync with before voting. It needs a quorum, including itself."""
         if self._synced_members is None or self._identity.member not in self._record_set.epoch.members:
             return 0
         epoch = self._record_set.epoch
@@ -152,10 +160,11 @@ class Voter:
         return max(needed - len(others & self._synced_members), 0)
 
     def handle(self, now: int, event: VoteRequestArrived) -> tuple[Effect, ...]:
-        """Admit an ask and its attached records, and answer with a vote or a decline. Apply the effects in order.
+        """Admit a vote request and its attached records, and return the effects that respond with a vote or decline.
 
-        A forbidden step gets a vote that refuses. A decline is an abstention, for example if records are missing or
-        the ask's time is too far from `now`, this node's clock in seconds. Admitted records are stored either way.
+        Apply the effects in order. A forbidden step gets a refusing vote. A decline is an abstention, for example
+        because records are missing or the request's time is too far from `now`, which is this node's clock in seconds.
+        Admitted records are stored in either case.
         """
         vote_request_id = event.ask.id
         admission = self._record_set.admit((*event.attached, event.ask), event.source)
@@ -170,10 +179,12 @@ class Voter:
         return (*effects, *self._vote_or_decline(now, vote_request))
 
     def _vote_or_decline(self, now: int, vote_request: VerifiedRecord[VoteRequest]) -> tuple[Effect, ...]:
-        """Vote at most once per intent and time t. A repeated ask gets the same vote, and a different ask a decline.
+        """Respond to a vote request, voting at most once per intent and time `t`.
 
-        The node also declines a t far from its clock, another member's ask for an intent, and an ask that it cannot
-        judge. It declines just after its start, too: it may have forgotten a vote, or missed a revocation.
+        A repeated request gets the same vote, and a different request with the same intent and time is declined. The
+        node also declines if `t` is far from its clock, if the request is for another member's intent, or if it can't
+        evaluate the request. It declines just after starting too, because it may have lost a vote or missed a
+        revocation.
         """
         body = vote_request.body
         is_timely = now - VOTE_REQUEST_PAST_S <= body.t <= now + VOTE_REQUEST_AHEAD_S
@@ -197,7 +208,7 @@ class Voter:
                         "this node already voted on a different request with the same intent and time",
                     ),
                 )
-            # The vote is stored again. If the store has another vote from an earlier process, this one is not sent.
+            # Store the vote again. If the store has a different vote from an earlier process, this vote isn't sent.
             return (StoreVote(body.intent, body.t, vote), SendVote(vote_request.id, vote))
         ready = self._started + START_MARGIN_S
         if body.t <= ready:
@@ -221,7 +232,7 @@ class Voter:
         if isinstance(context, SendDecline):
             return (context,)
         if vote_request.member != context.intent.member:
-            # This is checked first, because a vote would use up this t for the organization that owns the intent.
+            # Check this first, because a vote would use up this `t` for the organization that owns the intent.
             return (
                 SendDecline(
                     vote_request.id,
@@ -235,7 +246,7 @@ class Voter:
         return self._sign_vote(context, evaluation)
 
     def _evict_old_votes(self, now: int) -> None:
-        """Drop the oldest votes while their t is before the clock's window. Nobody can ask for them again."""
+        """Drop the cached votes whose time `t` is before the accepted clock window, as nobody can request them again."""
         while self._votes:
             _, t = next(iter(self._votes))
             if t >= now - VOTE_REQUEST_PAST_S:
@@ -245,9 +256,10 @@ class Voter:
     def _build_context_or_decline(
         self, vote_request: VerifiedRecord[VoteRequest]
     ) -> EvaluationContext | SendDecline:
-        """The case: all records that the ask names, and the adverse records that are held against them.
+        """Build the evaluation context from the records that a vote request lists and the adverse records against them.
 
-        The voter declines if a record is missing or unreadable, the ask is of another epoch, or the epoch is changing.
+        Return a decline instead if a record is missing or unreadable, the request is for another epoch, or the epoch is
+        changing.
         """
         governance = self._record_set.get_governance()
         if governance is None:
@@ -265,7 +277,7 @@ class Voter:
             self._record_set.ballots.get_member_state(self._identity.member).lock is not None
         )
         if has_committed_next_epoch:
-            # A quorum may have chosen the next epoch, so no permit may come about under this one any more.
+            # A quorum may already have chosen the next epoch, so no more permits may be issued under this epoch.
             return SendDecline(
                 vote_request.id,
                 "epoch_changing",
@@ -279,7 +291,7 @@ class Voter:
         dependency_records, missing_dependencies = collect_request_dependencies(
             vote_request.body, intent, self._record_set.get
         )
-        # The credentials behind the inputs are needed, too: if one was revoked, policies see `input_marked`.
+        # The inputs' credentials are needed too, because policies see `input_marked` if one of them was revoked.
         credentials = list_intent_credentials(dependency_records.values())
         missing_credentials = (
             record_id for record_id in credentials if self._record_set.get(record_id) is None
@@ -287,7 +299,8 @@ class Voter:
         missing_intent = () if intent is not None else (vote_request.body.intent,)
         missing = tuple(dict.fromkeys((*missing_intent, *missing_dependencies, *missing_credentials)))
         if intent is None or missing:
-            # With `lineage`, the ask also relies on its inputs' records without listing them, so more may be missing.
+            # With `lineage`, the request also relies on its inputs' records without listing them, so more records may
+            # be missing.
             ids_max = MISSING_IDS_MAX if vote_request.body.lineage else FETCH_IDS_MAX
             return SendDecline(
                 vote_request.id, "records_missing", f"{len(missing)} records are missing", missing[:ids_max]
@@ -302,7 +315,7 @@ class Voter:
         )
 
     def _sign_vote(self, context: EvaluationContext, evaluation: Evaluation) -> tuple[Effect, ...]:
-        """Sign a vote, to be stored before it is sent. Decline instead if other members could not decode the vote."""
+        """Sign a vote and return the effects that store and send it, or decline if other members couldn't decode it."""
         body, intent, t = build_vote_body(context, evaluation), context.intent, context.vote_request.body.t
         record = self._identity.create_record(
             "vote", body, at=t, subject=(intent.id,), realm=intent.header.realm
@@ -316,7 +329,7 @@ class Voter:
 
 
 def build_vote_body(context: EvaluationContext, evaluation: Evaluation) -> Vote:
-    """The body of the vote that states a judgement. If it is too large, it refuses every class with `vote_large`."""
+    """Build the vote body for `evaluation`. If it is too large, it refuses every output with `vote_large` instead."""
     governance, vote_request = context.governance, context.vote_request.body
     body = Vote(
         salt=NO_SALT,
@@ -337,7 +350,7 @@ def build_vote_body(context: EvaluationContext, evaluation: Evaluation) -> Vote:
 
 
 def _build_too_large_refusal(evaluation: GroupEvaluation) -> GroupEvaluation:
-    """A short refusal with the cause `vote_large`, in place of a judgement that does not fit into a vote."""
+    """Return a compact refusal with the cause `vote_large`, to replace an evaluation that doesn't fit in a vote."""
     state = msgspec.structs.replace(
         evaluation.state,
         owners=evaluation.state.owners[:1],

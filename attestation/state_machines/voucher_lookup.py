@@ -1,4 +1,4 @@
-"""Finds the vouchers that an intent needs, and those among a member's records that count now."""
+"""Finds the vouchers that an intent needs, and the currently valid vouchers among a member's records."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from comity.protocol.serialization.verified import VerifiedRecord
 def collect_required_voucher_keys(
     record_set: RecordSet, intent: VerifiedRecord[Intent], t: int
 ) -> set[VoucherKey]:
-    """The vouchers for the crossings of an intent, and for the crossings that its inputs were made from."""
+    """Return the voucher keys for an intent's cross-coalition inputs, and for those that its inputs derive from."""
     governance = record_set.get_governance()
     if governance is None or not governance.get_active_recognitions(t):
         return set()
@@ -29,10 +29,11 @@ def collect_required_voucher_keys(
 
 
 def iter_valid_vouchers(record_set: RecordSet, carrier: str, t: int) -> Iterator[AcceptedVoucher]:
-    """The vouchers of a carrier that count at t, beginning with the one that ends last.
+    """Yield the vouchers of `carrier` that are valid at time `t`, latest expiry first.
 
-    A voucher counts if it names this coalition and carrier, has not ended, and no adverse record strikes it. A quorum
-    must have signed it, in a coalition that is recognised at t and whose epochs include the recognised one.
+    A voucher is valid if it specifies this coalition and carrier, hasn't expired, and isn't disqualified by an adverse
+    record. It must be signed by a quorum of a coalition that is recognized at `t` and whose epochs include the
+    recognized epoch.
     """
     governance = record_set.get_governance()
     unexpired_ids = [i for expiry, _, i in reversed(record_set.vouchers.get(carrier, ())) if t < expiry]
@@ -57,7 +58,7 @@ def iter_valid_vouchers(record_set: RecordSet, carrier: str, t: int) -> Iterator
 def find_covering_vouchers(
     record_set: RecordSet, keys: Iterable[VoucherKey], t: int
 ) -> dict[VoucherKey, AcceptedVoucher]:
-    """For each of some keys, the voucher that counts at t and ends last, if there is one."""
+    """Return, for each of `keys` that has one, the covering voucher that is valid at time `t` and expires last."""
     keys_by_carrier: dict[str, set[VoucherKey]] = {}
     for key in keys:
         keys_by_carrier.setdefault(key[0], set()).add(key)

@@ -1,7 +1,10 @@
-"""Plans which vouchers a carrier collects, renews or revokes, and assembles them from the members' signatures.
+"""Plans which vouchers a carrier collects, renews, or revokes, and assembles them from members' signatures.
 
-A carrier is a member of two coalitions. It collects in the lower one, and publishes in the upper one.
-There is no IO. A node and the simulation both call `look`, then `plan`, and then fill each `PendingVoucher`.
+A carrier is a member of two coalitions. It collects signatures in the source (`lower`) coalition, and publishes the
+voucher in the destination (`upper`) coalition.
+
+This module does no I/O. Both the node and the simulation call `check_crossings`, then `plan_vouchers`, and then collect
+signatures for each `PendingVoucher`.
 
 Spec: docs/spec/recognition.md section 5.
 """
@@ -47,16 +50,24 @@ from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import SignedRecord, peek_record_id
 
 RENEW_BEFORE_EXPIRY_S: Final = VOUCHER_S // 2
-"""A voucher is renewed when it has so much time left. A region can be without a quorum for as long, unnoticed above."""
+"""A voucher is renewed when it has this many seconds left. The source coalition can lack a quorum for this long without
+affecting the destination coalition.
+"""
 SURPLUS_VOUCHERS_MAX: Final = 8
-"""Vouchers that a carrier keeps beyond the fewest possible. An ask names at most 256 records, for all carriers."""
+"""How many more vouchers than necessary a carrier may have. A vote request lists at most 256 records for all carriers.
+"""
 RESENDS_MAX: Final = 16
-"""Times that one member is sent records which it lacks. Each brings a megabyte, or one more generation of ancestors."""
+"""The maximum number of times that a member is sent missing records. Each resend adds a megabyte, or one more
+generation of ancestors.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class CrossingCheck:
-    """The carrier's own check of a crossing: why it gets no voucher, or where its data may go on to."""
+    """A carrier's own check of data that it transfers to another coalition.
+
+    `objection` is the reason why the data gets no voucher, if any. `onward` lists where the data may be forwarded.
+    """
 
     crossing: VoucherCandidate
     objection: Cause | None
@@ -66,11 +77,12 @@ class CrossingCheck:
 
 @dataclass(slots=True)
 class PendingVoucher:
-    """One statement on its way to a quorum.
+    """A voucher statement for which a carrier is collecting a quorum of signatures.
 
     Attributes:
-        words: the signatures, by member.
-        declined: by member, the code with which it has declined. Empty for a member that is ready, and was not asked.
+        signatures: the signatures collected so far, by member.
+        declined: the reason code of each member that declined. The code is empty for a member that is available but
+            hasn't been sent the request.
     """
 
     record_set: RecordSet
@@ -86,10 +98,11 @@ class PendingVoucher:
         return len(self.signatures) >= self.epoch.quorum
 
     def handle_response(self, member: str, response: PeerResponse) -> VoucherRequestFrame | None:
-        """Take a member's answer. Returns the request once more if the member lacks records that are held.
+        """Record a member's response to a signature request, and return a follow-up request if it needs more records.
 
-        A signature counts if it is that member's, on this statement, and the quorum still lacks one. Any other answer
-        is noted as a decline. No record is sent twice, and a member gets at most `RESENDS_MAX` further requests.
+        A signature is accepted if it is that member's signature on this statement, and the quorum isn't yet complete.
+        Any other response is recorded as a decline. No record is sent twice, and a member gets at most `RESENDS_MAX`
+        follow-up requests.
         """
         if isinstance(response, RecordsFrame) and len(response.records) == len(
             VoucherSignature.__struct_fields__
@@ -118,7 +131,10 @@ class PendingVoucher:
         return retry_request if records else None
 
     def _iter_records_to_resend(self, missing: Iterable[bytes], known: set[bytes]) -> Iterator[SignedRecord]:
-        """The missing records with those that check them, each once. Many versions can share one permit."""
+        """Yield the `missing` records together with the records that are needed to verify them.
+
+        Each record is yielded only once, because many versions can share one permit.
+        """
         for requested in filter(None, (self.record_set.get(i) for i in missing if i not in known)):
             for record in collect_verification_records(self.record_set, requested.id) or [requested.record]:
                 if record.id not in known:
@@ -126,7 +142,10 @@ class PendingVoucher:
                     yield record
 
     def describe_missing_signatures(self) -> Cause:
-        """Say whose words are missing, each with the code of its answer. No record has this cause, so it names all."""
+        """Return a cause that lists the members that haven't signed the voucher, each with its response code.
+
+        This cause is never stored in a record, so it can list all of those members.
+        """
         unsigned = self.epoch.members.keys() - self.signatures.keys()
         absent = sorted(name for name in unsigned if self.declined.get(name) != "")
         members = ", ".join(f"{name} ({self.declined.get(name, 'silent')})" for name in absent)
@@ -135,7 +154,10 @@ class PendingVoucher:
 
 
 def _is_signature_decodable(signature: VoucherSignature) -> bool:
-    """Whether the members above can read a word. A padded one would make the whole voucher unreadable."""
+    """Check whether the destination coalition's members can decode a member's voucher signature.
+
+    A padded signature would make the whole voucher unreadable.
+    """
     try:
         msgspec.msgpack.decode(msgspec.msgpack.encode(signature), type=VoucherSignature)
     except msgspec.ValidationError:
@@ -145,17 +167,22 @@ def _is_signature_decodable(signature: VoucherSignature) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class VoucherPlanner:
-    """A member of the coalition `lower`, and of `upper`, which recognises it. `author` signs in `upper`."""
+    """The voucher logic of a carrier, which belongs to a source coalition and to a coalition that recognizes it.
+
+    `lower` has the records of the source coalition, and `upper` those of the destination coalition. `identity` signs in
+    the destination coalition.
+    """
 
     lower: RecordSet
     upper: RecordSet
     identity: SigningIdentity
 
     def check_crossings(self, crossings: Iterable[VoucherCandidate], now: int) -> dict[bytes, CrossingCheck]:
-        """Check crossings as the other members will. Returns the results by entry.
+        """Check cross-coalition inputs as the other members will, and return the results by voucher entry.
 
-        Each result has the objection, if any, and the destinations wanted above to which all owners but the carrier
-        agree. There are no results until the lower coalition's policies have arrived.
+        Each result has the objection, if any, and the onward destinations that the destination coalition's members want
+        and that all owners except the carrier agree to. The result is empty until the source coalition's policies have
+        arrived.
         """
         governance, to = self.lower.get_governance(), self.upper.epoch.coalition
         if governance is None:
@@ -180,7 +207,10 @@ class VoucherPlanner:
         return checks
 
     def _list_onward_destinations(self, now: int) -> set[Destination]:
-        """The further crossings that members above have agreed to. So they learn of no other from the owners below."""
+        """Return the onward destinations to which the destination coalition's members have agreed to transfer data.
+
+        Only these are checked, so those members learn of no other destination that the source coalition's owners allow.
+        """
         by_member: dict[str, list[Destination]] = {}
         for transition in sorted(
             self.upper.list_by_type(Transition), key=lambda transition: -transition.header.at
@@ -198,12 +228,12 @@ class VoucherPlanner:
         now: int,
         doubtful_vouchers: Container[bytes] = (),
     ) -> list[SignedRecord]:
-        """Revoke this member's vouchers that have an entry with an objection, or a destination without agreement.
+        """Sign revocations for this member's vouchers that cover a rejected input or an unapproved onward destination.
 
-        Only vouchers that count now are revoked. The revocations are returned, and not yet published.
+        Only currently valid vouchers are revoked. The revocations are returned without being published.
 
         Args:
-            doubted: vouchers that are also revoked if one of their entries was not checked.
+            doubtful_vouchers: vouchers that are also revoked if one of their entries wasn't checked.
         """
         body, revocations = Revocation(NO_SALT, "no_longer_vouched"), list[SignedRecord]()
         for voucher in iter_valid_vouchers(self.upper, self.identity.member, now):
@@ -221,7 +251,10 @@ class VoucherPlanner:
         return revocations
 
     def plan_vouchers(self, checks_by_entry: Mapping[bytes, CrossingCheck], now: int) -> list[PendingVoucher]:
-        """The statements to collect: for vouchers that are missing or end soon, and for all if many are small."""
+        """Return the vouchers to collect signatures for, to replace those that are missing or about to expire.
+
+        If there are too many small vouchers, all of them are replaced so that they are consolidated.
+        """
         member, lower = self.identity.member, self.lower.epoch.coalition
         valid_checks = {entry: check for entry, check in checks_by_entry.items() if check.objection is None}
         existing = find_covering_vouchers(self.upper, ((member, lower, entry) for entry in valid_checks), now)
@@ -239,7 +272,7 @@ class VoucherPlanner:
 
     def _build_pending_voucher(self, batch: Mapping[bytes, CrossingCheck], now: int) -> PendingVoucher:
         epoch, onward = self.lower.epoch, tuple(sorted(next(iter(batch.values())).onward))
-        # The clocks of the others may be behind.
+        # The other members' clocks may be behind.
         expires_at = now + VOUCHER_S - VOTE_REQUEST_PAST_S
         to, member = self.upper.epoch.coalition, self.identity.member
         statement = VoucherStatement(epoch.coalition, epoch.id, to, member, tuple(batch), expires_at, onward)
@@ -251,14 +284,17 @@ class VoucherPlanner:
         return PendingVoucher(self.lower, epoch, VoucherRequestFrame(statement, crossings, tuple(records)))
 
     def assemble_voucher(self, pending: PendingVoucher, now: int) -> list[SignedRecord]:
-        """The voucher of a complete collection, after the epochs that it needs."""
+        """Return the epoch records that a fully signed voucher depends on, followed by the voucher record itself."""
         chain = self._build_recognized_epoch_records(now)[: pending.epoch.number + 1]
         signatures = tuple(pending.signatures[member] for member in sorted(pending.signatures))
         body = Voucher(NO_SALT, pending.request.statement, signatures, tuple(link.id for link in chain))
         return [*chain, self.identity.create_record("voucher", body, now, subject=(pending.epoch.coalition,))]
 
     def list_unpublished_epochs(self, now: int) -> list[SignedRecord]:
-        """The epochs that the upper coalition lacks from this member. It learns of none before the first voucher."""
+        """Return the source coalition's epoch records that this member hasn't published in the destination coalition.
+
+        The list is empty before the first voucher, so the destination coalition learns of no epochs until then.
+        """
         lower = self.lower.epoch.coalition
         is_known = any(
             peek_record_id(record.body.epoch) == lower for record in self.upper.list_by_type(RecognizedEpoch)
@@ -287,7 +323,10 @@ class VoucherPlanner:
 
 
 def _batch_crossings(checks_by_entry: Mapping[bytes, CrossingCheck]) -> Iterator[dict[bytes, CrossingCheck]]:
-    """Divide crossings among statements. Those of one statement have the same destinations, and fit into a frame."""
+    """Split cross-coalition inputs into batches, one for each voucher statement.
+
+    The inputs in a batch have the same onward destinations, and fit in one network frame.
+    """
     batch, onward, versions, size = dict[bytes, CrossingCheck](), frozenset[Destination](), 0, 0
     for entry, check in sorted(checks_by_entry.items(), key=lambda item: (sorted(item[1].onward), item[0])):
         added_versions, added_bytes = len(check.crossing.versions), len(encode(check.crossing))

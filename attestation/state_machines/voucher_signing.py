@@ -1,6 +1,7 @@
-"""A member of a recognised coalition checks a statement for a voucher, and signs it.
+"""Checks and signs a voucher statement on behalf of a member of the recognized (source) coalition.
 
-The carrier makes the same checks before it asks, so it knows why a voucher cannot be had. There is no IO.
+The carrier runs the same checks before it requests signatures, so it knows why a voucher can't be obtained. This module
+does no I/O.
 
 Spec: docs/spec/recognition.md section 2.
 """
@@ -46,13 +47,15 @@ from comity.protocol.serialization.identifiers import is_pattern_within
 from comity.protocol.serialization.verified import VerifiedRecord
 
 _CrossingVoucher = tuple[str, AcceptedVoucher | Finding | None]
-"""A stand-in with the voucher of one crossing, or why that is missing. None if the crossing cannot have one."""
+"""A placeholder owner with the voucher for one cross-coalition input, the reason why it is missing, or `None` if the
+input can't have one.
+"""
 
 
 def build_vouched_state(
     record_set: RecordSet, governance: Governance, verified_input: VerifiedInput
 ) -> GovernanceState:
-    """The state of a version as a voucher states it: without classes of authority, and without names of assets."""
+    """Return a version's governance state as a voucher describes it, without authority classes or asset names."""
     dependency_records, _ = collect_lineage((verified_input.actuation.id,), record_set.get)
     keys_by_label: dict[tuple[str, str], set[bytes]] = {}
     for (name, _), keys in collect_input_column_classes(
@@ -66,11 +69,11 @@ def build_vouched_state(
 
 
 class VoucherChecker:
-    """Checks versions for one carrier, at one time, by the records of one member.
+    """A checker of whether versions can be vouched for, for one carrier at one time, using one member's records.
 
     Attributes:
-        missing: the records that the checks so far have lacked.
-        vouchers: the vouchers of coalitions further below that they have relied on, by id.
+        missing: the IDs of the records that the checks so far have needed but not found.
+        vouchers: the vouchers from upstream coalitions that the checks have relied on, by ID.
     """
 
     def __init__(self, holdings: RecordSet, governance: Governance, carrier: str, t: int) -> None:
@@ -82,10 +85,12 @@ class VoucherChecker:
         self._valid_vouchers: dict[str, dict[VoucherKey, AcceptedVoucher]] = {}
 
     def find_objection(self, crossing: VoucherCandidate, to: bytes) -> Finding | None:
-        """The objection to a crossing; None if its versions are valid, sound and as stated, and all owners agree.
+        """Return the reason not to vouch for transferring data to the coalition `to`, or `None` if there is none.
 
-        A version is unsound if a finding or a mark counts against it or a direct input. The carrier agrees by asking, a
-        member by a `cross` transition in force, and a stand-in if all of its vouchers list the destination as onward.
+        The versions must have valid records, match the stated governance state, and have no reported problem or taint
+        on them or their direct inputs. All owners must also consent. The carrier consents by making the request, and a
+        member through a valid `cross` transition. A placeholder for another coalition's owners consents if all of its
+        vouchers list the destination as an onward destination.
         """
         record_set, governance = self._record_set, self._governance
         dependency_records, missing_ids = collect_lineage(crossing.versions, record_set.get)
@@ -95,14 +100,14 @@ class VoucherChecker:
             checked = verify_input(version, permit_cache, governance.epochs, governance.edition)
             if isinstance(checked, Finding):
                 return checked
-            # Its owners may not have seen this version yet, and then its own mark is still to come.
+            # The version's owners may not have seen it yet, in which case it hasn't been marked as tainted yet.
             if any(
                 is_invalidated_or_tainted(record_set, i, self._t)
                 for i in (version, *checked.actuation.body.inputs)
             ):
                 return refuse("version_unsound", **build_version_parameters(checked.actuation))
             state = build_vouched_state(record_set, governance, checked)
-            # A policy may have taken a class off a column since the crossing. Its voucher can still be renewed.
+            # A policy may have removed a class from a column since the transfer. The voucher can still be renewed.
             as_crossed = msgspec.structs.replace(state, column_classes=crossing.state.column_classes)
             if as_crossed != crossing.state or not is_at_least_as_restrictive(crossing.state, state):
                 return refuse("state_differs", **build_version_parameters(checked.actuation))
@@ -113,7 +118,10 @@ class VoucherChecker:
         return None
 
     def find_missing_voucher(self, versions: tuple[bytes, ...], owner: str) -> Finding | None:
-        """A missing voucher behind a stand-in. Without it, nobody here knows what its owners agree to."""
+        """Return a deferral if `owner` is a placeholder for another coalition's owners and a voucher for it is missing.
+
+        Without that voucher, this coalition can't know what those owners consent to.
+        """
         upstream = self._collect_upstream_vouchers(versions) if is_placeholder_owner(owner) else ()
         return next(
             (problem for name, problem in upstream if name == owner and isinstance(problem, Finding)), None
@@ -122,7 +130,10 @@ class VoucherChecker:
     def list_nonconsenting_owners(
         self, versions: tuple[bytes, ...], owners: Iterable[str], to: Destination
     ) -> list[str]:
-        """The owners of some versions that have not agreed to a destination. The carrier agrees by asking."""
+        """Return the owners of `versions` that haven't consented to the destination `to`.
+
+        The carrier is never included, because it consents by requesting the voucher.
+        """
         return [
             owner
             for owner in owners
@@ -145,12 +156,13 @@ class VoucherChecker:
         return self._consent_cache[owner, to]
 
     def _collect_upstream_vouchers(self, versions: tuple[bytes, ...]) -> list[_CrossingVoucher]:
-        """The stand-ins that own some versions, each with the vouchers of its crossings.
+        """Return the vouchers for the upstream cross-coalition inputs of `versions`, each with its placeholder owner.
 
-        A finding stands for a missing voucher, and None for a crossing that cannot have one. The list is empty if an
-        ancestor is not held. The vouchers are also added to `self.vouchers`.
+        A placeholder owner represents the owners in another coalition. A `Finding` takes the place of a missing
+        voucher, and `None` marks an input that can't have a voucher. The list is empty if an ancestor's record is
+        missing. The vouchers are also added to `self.vouchers`.
         """
-        # The partitions of one step have the same ancestors, so thousands of them cost one search.
+        # The partitions of one step have the same ancestors, so thousands of them need only one search.
         records = ((version, self._record_set.get(version, MaterializationRecord)) for version in versions)
         steps = frozenset(
             (found.body.intent, found.body.asset, _has_placeholder_owner(found)) if found else i
@@ -172,7 +184,10 @@ class VoucherChecker:
         return self._upstream_cache[steps]
 
     def _find_voucher(self, key: VoucherKey, asset: str) -> AcceptedVoucher | Finding:
-        """The voucher that counts for a key and ends last. Each carrier's vouchers are read once."""
+        """Return the valid voucher for `key` that expires last, or a deferral if there is none.
+
+        Each carrier's vouchers are read only once.
+        """
         carrier, coalition, _ = key
         if carrier not in self._valid_vouchers:
             valid_vouchers = reversed(list(iter_valid_vouchers(self._record_set, carrier, self._t)))
@@ -188,7 +203,10 @@ class VoucherChecker:
     def _list_upstream_crossings(
         self, versions: tuple[bytes, ...]
     ) -> list[tuple[str, str, VoucherKey | None]]:
-        """The stand-in, output and key of the ancestors' crossings. If an ancestor is missing, none is known."""
+        """Return the placeholder owner, output asset, and voucher key of each cross-coalition input in the lineage.
+
+        The result is empty if the record of any ancestor of `versions` is missing.
+        """
         upstream_crossings, to_visit, is_complete = (
             list[tuple[str, str, VoucherKey | None]](),
             list(versions),
@@ -234,11 +252,11 @@ def _allows_destination(voucher: AcceptedVoucher, destination: Destination) -> b
 def find_reason_to_decline(
     record_set: RecordSet, statement: VoucherStatement, crossings: Sequence[VoucherCandidate], now: int
 ) -> DeclineFrame | None:
-    """Why a member does not sign a statement; None if its records speak for it.
+    """Return why this member declines to sign a voucher statement, or `None` if its records support the statement.
 
-    The statement must be of the current epoch, end within `VOUCHER_S`, and list exactly these crossings. Each version
-    must be valid, sound and as stated. All owners but the carrier must agree to the crossing and each onward
-    destination.
+    The statement must be for the current epoch, expire within `VOUCHER_S`, and list exactly `crossings`. Each version
+    must have valid records, be neither invalidated nor tainted, and match the stated governance state. All owners
+    except the carrier must consent to the transfer and to each onward destination.
     """
     governance, epoch = record_set.get_governance(), record_set.epoch
     if governance is None:
@@ -273,7 +291,10 @@ def find_reason_to_decline(
 def sign_voucher_statement(
     identity: SigningIdentity, statement: VoucherStatement, count: int, now: int
 ) -> SignedRecord:
-    """Sign a statement about a number of versions. The caller stores the observation before it answers."""
+    """Sign this member's endorsement of a voucher statement that covers `count` versions.
+
+    The caller must store the returned observation record before responding.
+    """
     parameters: dict[str, Parameter] = {
         "carrier": statement.carrier,
         "to": statement.to.hex(),

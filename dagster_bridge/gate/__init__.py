@@ -1,4 +1,5 @@
-"""Before a step: `govern`, the permit, and what the step may write.
+"""The gate: the check that runs before each Dagster step, gets its permit, and limits what it may write.
 
-Begin with `govern`; `gate` asks the node, `governed_step` keeps to the answer.
+Start with `govern`. `dagster_bridge/gate/gate.py` requests the node's decision, and
+`dagster_bridge/gate/governed_step.py` enforces it.
 """

@@ -1,4 +1,4 @@
-"""Reports asset checks to the node for the checked version, and stops a new version whose blocking check failed."""
+"""Reports asset check results to the node, and blocks a new version whose blocking check has failed."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from comity.steps.lifecycle.errors import build_node_unavailable_error
 from comity.steps.tables.formats import build_unwritable_error
 
 CHECK_NAME_MAX: Final = 255
-"""Characters of a check's name in a record."""
+"""The maximum length of a check's name in a record, in characters."""
 _REMEDY: Final = (
     "To have a result recorded, return an AssetCheckResult from an @asset_check that loads the asset, or"
     " set the asset's location in its `comity/data` metadata. To block a version manually, run `comity"
@@ -35,10 +35,11 @@ _REMEDY: Final = (
 
 @dataclass(slots=True)
 class CheckReporter:
-    """The checks of one step.
+    """A reporter that sends one step's asset check results to the node, each for the version that was checked.
 
-    `reads` and `written` map a slot to the id of the version's record. `makes` are the assets that the
-    step makes. A result for one of these is about the new version, even if the step read another partition of it.
+    `reads` and `written` map each asset partition to the ID of its materialization record. `output_assets` contains the
+    assets that the step materializes. A result for an output asset applies to the new version, even if the step read
+    another partition of that asset.
     """
 
     client: NodeClient
@@ -48,19 +49,23 @@ class CheckReporter:
     realm: str = ""
     """The preview that the step runs in, if any."""
     _pending: list[CheckRequest] = field(default_factory=list[CheckRequest])
-    """Results for versions that are not made yet."""
+    """The results for versions that haven't been written yet."""
     _failed_blocking: dict[str, str] = field(default_factory=dict[str, str])
-    """By asset: the first blocking check among the waiting results that has failed with severity `ERROR`."""
+    """For each asset, the name of the first pending blocking check that failed with severity `ERROR`."""
 
     def submit_result(self, context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
-        """Take the result of a check. Returns False if it is about no version that this op has verified or writes.
+        """Report an asset check's result to the node, or queue it until the checked version is written.
 
-        A result for an asset that this op makes is about its new versions, and waits until one is written. A result
-        for another asset is reported at once for each version that the step has read or written.
-        If a waiting check blocks and has failed with severity `ERROR`, `require_no_blocking_failure` raises for its asset.
+        A result for an asset that this op materializes applies to the new versions, and is queued until a version is
+        written. A result for any other asset is reported immediately for each version that the step has read or
+        written. If a queued blocking check failed with severity `ERROR`, `require_no_blocking_failure` raises for its
+        asset.
+
+        Returns:
+            `False` if the result doesn't apply to any version that this op has verified or is writing.
 
         Raises:
-            NodeUnavailable: the node does not record a failed check. For a passed check, that is only a warning.
+            NodeUnavailable: if the node can't record a failed check. For a passed check, this only logs a warning.
         """
         key, passed = evaluation.asset_key, evaluation.passed
         only_warns, asset = evaluation.severity == dg.AssetCheckSeverity.WARN, get_step_asset_id(context, key)
@@ -88,21 +93,25 @@ class CheckReporter:
         return True
 
     def require_no_blocking_failure(self, asset: str) -> None:
-        """Raise `UnwritableError` if a blocking check has failed for the version that is about to be promoted."""
+        """Raise `UnwritableError` if a blocking asset check failed for the version that is about to be committed."""
         if (check := self._failed_blocking.get(asset)) is not None:
             raise build_unwritable_error(
                 "check_failed", f"The blocking asset check {check} failed.", check=check
             )
 
     def report_pending_results(self, asset: str, partition: str, version: str) -> None:
-        """Report the results that waited for this version. Raises `NodeUnavailable` as `look`."""
+        """Register a newly committed version, and send the node the check results that were queued for it.
+
+        Raises:
+            NodeUnavailable: if the node can't record a failed check.
+        """
         self.written[AssetPartitionKey(asset, partition)] = version
         for request in self._pending:
             if request.asset == asset and request.partition in ("", partition):
                 self._send_result(None, replace(request, partition=partition, actuation=version))
 
     def _find_checked_versions(self, request: CheckRequest, *, is_new: bool) -> list[tuple[str, str]]:
-        """The partition and the record's id of each version that a result is about."""
+        """Return the partition key and record ID of each version that a check result applies to."""
         versions = self.written if is_new else {**self.reads, **self.written}
         asset_versions = (
             (part, version) for (name, part), version in versions.items() if name == request.asset
@@ -110,7 +119,7 @@ class CheckReporter:
         return sorted((part, version) for part, version in asset_versions if request.partition in ("", part))
 
     def _send_result(self, context: StepExecutionContext | None, request: CheckRequest) -> None:
-        """Send a result to the node. If the node does not record it, only a failed check stops the step."""
+        """Send a check result to the node. If the node can't record it, stop the step only if the check failed."""
         try:
             self.client.record_check(replace(request, realm=self.realm))
         except NodeError as exc:
@@ -118,14 +127,14 @@ class CheckReporter:
                 what = f"Cannot record that check {request.check} failed for {request.asset}"
                 raise build_node_unavailable_error(what, exc) from exc
             if context is not None:
-                # The run can go on: a check that passed bars nobody.
+                # The run can continue, because a passed check doesn't block anything.
                 context.log.warning("Comity: Could not record that check %s passed: %s", request.check, exc)
 
 
 def iter_check_evaluations(
     context: StepExecutionContext, result: object
 ) -> Iterator[dg.AssetCheckEvaluation]:
-    """The results of checks in anything that a function yields, returns or logs."""
+    """Yield the asset check evaluations contained in anything that an op's function yields, returns, or logs."""
     if isinstance(result, dg.AssetCheckEvaluation):
         yield result
     elif isinstance(result, (dg.MaterializeResult, dg.ObserveResult)):
@@ -135,14 +144,15 @@ def iter_check_evaluations(
         try:
             yield build_check_evaluation(context, result)
         except DagsterInvariantViolationError:
-            # Dagster raises the same error, except for an observable source asset: there it drops the result.
+            # Dagster raises the same error later, except for an observable source asset, whose result it silently
+            # drops.
             context.log.warning(
                 "Comity: Ignoring a check result, because the step declares no matching check. %s", _REMEDY
             )
 
 
 def log_unrecorded_check(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> None:
-    """Say in the step's log that a result is not recorded. For a failed check, that is a warning."""
+    """Log that an asset check's result was not recorded. The message is a warning if the check failed."""
     log_message = context.log.info if evaluation.passed else context.log.warning
     log_message(
         "Comity: Check %s on %s %s, but the result was not recorded, because this step neither verified nor"
@@ -155,7 +165,7 @@ def log_unrecorded_check(context: StepExecutionContext, evaluation: dg.AssetChec
 
 
 def _is_for_older_materialization(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
-    """Whether an evaluation names a materialization, and Dagster knows a newer one."""
+    """Check whether a check evaluation targets a materialization that a newer materialization has superseded."""
     target, partition = evaluation.target_materialization_data, get_check_partition(evaluation)
     if target is None:
         return False
@@ -168,7 +178,7 @@ def _is_for_older_materialization(context: StepExecutionContext, evaluation: dg.
 
 
 def _is_for_own_output(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
-    """Whether a result can be about a version that this very op is yet to write."""
+    """Return whether a check result can apply to a version that the current op has yet to write."""
     if evaluation.target_materialization_data is not None:
         return False
     return any(output.properties.asset_key == evaluation.asset_key for output in context.step.step_outputs)

@@ -1,4 +1,4 @@
-"""Has a Dagster step's outputs searched for copies of classed columns, and reloads a graph's inputs for that."""
+"""Searches a Dagster step's outputs for copies of classified input columns, reloading graph inputs if needed."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ from comity.steps.tables.formats import is_table
 
 
 def reload_graph_inputs(step: GovernedStep, context: StepExecutionContext) -> None:
-    """Load the inputs of a graph again in an op that makes its outputs. The other ops may run in other processes.
+    """Reload a graph's inputs in an op that produces its outputs, so that the outputs can be checked for copies.
 
-    Only inputs that other ops load are noted, and only if an input may have a classed column. A failed load warns.
+    Reloading is necessary because the graph's other ops may run in other processes. Only inputs that other ops load are
+    reloaded, and only if an input may have a classified column. A failed load logs a warning.
     """
     if not dict(step.get_op_outputs(context)):
         return
@@ -34,7 +35,7 @@ def reload_graph_inputs(step: GovernedStep, context: StepExecutionContext) -> No
         for partition in step.list_input_partitions(name):
             try:
                 value = load(partition)
-            except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
+            except Exception as exc:  # noqa: BLE001  # project code may raise anything
                 text = (
                     "Comity: Could not reload %s in this op (%s), so the outputs are not checked for copies"
                     " of its values."
@@ -47,12 +48,16 @@ def reload_graph_inputs(step: GovernedStep, context: StepExecutionContext) -> No
 def check_output_for_copies(
     step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]
 ) -> dg.Output[Any]:
-    """Compare an output with the step's inputs, and return the output to store.
+    """Search an output for values copied from classified input columns, and return the output to store.
 
-    A new copy of a column with a data class leads to a second decision, which may narrow the permit or raise
-    `StepError`. Call this before Dagster logs the output's metadata, which the narrower permit may withhold.
-    Nothing is compared unless a loaded input has a classed column. Classed values in an unnamed index or a column's
-    name, or withheld values mixed with others, raise `WriteRefused`.
+    A new copy of a classified column triggers a second decision, which may narrow the permit or raise `StepError`. Call
+    this function before Dagster logs the output's metadata, which the narrower permit may withhold.
+
+    Nothing is compared unless a loaded input has a classified column.
+
+    Raises:
+        WriteRefused: if classified values appear in an unnamed index or a column name, or if withheld values are mixed
+            with other values.
     """
     name, intent_before = "/".join(key.path), step.response.intent
 
@@ -71,7 +76,7 @@ def check_output_for_copies(
         }
         if location is not None and not isinstance(location, Table) and not is_table(value):
             for partition in list_output_partitions(context, key):
-                # The check of the stored data says if the place cannot be read.
+                # If the location can't be read, the later check of the stored data reports it.
                 with contextlib.suppress(Exception):
                     tables[partition] = inspect_table_value(resolve_declared_location(location, partition))
         return tables

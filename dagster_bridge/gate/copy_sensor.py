@@ -1,6 +1,7 @@
-"""The sensor that copies approved versions to partners, and deletes copies that are out of date. `govern` adds it.
+"""A Dagster sensor that copies approved versions to partners and deletes outdated copies.
 
-The node never touches data, and no step runs at an approval or at the end of a period. So the code location acts.
+`govern` adds the sensor. The code location has to do this work, because the node never touches data, and no step runs
+when an approval arrives or a period ends.
 """
 
 from __future__ import annotations
@@ -16,18 +17,28 @@ from comity.protocol.errors import ConfigError
 from comity.steps.tables.formats import as_sentence
 
 SENSOR_NAME: Final = "comity_copies"
-"""The sensor of the IO manager under the key `io_manager`. That of another IO manager ends with its key."""
+"""The name of the sensor for the IO manager with the key `io_manager`. For any other IO manager, the key is appended to
+this name.
+"""
 COPY_TIME_LIMIT_S: Final = 30.0
-"""The time for copies in one look. Dagster allows a minute, and the next look goes on with the other partitions."""
+"""The time that one tick may spend copying. Dagster allows a minute per tick, and the next tick continues with the
+remaining partitions.
+"""
 PROBLEMS_LOGGED_MAX: Final = 5
-"""Reasons that one look names. `comity release list` has all that the node knows."""
+"""The maximum number of problems that one tick logs. `comity release list` shows all problems that the node knows of.
+"""
 
 _sensors: Final = WeakValueDictionary[str, dg.SensorDefinition]()
-"""Definitions that share an IO manager get the same sensor, because Dagster merges no two with one name."""
+"""Definitions that share an IO manager get the same sensor object, because Dagster can't merge two different sensors
+that have the same name.
+"""
 
 
 def with_copy_sensors(definitions: dg.Definitions, gate: Gate) -> dg.Definitions:
-    """The definitions with a running sensor for each IO manager that publishes; the same if there is none."""
+    """Return the definitions with a running copy sensor added for each IO manager that publishes assets.
+
+    If no IO manager publishes anything, the definitions are returned unchanged.
+    """
     sensors: list[dg.SensorDefinition] = []
     for key, manager in (definitions.resources or {}).items():
         if hasattr(manager, "copy_approved") and manager.publish:

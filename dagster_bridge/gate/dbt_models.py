@@ -1,7 +1,7 @@
-"""Gives a `dagster-dbt` step its plan of permitted models, reads what dbt built, and logs the models left out.
+"""Tells a `dagster-dbt` step which models it may build, reads dbt's results, and logs the skipped models.
 
-A step of `dagster-dbt` makes many models with one command. dbt runs them in an order of its own, so the process of dbt
-holds each model to its permit (`comity.steps.dbt`).
+A `dagster-dbt` step builds many models with one command. dbt chooses their order, so each model's permit is enforced
+inside the dbt process (`comity.steps.dbt`).
 """
 
 from __future__ import annotations
@@ -29,11 +29,14 @@ from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile, write_
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 
 SKIPPED_LOGGED_MAX: Final = 50
-"""Models that the run's log names as left out, each with its reason. `comity why` has all of them."""
+"""The maximum number of skipped models to list in the run's log, each with its reason. `comity why` lists them all."""
 
 
 class DbtModels:
-    """The models of one step by the name of their asset, each with its id in dbt."""
+    """The dbt models of one Dagster step, with the plan that says which may be built and dbt's build results.
+
+    `ids` maps each asset name to the model's unique ID in dbt.
+    """
 
     def __init__(self, ids: Mapping[str, str], without_digest: Iterable[str] = ()) -> None:
         self.ids = ids
@@ -48,8 +51,11 @@ class DbtModels:
         sources: SourceManifest | None,
         refused: Iterable[OmittedOutput] = (),
     ) -> None:
-        """Set what dbt may build. All partitions of a model are built by one statement, under the same permit."""
-        # Keys and lists are given only to a command that runs.
+        """Set the models that dbt may build, and the permit for each.
+
+        One statement builds all partitions of a model, so they share the same permit.
+        """
+        # Pseudonym keys and filter lists are passed only to a command that actually runs.
         models = {
             self.ids[AssetName.from_id(output.asset).path]: replace(output, values=None) for output in outputs
         }
@@ -72,26 +78,27 @@ class DbtModels:
         )
 
     def set_audit_plan(self, exports: Iterable[PermittedOutput]) -> None:
-        """Let dbt build as it would alone, and note the columns of some models."""
+        """Set an audit-mode plan, in which dbt builds everything unchanged and reports the columns of `exports`."""
         models = {self.ids[AssetName.from_id(output.asset).path]: output for output in exports}
         self._plan = replace(self._plan, models=models, in_audit_mode=True)
 
     def build_governed_command(self, command: Sequence[str], values: PermitValues | None) -> list[str]:
-        """The command that runs dbt under the plan.
+        """Write the plan to a file, and return a command that runs dbt with that plan enforced.
 
-        Each command gets its own file of the plan, because dbt's process removes a file that has keys.
+        Each command gets its own plan file, because the dbt process deletes a plan file that contains keys.
         """
         path = self._folder / f"plan-{secrets.token_hex(8)}.json"
-        # The bridge also asks without arguments, to learn whether dbt is held. That command never runs.
+        # The bridge also calls this method with no dbt arguments, to find out whether dbt is governed. That command
+        # never runs.
         write_plan(path, replace(self._plan, values=values if command[1:] else None))
         return [sys.executable, "-P", "-m", "comity.steps.dbt", str(path), *command[1:]]
 
     def get_build_result(self, name: str) -> ModelResult | None:
-        """The result of dbt for a model; None if dbt has not built it, or if another program has."""
+        """Return dbt's result for a model, or `None` if the model wasn't built or another program built it."""
         return self._results.read_latest().get(self.ids[name])
 
     def get_refusals(self) -> dict[str, CodedReason]:
-        """The models that were refused because of their permit, by the name of their asset."""
+        """Return the cause for each dbt model that was refused because of its permit, keyed by asset name."""
         results = self._results.read_latest()
         problems = {name: results[model].problem for name, model in self.ids.items() if model in results}
         return {name: problem for name, problem in problems.items() if problem is not None}
@@ -100,7 +107,7 @@ class DbtModels:
 def find_dbt_models(
     context: StepExecutionContext, keys: Iterable[dg.AssetKey], tables: EngineTables
 ) -> DbtModels | None:
-    """The models among the assets that a step makes; None if it makes none with dbt."""
+    """Return the dbt models among a step's output assets, or `None` if the step builds no dbt models."""
     declared = ((key, get_asset_metadata(context, key)) for key in keys)
     ids = {key: str(metadata[DBT_ID]) for key, metadata in declared if DBT_ID in metadata}
     if not ids:
@@ -115,7 +122,10 @@ def find_dbt_models(
 
 
 def get_model_content(build_result: ModelResult, partition: str) -> MeasuredVersion:
-    """The content of a model. Its table has all partitions, so digest and rows are not those of one partition."""
+    """Return the digest, row count, and columns to record for a partition of a built dbt model.
+
+    A model's table contains all of its partitions, so an individual partition gets no digest or row count.
+    """
     if partition:
         return replace(UNBOUND, columns=tuple(build_result.columns), dataset=build_result.dataset)
     bound_by: Any = build_result.bound_by
@@ -131,7 +141,7 @@ def get_model_content(build_result: ModelResult, partition: str) -> MeasuredVers
 
 
 def log_model_warnings(log: dg.DagsterLogManager, name: str, build_result: ModelResult) -> None:
-    """Say where older rows and values of a model are now, if they had more than the permit allows."""
+    """Log a dbt model's warnings, and where its existing rows were moved if they exceeded the permit."""
     for warning in build_result.warnings:
         log.warning("Comity: %s", warning)
     if build_result.set_aside:
@@ -144,7 +154,7 @@ def log_model_warnings(log: dg.DagsterLogManager, name: str, build_result: Model
 
 
 def log_skipped_models(log: dg.DagsterLogManager, response: StepResponse, names: Sequence[str]) -> None:
-    """Name the models that dbt does not build, each with its reason."""
+    """Log a warning that lists the models that dbt will skip, each with its reason."""
     if not names:
         return
     reasons = {
@@ -163,7 +173,7 @@ def log_skipped_models(log: dg.DagsterLogManager, response: StepResponse, names:
 
 
 def _iter_personal_export_refusals(refused: Iterable[OmittedOutput]) -> Iterator[tuple[str, CodedReason]]:
-    """The exports that have no permit because all listed columns are personal, each with its error."""
+    """Yield the name and cause of each export that was refused because all of its allowlisted columns are personal."""
     for output in refused:
         name, causes = AssetName.from_id(output.asset).path, {cause.code: cause for cause in output.causes}
         if {"personal_kept", "extent_empty"} <= causes.keys():

@@ -1,6 +1,6 @@
-"""Refuses a Dagster step whose return value Comity could not restrict or check, such as None or a path.
+"""Refuses a Dagster step whose return value Comity couldn't restrict or check, such as `None` or a path.
 
-`steps/project_stores/enforceable.py` has the rule.
+The rule is defined in `steps/project_stores/enforceable.py`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from comity.steps.project_stores.stored_content import DataLocation
 def iter_uncheckable_assets(
     definitions: dg.Definitions, locations: Mapping[str, DataLocation]
 ) -> Iterator[str]:
-    """The assets whose declared columns Comity cannot check: they return no table, and declare no place."""
+    """Yield the assets whose declared columns can't be checked, because they return no table and have no location."""
     for assets in iter_executable_assets(definitions):
         metadata: Mapping[dg.AssetKey, Mapping[str, object]] = assets.metadata_by_key
         declaring = {key for key, entries in metadata.items() if get_declared_column_names(entries)}
@@ -39,7 +39,7 @@ def iter_uncheckable_assets(
         for producer in iter_asset_producers(assets):
             if producer.key not in declaring:
                 continue
-            # The step reports wrong metadata.
+            # The step reports invalid metadata when it runs.
             with contextlib.suppress(ConfigError):
                 location = find_declared_location(
                     "/".join(producer.key.path), metadata[producer.key], locations
@@ -49,7 +49,7 @@ def iter_uncheckable_assets(
 
 
 def iter_engine_assets(definitions: dg.Definitions, locations: Mapping[str, DataLocation]) -> Iterator[str]:
-    """The assets that may be tables in an engine, which no IO manager gets."""
+    """Yield the assets that may be written directly to a database or Spark table, bypassing IO managers."""
     for assets in iter_executable_assets(definitions):
         metadata: Mapping[dg.AssetKey, Mapping[str, object]] = assets.metadata_by_key
         for producer in iter_asset_producers(assets):
@@ -63,21 +63,23 @@ def iter_engine_assets(definitions: dg.Definitions, locations: Mapping[str, Data
 def require_enforceable(
     context: StepExecutionContext, get_output_permit: Callable[[dg.AssetKey], OutputUnderPermit | None]
 ) -> None:
-    """Refuse a step before its work if it, or the graph around it, has an output that cannot be held to its permit.
+    """Refuse a step before it runs if the permit can't be enforced on an output of the step or its enclosing graph.
 
-    The class of the function's value decides. An unknown class passes, as does a value for an IO manager that this op
-    lacks: both are checked later. An output is skipped if `under_permit_of` gives None.
+    The check uses the predicted type of the function's return value. It accepts an unknown type, and a value for an IO
+    manager that this op doesn't have, because both are checked later. An output is skipped if `get_output_permit`
+    returns `None` for it.
 
     Raises:
-        WriteRefused: the permit withholds data that Comity cannot take out of such a value. Or Comity must see the
-            columns, the value has no rows (None, a number, text, bytes or a path), and no place is declared.
+        WriteRefused: if the permit withholds data that Comity can't remove from a value of that type. Also raised if
+            Comity must inspect the columns, but the value has no rows (`None`, a number, a string, bytes, or a path)
+            and no location is declared.
     """
     for producer in iter_step_producers(context):
         under_permit = get_output_permit(producer.key)
         if under_permit is None or not under_permit.requires_inspection:
             continue
         value_type = producer.infer_value_type()
-        # An op of a graph does not have the IO managers of the other ops.
+        # An op in a graph doesn't have the IO managers of the other ops.
         manager = getattr(context.resources, producer.output.io_manager_key, None)
         store_can_restrict = (
             under_permit.is_restricted
@@ -93,7 +95,7 @@ def require_enforceable(
 def build_post_execution_refusal(
     under_permit: OutputUnderPermit, text: str, value: object = None, cause: CodedReason | None = None
 ) -> WriteRefused:
-    """The error of a step whose function has run, and may have stored data by itself."""
+    """Build the refusal for a step whose function has already run and may have written data directly."""
     return _build_refusal(under_permit, under_permit.format_post_run_refusal(text, value), cause)
 
 

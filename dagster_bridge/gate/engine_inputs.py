@@ -1,4 +1,7 @@
-"""Verifies an input in its database or in Spark, through its `comity.Table` or IO manager. Checks dbt's views."""
+"""Verifies a step's input inside its database or Spark, using its `comity.Table` or IO manager.
+
+The module also detects dbt views whose sources have changed.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,10 @@ from comity.steps.tables.formats import is_spark_batch_frame, is_table
 
 @dataclass(slots=True)
 class EngineInput:
-    """One input of a step. `recorded` has the media type of each partition that may be in a table."""
+    """A step's input that may be a table in a database or Spark, and can be verified there.
+
+    `media_types` caches the recorded media type of each partition that may be in a table.
+    """
 
     lifecycle: StepLifecycle
     tables: EngineTables
@@ -64,14 +70,19 @@ class EngineInput:
         return self.tables.get_table(self.context, self.key) is not None
 
     def is_likely_engine_table(self) -> bool:
-        """Whether it pays to ask the node how the input was hashed, before an IO manager loads all of its rows."""
+        """Check whether the input is probably a database table, because it declares a table or is a dbt model.
+
+        If so, it is worth asking the node how the input was hashed before an IO manager loads all of its rows.
+        """
         return self.is_declared or DBT_ID in get_asset_metadata(self.context, self.key)
 
     def verify(self, partitions: Iterable[str]) -> None:
-        """Verify an input that the step does not load. A value that an IO manager keeps elsewhere stays unverified.
+        """Verify an input table that the step depends on but doesn't load.
+
+        A value that an IO manager stores somewhere else remains unverified.
 
         Raises:
-            StepError: a record does not vouch for the table, or there is no such table.
+            `StepError`: if the table doesn't match a record or doesn't exist.
         """
         from comity.steps.engines.reading import is_table_media_type
 
@@ -79,7 +90,11 @@ class EngineInput:
             self._verify_partitions(partial(self.tables.open_table, self.context, self.key))
 
     def require_current_view(self, partitions: Iterable[str]) -> None:
-        """Raise `ReadRefused` for a view that may show other rows than its record stands for, if no digest tells."""
+        """Raise `ReadRefused` if the input is a view whose sources have changed since the view was recorded.
+
+        A view is also refused if this step rematerializes one of its sources. Otherwise, a partition that was verified
+        by its digest is accepted.
+        """
         graph = self.context.job_def.asset_layer.asset_graph
         views, sources = trace_view_sources(graph, self.key)
         if not views:
@@ -121,10 +136,16 @@ class EngineInput:
         return ReadRefused(text, [CodedReason("content_changed", message=text)], self.lifecycle.response)
 
     def verify_before_load(self, manager: Any, input_context: dg.InputContext) -> bool:
-        """Verify an input before an IO manager loads it. Returns False if its records are about the loaded value.
+        """Verify an input in its database or Spark before an IO manager loads it.
 
-        Comity hashes the IO manager's table, or else its Spark frame, or else the declared table. If there is none of
-        these, the input stays unverified, and the result is still True. Raises as `verify`.
+        Comity hashes the IO manager's table if possible, then its Spark DataFrame, and otherwise the declared table. If
+        none of these exists, the input remains unverified, but the result is still `True`.
+
+        Returns:
+            `False` if the input's records describe the loaded value instead of a database or Spark table.
+
+        Raises:
+            `StepError`: if the table doesn't match a record or doesn't exist.
         """
         media_types = self._get_recorded_media_types(list_context_partitions(input_context))
         has_digest = any(media_types)
@@ -148,7 +169,10 @@ class EngineInput:
         return True
 
     def _verify_spark_frames(self, manager: Any, input_context: dg.InputContext) -> None:
-        """Verify a frame of Spark that the step wants in another class, if its IO manager also loads it as a frame."""
+        """Verify a Spark input by loading it as a Spark DataFrame, even if the step requests another type.
+
+        Partitions that the IO manager can't load as a Spark DataFrame are skipped.
+        """
         for partition in list(self.media_types):
             frame = None
             with contextlib.suppress(Exception):
@@ -156,7 +180,7 @@ class EngineInput:
                     with_spark_frame_type(narrow_context_to_partition(input_context, partition))
                 )
             if is_spark_batch_frame(frame):
-                # The frame is the version, whichever table a pattern names for it.
+                # This DataFrame is the recorded version, regardless of any table that a pattern declares for the asset.
                 del self.media_types[partition]
                 content = measure_loaded_value(frame)
                 self.lifecycle.read_input(
@@ -167,10 +191,12 @@ class EngineInput:
                 )
 
     def load(self, manager: Any, input_context: dg.InputContext) -> object:
-        """Load the input. Raises `ReadRefused` if its declared table has a digest, and its IO manager keeps other data.
+        """Load the input through its IO manager, unless that would return data other than the verified table.
 
-        That applies to Comity's IO managers, and those for files or memory. They may only load a value that is not a
-        table, from a function that wrote its table by itself.
+        Raises:
+            ReadRefused: if the declared table has a digest, but the IO manager stores separate data, as Comity's IO
+                managers and the file and in-memory IO managers do. These may load only a non-tabular value returned by
+                a function that wrote its table directly.
         """
         media_types = [media_type for media_type in self.media_types.values() if media_type]
         if not media_types or not self.is_declared:
@@ -194,7 +220,10 @@ class EngineInput:
         )
 
     def _get_recorded_media_types(self, partitions: Iterable[str]) -> list[str]:
-        """The media type in each partition's record; empty without a digest. The node's answers are cached."""
+        """Return the media type in each partition's record, or an empty string for a partition without a digest.
+
+        The node's responses are cached.
+        """
         if not self.media_types:
             self.media_types = {
                 partition: self.lifecycle.fetch_recorded_media_type(self.name, partition)
@@ -205,9 +234,12 @@ class EngineInput:
     def _verify_partitions(
         self, connect: Callable[[], contextlib.AbstractContextManager[ConnectedTable]]
     ) -> None:
-        """Have the node verify each partition, or raise `ReadRefused`. A partition with neither record nor rows passes.
+        """Have the node verify each partition against its record. A partition with no record and no rows is accepted.
 
-        A missing table raises `InputMissing` if an engine made the recorded digest. Otherwise it stays unverified.
+        Raises:
+            ReadRefused: if a partition fails verification.
+            InputMissing: if the table is missing and its recorded digest was computed in a database or Spark. Any other
+                missing table remains unverified.
         """
         name, node = self.name, self.context.job_def.asset_layer.get(self.key)
         with (
@@ -234,7 +266,7 @@ class EngineInput:
                         partition,
                     )
                 except FileMissingError as exc:
-                    # A pattern may name a table for a data frame that its IO manager keeps elsewhere.
+                    # A pattern may declare a table for a DataFrame that its IO manager actually stores elsewhere.
                     if is_engine_table(media_type):
                         raise build_input_missing_error(
                             f"{name} was not found at its declared location: {exc}", name
@@ -250,7 +282,7 @@ class EngineInput:
 def _open_manager_table(
     manager: Any, input_context: dg.InputContext, stack: contextlib.ExitStack
 ) -> ConnectedTable | None:
-    """The table that one of Dagster's IO managers for databases loads; None if Comity cannot hash it there."""
+    """Open the table that a Dagster database IO manager loads, or return `None` if Comity can't hash it in place."""
     if (table := get_manager_table(manager, input_context)) is not None:
         with contextlib.suppress(ConfigError):
             target = stack.enter_context(open_table(table, ""))

@@ -1,4 +1,4 @@
-"""Tells whether a Dagster asset returned a `comity.Query` or wrote its own table, and has that table recorded."""
+"""Detects and records Dagster outputs that are a `comity.Query` or a table that the function wrote directly."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 def is_engine_output(
     step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, value: object
 ) -> bool:
-    """Whether an output is a query, or a table that its function has written by itself."""
+    """Check whether an output is a `comity.Query`, or a database table that its function wrote directly."""
     if isinstance(value, Query):
         return True
     if step.dbt is not None:
@@ -41,7 +41,10 @@ def is_engine_output(
 
 
 class TableOutput(EngineOutput):
-    """The table of an asset. The methods raise `StepError` if it may not be recorded."""
+    """A Dagster asset's output table in a database or Spark.
+
+    Its methods raise `StepError` if the table may not be recorded.
+    """
 
     def __init__(
         self, step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]

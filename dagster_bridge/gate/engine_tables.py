@@ -1,4 +1,4 @@
-"""Opens a Dagster asset's `comity.Table`, checks it before and after the work, and checks and runs its query."""
+"""Opens a Dagster asset's `comity.Table`, checks it before and after execution, and runs the asset's query."""
 
 from __future__ import annotations
 
@@ -46,17 +46,18 @@ if TYPE_CHECKING:
     from comity.steps.engines.publishing import PublishResult
 
 TRIAL_RESOURCE_KEY: Final = "comity_trial"
-"""The key of a resource that only the definitions of `comity dev` have."""
+"""The key of a resource that exists only in the definitions that `comity dev` runs."""
 
 
 @dataclass(frozen=True, slots=True)
 class EngineTables:
-    """The tables that a code location declares.
+    """The database and Spark tables that a Dagster code location declares for its assets.
 
     Attributes:
-        data: the places by a pattern of asset names.
-        is_trial: whether a developer tries the project out, with the connections of production.
-        before: by asset, the permit and the result of `inspect_table_before_step`, until the table has had its second look.
+        data: The declared data locations, keyed by asset name pattern.
+        is_trial: Whether this is a trial, in which a developer runs the project locally with production's connections.
+        snapshots: Each asset's permit and the result of `inspect_table_before_step`, retained until the table is
+            checked again after execution.
     """
 
     data: Mapping[str, DataLocation]
@@ -66,11 +67,14 @@ class EngineTables:
     )
 
     def get_table(self, context: StepExecutionContext, key: dg.AssetKey) -> Table | None:
-        """The table of an asset; None if it has another place, or a wrong one."""
+        """Return an asset's declared table, or `None` if its location is not a table or is invalid."""
         return find_declared_table("/".join(key.path), get_asset_metadata(context, key), self.data)
 
     def infer_write_kinds(self, context: StepExecutionContext) -> dict[dg.AssetKey, ReturnKind]:
-        """How each output that may stay in an engine is made. For an op of a graph, these are the graph's outputs."""
+        """Predict how each output that may be a database table is written: by a returned query or directly.
+
+        For an op in a graph, the result covers the graph's outputs.
+        """
         write_kinds: dict[dg.AssetKey, ReturnKind | None] = {
             producer.key: producer.infer_engine_write_kind(
                 has_table=self.get_table(context, producer.key) is not None
@@ -80,7 +84,7 @@ class EngineTables:
         return {key: write_kind for key, write_kind in write_kinds.items() if write_kind}
 
     def require_no_trial(self, context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> None:
-        """Raise `WriteRefused` if this is a trial and `keys` has any output: it would write production's table."""
+        """Raise `WriteRefused` if a local trial run would write any output in `keys` to production's tables."""
         if not self.is_trial:
             return
         key = next(iter(keys), None)
@@ -95,7 +99,11 @@ class EngineTables:
 
     @contextlib.contextmanager
     def open_table(self, context: StepExecutionContext, key: dg.AssetKey) -> Generator[ConnectedTable]:
-        """Connect to the table of an asset. Raises as `connections.opened`."""
+        """Connect to an asset's declared table.
+
+        Raises `ConfigError` if no table is declared, and otherwise the same errors as
+        `comity.steps.engines.connections.open_table`.
+        """
         table = self.get_table(context, key)
         if table is None:
             raise ConfigError(
@@ -106,7 +114,10 @@ class EngineTables:
             yield replace(target, log=context.log)
 
     def hash_table_location(self, context: StepExecutionContext, key: dg.AssetKey) -> str:
-        """A digest of the place of an output's table; empty if it does not exist. Raises as `publish`."""
+        """Hash the location of an output's table, or return an empty string if the table doesn't exist.
+
+        Raises `WriteRefused` if the table can't be opened.
+        """
         with (
             translate_store_errors(WriteRefused, f"{get_step_asset_id(context, key)} was not written", None),
             self.open_table(context, key) as target,
@@ -121,11 +132,14 @@ class EngineTables:
         *,
         has_query: bool,
     ) -> None:
-        """Check an output's table before the function runs. Without a query, the function writes the table by itself.
+        """Check that the permit can be enforced on an output's table before the asset's function runs.
+
+        If `has_query` is false, the function writes the table directly instead of returning a query.
 
         Raises:
-            WriteRefused: with a query, the engine cannot apply the permit or replace the table. Without a query, the
-                declared columns or old rows exceed the permit, or no check can prove an obligation, such as masking.
+            WriteRefused: for a query, if the engine can't apply the permit or replace the table. For a direct write, if
+                the declared columns or existing rows exceed the permit, or if an obligation such as masking can't be
+                verified.
         """
         with translate_store_errors(
             WriteRefused,
@@ -155,12 +169,15 @@ class EngineTables:
         response: StepResponse | None,
         note: Callable[[Engine, str], None] | None = None,
     ) -> PublishResult:
-        """Write the table of a query. Without a permit, all of it is written. `note` is as in `publishing.publish`.
+        """Run a query and write its result to the asset's table, with the permit applied.
+
+        Without a permit, the whole result is written. `note` is passed on to
+        `comity.steps.engines.publishing.publish_query`.
 
         Raises:
-            WriteRefused: this is a developer's trial, or the query fails or does not fit the table or permit. Under a
-                permit, also if it reads an asset that is not an input, or its partitions cannot be restricted
-                together. The table stays as it was.
+            WriteRefused: if this is a developer's trial run, or the query fails or doesn't fit the table or the permit.
+                Under a permit, also if the query reads an asset that is not an input, or its partitions can't be
+                restricted together. The table is left unchanged.
         """
         from comity.steps.engines.publishing import publish_query
 
@@ -181,7 +198,10 @@ class EngineTables:
     def _require_only_inputs_read(
         self, context: StepExecutionContext, key: dg.AssetKey, target: ConnectedTable, query: Query
     ) -> None:
-        """Refuse a query that names the table of an asset which is not among its inputs. Its classes would be lost."""
+        """Refuse a query that reads the table of an asset that is not a declared input.
+
+        Otherwise, that asset's data classes would not propagate to the output.
+        """
         from comity.steps.engines.query_parsing import find_referenced_tables
 
         graph, output_table = _get_full_asset_graph(context), self.get_table(context, key)
@@ -205,15 +225,16 @@ class EngineTables:
     def check_after_execution(
         self, context: StepExecutionContext, key: dg.AssetKey, under_permit: OutputUnderPermit
     ) -> dict[str, MeasuredVersion]:
-        """The content of each partition of a table that the function has written by itself.
+        """Check a table that the asset's function wrote directly, and return the measured content of each partition.
 
         Raises:
-            WriteRefused: it has more than the permit allows, or cannot be read.
+            WriteRefused: if the table contains more than the permit allows, or can't be read.
         """
         try:
             return self._check_written_table(context, key, under_permit)
         except WriteRefused:
-            # The step ends here, and a loader has written its other tables too.
+            # The step stops here, but a function that loads several tables has already written the others, so check
+            # them too.
             for other_key, (other_under_permit, _) in list(self.snapshots.items()):
                 try:
                     self._check_written_table(context, other_key, other_under_permit)
@@ -222,7 +243,10 @@ class EngineTables:
             raise
 
     def _iter_table_names(self, context: StepExecutionContext) -> Iterator[str]:
-        """Yield the name of each asset's table, without its schema. An IO manager names a table after its asset."""
+        """Yield each asset's table name, without its schema.
+
+        For an asset with no declared table, yield the asset's name, which is what an IO manager calls its table.
+        """
         graph = _get_full_asset_graph(context)
         for key in graph.get_all_asset_keys():
             table = find_declared_table("/".join(key.path), graph.get(key).metadata, self.data)
@@ -246,12 +270,13 @@ class EngineTables:
     def check_table_of_returned_value(
         self, context: StepExecutionContext, key: dg.AssetKey, under_permit: OutputUnderPermit
     ) -> None:
-        """Check the declared table of an output whose function has returned a value. It may have written both.
+        """Check the declared table of an output whose function returned a value and may also have written the table.
 
-        A view or a missing table passes. Nothing is checked in a trial, or if the permit allows an unseen result.
+        A view or a missing table is accepted. Nothing is checked in a trial run, or if the permit allows a result that
+        Comity hasn't inspected.
 
         Raises:
-            WriteRefused: the table has more than the permit allows, or cannot be read.
+            WriteRefused: if the table contains more than the permit allows, or can't be read.
         """
         if not under_permit.requires_inspection or self.is_trial or self.get_table(context, key) is None:
             return
@@ -268,7 +293,7 @@ class EngineTables:
                 name = engine.find_table(target.name)
                 if name is None:
                     return
-                # A view may show the version before, as that of Comity's IO manager does.
+                # A view may still show the previous version, as the views of Comity's IO manager do.
                 is_view = name[-1] not in engine.list_sibling_tables(name)
                 if is_view:
                     return
@@ -283,7 +308,7 @@ class EngineTables:
 
 
 def _get_full_asset_graph(context: StepExecutionContext) -> AssetGraph:
-    """All assets of the code location. The graph of a job has only the selected assets, and their inputs."""
+    """Return the whole code location's asset graph. A job's graph has only the selected assets and their inputs."""
     graph: Any = context.job_def.asset_layer.asset_graph
     while (source_graph := getattr(graph, "source_asset_graph", graph)) is not graph:
         graph = source_graph
@@ -291,14 +316,14 @@ def _get_full_asset_graph(context: StepExecutionContext) -> AssetGraph:
 
 
 def hash_dataset_location(dataset: DatasetLocation | None) -> str:
-    """Tells a table from those of other servers and databases; empty if its place is not known."""
+    """Hash a table's server, database, and name, or return an empty string if its location is unknown."""
     return sha256(f"{dataset.namespace} {dataset.name}".encode()).hex() if dataset is not None else ""
 
 
 def require_uniform_restrictions(permitted: Sequence[PermittedOutput]) -> None:
-    """Raise `UnwritableError` unless one query can be restricted for all of these partitions.
+    """Raise `UnwritableError` unless a single query can be restricted for all of the given partitions.
 
-    They need the same obligations, each about single rows.
+    The partitions must have the same obligations, and each obligation must apply to individual rows.
     """
     is_same = all(
         (output.obligations, output.values) == (permitted[0].obligations, permitted[0].values)

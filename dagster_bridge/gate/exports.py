@@ -1,4 +1,7 @@
-"""A Dagster step's exports: results that are sent unseen, warnings of own writes, and notes in dbt and audit mode."""
+"""Checks a Dagster step's exports, warns about direct writes, and reports export columns to the node.
+
+This covers exports whose function returns no table, dbt models, and steps in audit mode.
+"""
 
 from __future__ import annotations
 
@@ -46,12 +49,12 @@ from comity.steps.project_stores.enforceable import NON_DATA_TYPES, describe_non
 def check_non_tabular_export(
     step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, value: object
 ) -> None:
-    """Let a closed export pass whose function has returned no table, if it has read only closed exports.
+    """Allow a closed export whose function returned no table, provided that the step read only closed exports.
 
     For an asset that is not an export and that nothing reads, report its columns to the node instead.
 
     Raises:
-        WriteRefused: it has another input. The function has run by then.
+        WriteRefused: if the export has any other input. The function has already run at this point.
     """
     under_permit = step.get_output_permit(context, key)
     if under_permit is None:
@@ -72,7 +75,10 @@ def check_non_tabular_export(
 
 
 def warn_about_direct_writes(step: GovernedStep, context: StepExecutionContext, signs: ExportHints) -> None:
-    """Warn if an op seems to write or upload data. An export that returns no table is there to do that."""
+    """Warn if an op's code appears to write or upload data directly, bypassing the permit.
+
+    An export that returns no table is exempt, because sending data is its purpose.
+    """
     for _, key in step.get_op_outputs(context):
         if under_permit := step.get_output_permit(context, key):
             step.exports.warn_if_location_suggests_export(
@@ -111,7 +117,7 @@ def _warn_about_dbt_writes(
 
 
 def report_model_columns(step: GovernedStep, name: str) -> None:
-    """Tell the node the columns that dbt's process has seen in the query of an export."""
+    """Report to the node the columns that the dbt process found in an export model's query."""
     build_result = step.dbt.get_build_result(name) if step.dbt is not None else None
     if build_result is not None and build_result.returned is not None:
         step.exports.report_columns(build_result.returned)
@@ -119,7 +125,7 @@ def report_model_columns(step: GovernedStep, name: str) -> None:
 
 @dataclass(slots=True)
 class AuditModeStep:
-    """A step in audit mode. It runs as before, and Comity only looks at its results."""
+    """A Dagster step in audit mode, which runs unchanged while Comity only inspects its results."""
 
     client: NodeClient
     request: StepRequest
@@ -136,14 +142,20 @@ class AuditModeStep:
             report_audit_mode_output(self.client, self.request, self.response, name, lambda: value)
 
     def report_query_columns(self, name: str) -> AbstractContextManager[Callable[[Engine, str], None] | None]:
-        """As `engines.exports.noting`, for the query of an output."""
+        """Return a context manager that reports the columns of an output's query to the node in audit mode.
+
+        See `comity.steps.engines.exports.defer_column_reports`.
+        """
         return defer_column_reports(
             build_audit_mode_export(self.response, name),
             partial(send_audit_column_report, self.client, self.request),
         )
 
     def build_dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
-        """The command that runs dbt. It notes the columns of exports, if it is the dbt of this Python anyway."""
+        """Return the command that runs dbt in audit mode, wrapped so that it reports the columns of exports.
+
+        The command is wrapped only if it would run the dbt that is installed in this Python environment anyway.
+        """
         keys = context.assets_def.keys if context.assets_def is not None else ()
         exports = {
             key: output

@@ -1,10 +1,10 @@
-"""Turns Comity's errors into Dagster failures: their metadata, their stack trace, and whether they may be retried.
+"""Converts Comity's errors to Dagster failures, and sets their metadata, traceback, and retry behavior.
 
-The bridge raises the errors of `steps.course.errors`, like every other caller of the course. Each function that Dagster
-calls turns them into the failure of the same name (`raise_as_dagster_failures`).
+The bridge raises the errors in `comity.steps.lifecycle.errors`, like every other user of the step lifecycle. Each
+function that Dagster calls converts them to the failure class of the same name, using `raise_as_dagster_failures`.
 
-The metadata keys are stable: programs read `comity/outcome`, `comity/intent`, `comity/causes`, `comity/needs`
-and `comity/votes`; people read the description.
+The metadata keys are stable. Programs read `comity/outcome`, `comity/intent`, `comity/causes`, `comity/needs`, and
+`comity/votes`, while people read the description.
 """
 
 from __future__ import annotations
@@ -58,9 +58,10 @@ class GovernanceFailure(dg.Failure):
 
 
 def shorten_traceback(failure: GovernanceFailure) -> None:
-    """Leave only frames of the project's code in the stack trace that Dagster shows, or else the last frame.
+    """Reduce a failure's traceback to the frames in the project's code, or to the last frame if there are none.
 
-    The description already has the text of a cause that is an error of Comity.
+    If the failure was caused by a Comity error, that cause is removed, because the description already includes its
+    text.
     """
     failure.__traceback__ = _filter_project_frames(failure.__traceback__)
     if isinstance(failure.__cause__, ComityError):
@@ -74,7 +75,7 @@ def _filter_project_frames(trace: TracebackType | None) -> TracebackType | None:
         is_library = (
             package.startswith("dagster") or package == "comity" or package in sys.stdlib_module_names
         )
-        # Dagster cannot report an error without any frame.
+        # Dagster can't report an error that has no frames.
         if not is_library or (trace.tb_next is None and not frames):
             frames.append(trace)
         trace = trace.tb_next
@@ -122,7 +123,7 @@ class NodeUnavailable(GovernanceFailure):
 
 
 def serialize_reasons(reasons: Sequence[CodedReason]) -> list[dict[str, object]]:
-    """Terms as JSON values."""
+    """Convert causes, needs, or obligations to JSON-compatible dicts."""
     return [msgspec.to_builtins(reason) for reason in reasons]
 
 
@@ -141,10 +142,13 @@ _FAILURES: Final[dict[type[errors.StepError], type[GovernanceFailure]]] = {
 
 
 def to_dagster_failure(error: errors.StepError) -> GovernanceFailure:
-    """The failure by which Dagster shows an error. A retry policy repeats it only if the outcome is `unavailable`."""
+    """Convert a Comity step error to the Dagster failure of the same name.
+
+    A retry policy retries the failure only if the outcome is `unavailable`.
+    """
     causes: Sequence[Mapping[str, object]] = serialize_reasons(error.causes)
     if isinstance(error, errors.NodeUnavailable):
-        # The description has the sentence, and programs compare this value as a whole.
+        # The description already contains the message, and programs compare this value as a whole.
         causes = [{"code": code} for code in error.codes]
     metadata: Metadata = {
         OUTCOME: dg.MetadataValue.text(error.outcome),
@@ -168,7 +172,7 @@ def to_dagster_failure(error: errors.StepError) -> GovernanceFailure:
 
 @contextlib.contextmanager
 def raise_as_dagster_failures() -> Generator[None]:
-    """Decorate a function that Dagster calls, so that it raises Dagster's failures."""
+    """Re-raise Comity's step errors as Dagster failures. Use this on any function that Dagster calls."""
     try:
         yield
     except errors.StepError as error:

@@ -1,16 +1,16 @@
-"""Asks the node once for each Dagster step's permit, decides what may run without one, and reports failed steps.
+"""Requests each Dagster step's permit once, decides what may run without a permit, and reports failed steps.
 
-Dagster loads a step's inputs before it calls the step's function. So the IO manager of an input or the function may be
-the first to ask. Both ask the same gate, and the node sees one intent per run and unit of work.
+Dagster loads a step's inputs before it calls the step's function, so either an input's IO manager or the function may
+be the first to need the permit. Both use the same gate, and the node sees one intent per run and unit of work.
 
 A step runs in this order:
 
-1. `Gate.get_governed_step` asks the node, and caches the answer as a `GovernedStep`.
+1. `Gate.get_governed_step` requests a decision from the node, and caches it as a `GovernedStep`.
 2. `ProjectStores.load`, or one of Comity's IO managers, verifies each input that Dagster loads.
-3. `Gate.enter` verifies inputs with a declared place, checks the outputs, and has the node record their start.
+3. `Gate.enter` verifies inputs with a declared location, checks the outputs, and has the node record their start.
 4. The function runs. `StepResultInspector` inspects its results before Dagster sees them.
-5. `Gate.inspect_output` compares each output with the inputs. A copy of a classed column may narrow the permit.
-6. `ProjectStores`, or one of Comity's IO managers, applies the permit, and has the node record the version.
+5. `Gate.inspect_output` compares each output with the inputs. A copy of a classified column may narrow the permit.
+6. `ProjectStores`, or one of Comity's IO managers, applies the permit and has the node record the version.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.project_stores.stored_content import DataLocation
 
 STEPS_MAX: Final = 1_024
-"""Steps whose answers one process caches. An in-process run has some hundred."""
+"""The maximum number of steps whose decisions one process caches. An in-process run has a few hundred steps."""
 _REEXECUTE_HINT: Final = (
     "Once that requirement is met, re-execute the run from the failed step in Dagster. An approval is valid"
     " only for the same step of the same job with the same inputs, so a run that rematerializes the inputs"
@@ -118,17 +118,17 @@ _ALLOW_IGNORED: Final = (
     f" and may be using production's stores. Set {PREVIEW_VARIABLE}=%s in this worker's environment."
 )
 _FAILED: Final = "failed"
-"""The outcome of a run with a permitted step that failed in its own code."""
+"""The outcome of a run in which a permitted step failed in its own code."""
 _OUTCOMES_WORST_FIRST: Final = ("refuse", "defer", "held", "unavailable", _FAILED, "restrict", "execute")
 
 
 @dataclass(frozen=True, slots=True)
 class GateOptions:
-    """The options of `govern`."""
+    """The resolved options of a `govern` call."""
 
     code: CodeMeasurement
     home: NodeLocation | None = None
-    """The node's home or, for a worker, its access to the node."""
+    """The node directory or, for a worker, its connection details for the node."""
     socket: Path | None = None
     token: str = ""
     purpose: PurposeResolver = field(default_factory=PurposeResolver)
@@ -137,14 +137,17 @@ class GateOptions:
     location: str = ""
     revision: str = ""
     wait_max_s: float = 60.0
-    """How long a step waits for its decision, and its results for a node that is not running."""
+    """The maximum number of seconds that a step waits for its decision, or for an offline node to record its results.
+    """
     unbound: UnhashedDataOptions = field(default_factory=UnhashedDataOptions)
     data: Mapping[str, DataLocation] = field(default_factory=dict[str, "DataLocation"], compare=False)
-    """The places of data that functions store by themselves, by a pattern of asset names."""
+    """The locations where functions write data directly, keyed by asset name pattern."""
     stores: ReversibilityByAsset = field(default_factory=lambda: NO_VERSIONED_STORES, compare=False)
-    """The abilities of the stores of assets. They are not compared: the same op may be in several definitions."""
+    """The rollback capability of each asset's store. It is excluded from equality checks, because the same op may
+    belong to several `Definitions` objects.
+    """
     uncheckable: frozenset[str] = field(default=frozenset(), compare=False)
-    """The assets whose declared columns Comity cannot check."""
+    """The assets whose declared columns Comity can't check."""
     sources: SourceLoaders = field(default_factory=SourceLoaders, compare=False)
     weak_signs: ExportHints = field(default_factory=ExportHints, compare=False)
     preview: str = ""
@@ -159,7 +162,7 @@ class _StepAttempt(NamedTuple):
 
 @dataclass(slots=True)
 class _CachedDecision:
-    """The cached answer for one step. The lock lets one thread ask while the others wait."""
+    """The cached decision for one attempt of a step. Its lock lets one thread query the node while others wait."""
 
     lock: threading.Lock = field(default_factory=threading.Lock)
     is_resolved: bool = False
@@ -169,7 +172,7 @@ class _CachedDecision:
 
 
 class Gate:
-    """Stands before every step of a code location. Implements `ComputeGate`."""
+    """The policy check that runs before every step of a Dagster code location. Implements `ComputeGate`."""
 
     def __init__(
         self,
@@ -188,11 +191,12 @@ class Gate:
 
     @raise_as_dagster_failures()
     def enter(self) -> ResultInspector | None:
-        """Let the current step's function run if it is permitted or ungoverned. Returns the inspector of its results.
+        """Allow the current step's function to run if it is permitted or ungoverned, and return its result inspector.
 
         Raises:
-            GovernanceFailure: as `step`, or an input fails verification, or an output cannot be held to its permit.
-                A developer's trial is also refused if it may write an engine's table, even without a policy.
+            GovernanceFailure: if `get_governed_step` raises, an input fails verification, or the permit can't be
+                enforced on an output. A developer's trial run is also refused if it may write a database or Spark
+                table, even without a policy.
         """
         context = get_current_step()
         if context is None:
@@ -219,15 +223,18 @@ class Gate:
             raise StepRefused(str(exc), [CodedReason("facts_invalid", message=str(exc))]) from exc
 
     def filter_event(self, context: StepExecutionContext, event: object) -> object:
-        """Inspect an event that a function reports through its context, as `StepResultInspector.inspect_result` does a result."""
+        """Inspect an event that an op's function logs through its context, and return the part that Dagster may see.
+
+        The event gets the same checks that `StepResultInspector.inspect_result` applies to a returned result.
+        """
         return StepResultInspector(
             context, self.get_governed_step(context), self.is_any_governed
         ).inspect_result(event)
 
     def inspect_output(self, context: StepExecutionContext, output: dg.Output[Any]) -> dg.Output[Any]:
-        """Search an output for copies of classed columns, and return the output to store.
+        """Search an output for copies of classified columns, and return the output to store.
 
-        Under a permit, a copy may narrow that permit. In audit mode, the values only serve for advice.
+        Under a permit, a copy may narrow the permit. In audit mode, the values are used only to give advice.
         """
         step = self.get_governed_step(context)
         key = context.step.step_output_named(output.output_name).properties.asset_key
@@ -245,7 +252,7 @@ class Gate:
         return output
 
     def rewrite_dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
-        """The command that runs dbt for a step, held to the step's permit."""
+        """Return the command to run in place of a step's dbt command, so that the step's permit is enforced."""
         step = self.get_governed_step(context)
         if audit_step := self._get_cached_decision(context).audit_step:
             return audit_step.build_dbt_command(context, command)
@@ -256,12 +263,12 @@ class Gate:
         )
 
     def get_audit_mode_step(self, context: StepExecutionContext) -> AuditModeStep | None:
-        """The step, if it runs in audit mode."""
+        """Return the step if it runs in audit mode, and otherwise `None`."""
         return self._get_cached_decision(context).audit_step
 
     def on_step_failure(self, context: StepExecutionContext, error: BaseException) -> None:
-        """Tell the node what was refused or has failed here, for `comity why`, and correct the tag of the run."""
-        # A fault here must not hide the error of the step.
+        """Report a step's failure or local refusal to the node for `comity why`, and update the run's outcome tag."""
+        # An error here must not hide the step's own error.
         with contextlib.suppress(Exception):
             _downgrade_run_outcome(context, _get_error_outcome(error))
         step = self._get_cached_decision(context).step
@@ -273,7 +280,7 @@ class Gate:
     def _report_failure(
         self, context: StepExecutionContext, step: GovernedStep | None, error: BaseException
     ) -> None:
-        """Tell the node that a step has failed, and of the refusals that only this process or dbt knows."""
+        """Notify the node that a step failed, including any refusals that only this process or dbt knows about."""
         causes = get_failure_causes(error) if isinstance(error, GovernanceFailure) else []
         codes = [cause.code for cause in causes]
         run, key = context.run_id, context.step.key
@@ -299,18 +306,20 @@ class Gate:
             step.annotate_error(error, key, partial(find_withheld_columns, context))
 
     def get_declared_inputs(self, context: StepExecutionContext) -> frozenset[str]:
-        """The inputs that the step's form named. The node has said nothing about other inputs."""
+        """Return the inputs listed in the step's request. The node's decision doesn't cover any other inputs."""
         return self._get_cached_decision(context).declared_inputs
 
     @raise_as_dagster_failures()
     def get_governed_step(self, context: StepExecutionContext) -> GovernedStep | None:
-        """The step with the node's answer, cached for each attempt. It has no permit if only its inputs are governed.
+        """Return the step with the node's decision, which is requested once per attempt and then cached.
 
-        Returns None for an ungoverned step, in `ungoverned_tests`, and for a pooled query, which asks by itself.
+        The step has no permit if only its inputs are governed. Returns `None` for an ungoverned step, inside
+        `ungoverned_tests`, and for a pooled query, which requests its own permit.
 
         Raises:
-            GovernanceFailure: the step is refused, still deferred, or needs a decision and gets none. Or it could
-                replace production's data, under a local node's rules or from a preview without a permit.
+            GovernanceFailure: if the step is refused, is still deferred, or can't get a required decision. Also raised
+                if the step could overwrite production data, either under a local node's policy or from a preview
+                without a permit.
         """
         if is_in_test_mode(context):
             return None
@@ -351,12 +360,15 @@ class Gate:
             preview=preview,
             credential="" if isinstance(options.home, LocalNode) else preview,
             requester=None,
-            # Projects choose their stores from the environment, so this process has production's.
+            # Projects choose their stores based on the environment, so this process uses production's stores.
             unbound=replace(options.unbound, previews="refuse"),
         )
 
     def get_engine_tables(self, context: StepExecutionContext) -> EngineTables:
-        """The declared tables. They are only read under `comity dev`, and under the rules of a local node."""
+        """Return the declared database and Spark tables for a step.
+
+        The tables are read-only under `comity dev`, and under a local node that has a policy.
+        """
         home, refuses = self.options.home, self.resolve_options(context).unbound.previews == "refuse"
         is_local = isinstance(home, LocalNode) and home.ruled and refuses and not is_in_test_mode()
         return EngineTables(
@@ -364,7 +376,10 @@ class Gate:
         )
 
     def get_client(self) -> NodeClient:
-        """The client of the gate's node. Raises `ConfigError` if no node is named, or its token cannot be read."""
+        """Return the cached client for the gate's node.
+
+        Raises `ConfigError` if no node is configured, or its token can't be read.
+        """
         if self._client is None:
             options = self.options
             if options.socket is not None:
@@ -379,13 +394,13 @@ class Gate:
         return self._client
 
     def is_any_governed(self, assets: frozenset[str], outputs: frozenset[str] = frozenset()) -> bool | None:
-        """Whether the node's list of governed assets names any of these; None if there is no list.
+        """Check whether any of `assets` is on the node's list of governed assets, or return `None` if there is no list.
 
         Args:
-            outputs: the assets that the step makes, if the question is about a whole step.
+            outputs: The assets that the step materializes, if the check is for a whole step.
 
         Raises:
-            ConfigError: the list cannot be read.
+            `ConfigError`: if the list can't be read.
         """
         governed = read_governed_assets(self.options.home)
         return None if governed is None else governed.is_enforced_for_step(outputs, assets)
@@ -400,9 +415,11 @@ class Gate:
             return cached
 
     def _require_safe_preview_writes(self, context: StepExecutionContext, step: GovernedStep | None) -> None:
-        """Raise `StepRefused` if a preview's step without a permit makes an asset, or stores where production does.
+        """Raise `StepRefused` if a preview step that has no permit could overwrite production data.
 
-        The step may run with `preview_writes="allow"`, or under a local node's rules, which `check_step_on_local_node` enforces.
+        This applies to a step that materializes an asset or stores a result in production's location. The step may
+        still run with `preview_writes="allow"`, or under a local node's policy, which `check_step_on_local_node`
+        enforces.
         """
         options = self.resolve_options(context)
         preview = step.response.apart if step is not None else options.preview
@@ -425,7 +442,10 @@ class Gate:
         )
 
     def _collect_step_facts(self, context: StepExecutionContext) -> StepFacts | None:
-        """The facts for a step's intent. Invalid facts raise `StepRefused`, or give None if no policy can cover it."""
+        """Collect the facts for a step's intent.
+
+        If the facts are invalid, return `None` when no policy can cover the step, and otherwise raise `StepRefused`.
+        """
         try:
             return collect_step_facts(context, self.options.stores, self.options.uncheckable)
         except ConfigError as exc:
@@ -436,16 +456,18 @@ class Gate:
             raise StepRefused(str(exc), [cause]) from exc
 
     def _request_decision(self, context: StepExecutionContext, facts: StepFacts) -> GovernedStep | None:
-        """Ask the node, and wait for its decision. Returns None if the step runs ungoverned.
+        """Request the node's decision on a step and wait for it, or return `None` if the step runs ungoverned.
 
-        A step runs without a decision in two cases. The node is unreachable or a setting is wrong, and no policy can
-        cover the step. Or the node has a fault, and all outputs are in audit mode.
-        "No policy can cover" needs the node's readable list, without any enforced output or ancestor, or with all
-        outputs in audit mode. A worker that cannot reach its node always fails. A request that the node denies is not a
-        fault.
+        A step runs without a decision in two cases:
+
+        - The node is unreachable or a setting is invalid, and no policy can cover the step.
+        - The node reports a fault, and all outputs are in audit mode. A request that the node denies is not a fault.
+
+        "No policy can cover the step" requires a readable list of governed assets that either has no enforced output or
+        ancestor of the step, or has all outputs in audit mode. A worker that can't reach its node always fails.
 
         Raises:
-            StepError: the step is refused or still deferred, or it needs a decision and gets none.
+            `StepError`: if the step is refused, is still deferred, or can't get a required decision.
         """
         step_key, started_at = context.step.key, self._clock()
         options = self.resolve_options(context)
@@ -465,7 +487,8 @@ class Gate:
             )
             response = request_decision(client, request, self.options.wait_max_s, log_wait, code.root)
         except (NodeUnreachableError, ConfigError) as exc:
-            # A worker has no list of its own. It has waited for the node already, so it does not ask for the list.
+            # A worker has no local list of governed assets. It has already waited for the node, so it doesn't request
+            # the list.
             waited = isinstance(exc, NodeUnreachableError) and isinstance(self.options.home, WorkerAccess)
             if not waited and not may_be_governed(self.options.home, facts.output_assets, facts.ancestors):
                 return None
@@ -482,7 +505,7 @@ class Gate:
         if response.outcome in RUNNABLE_OUTCOMES:
             if response.outcome == "restrict":
                 _downgrade_run_outcome(context, response.outcome)
-            # If no output is judged, only the governed inputs are verified.
+            # If no output is governed, only the governed inputs are verified.
             return GovernedStep(
                 client,
                 request,
@@ -495,20 +518,24 @@ class Gate:
                 tables=self.get_engine_tables(context),
             )
         if response.outcome == "refuse":
-            # The step's retry policy sees the failure. The run's retry policy reads the tags.
+            # The step's retry policy sees the failure, but the run's retry policy reads the tags.
             tags = build_no_retry_tags(context.dagster_run, RETRY_ON_FAILURE_TAG, "false")
             context.instance.add_run_tags(context.run_id, tags)
         raise build_not_permitted_error(step_key, response, self._clock() - started_at, _REEXECUTE_HINT)
 
     def _is_in_audit_mode(self, facts: StepFacts) -> bool:
-        """Whether everything that a step makes is in audit mode, so that a fault of the node must not stop it."""
+        """Check whether all of a step's outputs are in audit mode, in which case a node fault must not stop the step."""
         with contextlib.suppress(ConfigError):
             governed = read_governed_assets(self.options.home)
             return governed is not None and governed.are_all_in_audit_mode(facts.output_assets)
         return False
 
     def _build_step_request(self, facts: StepFacts, options: GateOptions) -> StepRequest:
-        """The step's request. It acts under the first of: requester, preview, the run's ticket, given credential."""
+        """Build the request that submits a step's intent to the node.
+
+        The step acts under the first of these that is set: the requester, the preview, the run's launch ticket, or the
+        configured credential.
+        """
         request, requester = facts.request, options.requester
         purpose = options.purpose.resolve((output.asset for output in request.outputs), request.purpose)
         if requester is not None:
@@ -531,7 +558,10 @@ class Gate:
         )
 
     def _get_or_sign_ticket(self, requester: Requester, facts: StepFacts, purpose: str) -> str:
-        """The launch ticket of the run for a purpose. It covers all assets of the run, and the step's partitions."""
+        """Return the run's launch ticket for a purpose, signing it on first use.
+
+        The ticket covers all of the run's assets and the step's partitions.
+        """
         partitions = sorted({output.partition for output in facts.request.outputs} - {""})
         run_and_purpose = facts.request.run, purpose, *partitions
         with self._lock:
@@ -552,7 +582,7 @@ class Gate:
 
 
 def find_gate_options(definitions: dg.Definitions) -> GateOptions | None:
-    """The options with which a project is governed; None if it is not."""
+    """Return the options that a project passed to `govern`, or `None` if the project is not governed."""
     gates = (get_op_gate(op) for op in iter_ops(definitions))
     return next((gate.options for gate in gates if isinstance(gate, Gate)), None)
 
@@ -565,14 +595,15 @@ def _get_error_outcome(error: BaseException) -> str:
 
 
 def _downgrade_run_outcome(context: StepExecutionContext, outcome: str) -> None:
-    """Write the outcome of a step to the tag of its run, if it is lower than that of the run.
+    """Write a step's outcome to the run's `comity/outcome` tag if it is worse than the run's current outcome.
 
-    Only the launch gate makes the tag. Without it nothing happens. Steps that read results of the same run are decided
-    when they begin, and a permitted step may still fail.
+    Only the launch gate creates the tag, and nothing happens if the tag is missing. The outcome can change after
+    launch, because steps that read results from the same run are decided when they start, and a permitted step may
+    still fail.
     """
     if OUTCOME not in context.dagster_run.tags or outcome not in _OUTCOMES_WORST_FIRST:
         return
-    # Another step of the run may have changed the tag since this process began.
+    # Another step in the run may have changed the tag since this process started.
     run = context.instance.get_run_by_id(context.run_id)
     run_outcome = run.tags.get(OUTCOME, "") if run is not None else ""
     if run_outcome not in _OUTCOMES_WORST_FIRST:

@@ -1,4 +1,4 @@
-"""`govern(defs)`: checks its options, measures the code, and puts a gate before every step of a code location."""
+"""Implements `govern(defs)`, which validates its options, measures the code, and adds a gate before every step."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ from comity.steps.storage.disk.local_paths import parse_local_path
 log = logging.getLogger(__name__)
 
 
-def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by position
+def govern(  # noqa: PLR0913  # every option is keyword-only and has a default
     definitions: dg.Definitions,
     *,
     home: Path | str | None = None,
@@ -149,7 +149,7 @@ def _install_gate(definitions: dg.Definitions, gate: Gate) -> dg.Definitions:
 
 
 def _add_copy_sensors(definitions: dg.Definitions, gate: Gate) -> dg.Definitions:
-    """The definitions with the sensors that copy approved versions, unless nothing is copied from here."""
+    """Add the sensors that copy approved versions to partners, unless this process never copies anything."""
     is_non_production = isinstance(gate.options.home, LocalNode) or bool(gate.options.preview)
     if is_non_production or is_step_process() or is_in_test_mode():
         return definitions
@@ -168,14 +168,19 @@ def _add_partner_inputs(definitions: dg.Definitions) -> dg.Definitions:
 
 
 def _adapt_for_local_node(definitions: dg.Definitions, node_location: NodeLocation | None) -> dg.Definitions:
-    """Under a local node, let samples replace partners' assets. If it has rules, keep results in its folder."""
+    """Adapt the definitions for a local node by replacing partners' assets with sample data.
+
+    If the local node has a policy, results are also redirected to its directory. For any other node, the definitions
+    are returned unchanged.
+    """
     if not isinstance(node_location, LocalNode) or is_in_test_mode():
         return definitions
     definitions = with_partner_samples(definitions, node_location, is_isolated=node_location.ruled)
     if not node_location.ruled:
         return definitions
     keys = {output.io_manager_key for op in iter_ops(definitions) for output in op.output_defs} | {IO_MANAGER}
-    # Dagster cannot replace an IO manager that an asset brings itself. The gate refuses the steps that write with it.
+    # Dagster can't replace an IO manager that is defined on the asset itself. The gate refuses steps that write with
+    # such an IO manager.
     keys -= {key for assets in iter_executable_assets(definitions) for key in assets.resource_defs}
     return adapt_for_trial_run(
         definitions, dg.FilesystemIOManager(base_dir=str(node_location.data_dir)), EXTERNAL_DOMAIN, keys
@@ -184,7 +189,7 @@ def _adapt_for_local_node(definitions: dg.Definitions, node_location: NodeLocati
 
 def _build_launcher_facts(definitions: dg.Definitions, gate: Gate) -> GateFacts:
     options = gate.options
-    # No launcher reads the facts of a step's process.
+    # No launcher reads these facts from a step's process.
     sources = load_asset_sources(options.sources, () if is_step_process() else options.sources)
     return GateFacts(
         code=options.code.digest,
@@ -231,7 +236,10 @@ def _check_definitions(definitions: object) -> None:
 
 
 def _install_step_hooks(definitions: dg.Definitions, gate: Gate) -> None:
-    """Gate every op, and tell the launcher. Outside notebooks, an op gated with other options raises `ConfigError`."""
+    """Install the gate on every op and in Dagster's hooks, and publish the gate's settings for the run launcher.
+
+    Outside of notebooks, raises `ConfigError` if an op is already governed with different options.
+    """
     install_step_hooks(ProjectStores())
     install_mapping_hook()
     install_dbt_hook()
@@ -240,7 +248,7 @@ def _install_step_hooks(definitions: dg.Definitions, gate: Gate) -> None:
         install_observation_gate(source, gate)
     for op in iter_ops(definitions):
         if gate.options.code.cells:
-            # People run a cell of a notebook again after they have changed an option or another cell.
+            # People rerun a notebook cell after changing an option or another cell.
             remove_gate(op)
         earlier_gate = get_op_gate(op)
         if earlier_gate is None:
@@ -251,7 +259,7 @@ def _install_step_hooks(definitions: dg.Definitions, gate: Gate) -> None:
                 " govern() call."
             )
         elif earlier_gate is not gate:
-            # The last call knows all resources.
+            # The most recent call sees all resources.
             earlier_gate.options.sources.update(gate.options.sources)
     tag_ops_with_preview(definitions, gate.options.preview)
     write_gate_facts(definitions, _build_launcher_facts(definitions, gate))
@@ -260,16 +268,19 @@ def _install_step_hooks(definitions: dg.Definitions, gate: Gate) -> None:
 def _resolve_node_location(
     home: Path | str | None, socket: Path | str | None, code: CodeMeasurement
 ) -> NodeLocation | None:
-    """The node that is asked. If there is none, definitions still load, and the first step fails."""
+    """Determine which node to use. If there is none, the definitions still load, but the first step fails."""
     if socket is not None and home is None:
-        # The environment may name a home for the list of governed assets.
+        # The environment may specify a node directory that contains the list of governed assets.
         home = os.environ.get(HOME_VARIABLE, "") or None
         return Path(parse_local_path("home", home)) if home else None
     return resolve_project_node(home, code.root, notebook=bool(code.cells))
 
 
 def _measure_code(code_root: Path | str | None) -> tuple[CodeMeasurement, Path | None]:
-    """Measure the code that has called `govern`, and the installed packages. Also returns the entry of its sources."""
+    """Measure the code that called `govern`, along with the installed packages.
+
+    Also returns the entry-point file from which the assets' source files are found, if there is one.
+    """
     caller = sys._getframe(2)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     code = measure_caller(caller.f_globals, code_root)
     if code is None:
@@ -277,23 +288,23 @@ def _measure_code(code_root: Path | str | None) -> tuple[CodeMeasurement, Path |
             "govern() was not called from a file, so Comity cannot locate your code. Specify its directory"
             " with code_root=..."
         )
-    # Not at the first step: packages may be installed or removed before it, after they were imported.
+    # Do this now instead of at the first step, because packages may be installed or removed after they were imported.
     if not is_step_process():
         export_distributions_to_env()
     elif get_configured_device() is None:
         inherit_distributions_from_env()
     measure_context(code)
     entry = list_calling_files(caller)[-1]
-    # A trial of `comity dev` is governed by Comity's own program, whose files are no project's source.
+    # A `comity dev` trial run is governed by Comity's own program, whose files are not part of the project's source.
     if entry and entry.is_relative_to(Path(__file__).resolve().parents[1]):
         return code, None
     return code, entry
 
 
 def warn_about_misspelled_publish(definitions: dg.Definitions) -> None:
-    """Warn if an IO manager publishes an asset that does not exist, and an asset has nearly the same name.
+    """Warn if an IO manager's `publish` list names an unknown asset that closely resembles an existing asset.
 
-    Other names may belong to other code locations that share the IO manager.
+    Other unknown names are ignored, because they may belong to other code locations that share the IO manager.
     """
     names = {"/".join(key.path) for assets in iter_executable_assets(definitions) for key in assets.keys}
     resources: Mapping[str, Any] = definitions.resources or {}

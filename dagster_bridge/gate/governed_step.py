@@ -1,6 +1,7 @@
-"""Checks and starts a Dagster step under its permit: `unbound_reads`, `unbound_writes`, previews, type checks.
+"""Checks and starts a Dagster step under its permit.
 
-It prepares each output for its store, and builds the metadata that describe the decision.
+The checks cover `unbound_reads`, `unbound_writes`, previews, and Dagster type checks. The module also prepares each
+output for its store, and builds the metadata that describes the decision.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ CONTENT: Final = "comity/content"
 """Materialization metadata. `bound` if the record has a content hash, or `not bound` if it doesn't."""
 BOUND: Final = "bound"
 NOT_BOUND: Final = "not bound"
-"""The record of this output names no content, because its IO manager does not bind content to lineage."""
+"""The output's record has no content hash, because its IO manager doesn't tie the content to its lineage."""
 
 PERMIT: Final = "comity/permit"
 """Materialization metadata. The ID of the permit."""
@@ -110,31 +111,33 @@ OBLIGATIONS: Final = "comity/obligations"
 
 @dataclass(slots=True, kw_only=True)
 class GovernedStep(StepLifecycle):
-    """A step of Dagster that a policy covers, with the node's answer."""
+    """A Dagster step that a policy covers, together with the node's decision on it."""
 
     ancestors: frozenset[str]
-    """Every asset that the outputs come from, however far up."""
+    """Every direct or indirect upstream asset of the outputs."""
     unbound: UnhashedDataOptions
     may_govern: Callable[[frozenset[str]], bool]
-    """Whether a policy may cover any of these assets."""
+    """A function that returns whether a policy may cover any of the given assets."""
     tables: EngineTables
-    """The declared places of data, among them the tables in engines."""
+    """The declared data locations, including database and Spark tables."""
     unverified_inputs: frozenset[str] = frozenset()
-    """Governed inputs whose data were not compared with their records."""
+    """The governed inputs whose data was not compared with their records."""
     metadata_withheld: int = 0
-    """Entries that the step's functions attached, and that were withheld from Dagster's log."""
+    """The number of metadata entries from the step's functions that were withheld from Dagster's event log."""
     dbt: DbtModels | None = None
-    """The models that the step makes with dbt; None if it does not use dbt."""
+    """The dbt models that the step builds, or `None` if it doesn't use dbt."""
     lakes: dict[dg.AssetKey, dict[str, LakeOutput]] = field(
         default_factory=dict[dg.AssetKey, dict[str, "LakeOutput"]]
     )
-    """The partitions of the outputs in Delta or Iceberg."""
+    """The Delta or Iceberg outputs, keyed by asset and then by partition."""
     checks: CheckReporter = field(init=False)
     _has_seen_withheld: bool = False
-    """Whether a result came while the permit withheld data, or had columns that the permit does not list."""
+    """Whether the step produced a result while the permit withheld data, or a result with columns that the permit
+    doesn't list.
+    """
     _output_keys: dict[str, dg.AssetKey] | None = None
     _location_hashes: dict[str, str] = field(default_factory=dict[str, str])
-    """By asset: `PLACE`."""
+    """The value of the `comity/place` metadata for each asset."""
     _inputs_by_output: dict[str, list[str] | None] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -145,7 +148,7 @@ class GovernedStep(StepLifecycle):
 
     @property
     def withholds_data(self) -> bool:
-        """Whether the step's functions see values that its outputs may not have."""
+        """Whether the step's functions see values that its outputs are not allowed to contain."""
         return (
             self._has_seen_withheld
             or self.response.outcome == "restrict"
@@ -153,15 +156,19 @@ class GovernedStep(StepLifecycle):
         )
 
     def begin(self, context: StepExecutionContext) -> None:
-        """Verify the inputs that Dagster has not loaded. Under a permit, check the outputs and record their start once.
+        """Prepare the step to run by verifying the inputs that Dagster hasn't loaded.
+
+        Under a permit, also check the outputs and have the node record their start. Once the step has started, further
+        calls do nothing.
 
         Raises:
-            StepError: an input fails verification, an output cannot be held to its permit, or the start is refused. Or
-                sealed data would be stored in clear between ops, or a type check would log sealed or withheld values.
+            `StepError`: if an input fails verification, the permit can't be enforced on an output, or the start is
+                refused. Also raised if sealed data would be stored unencrypted between ops, or a type check would log
+                sealed or withheld values.
         """
         if self.has_started:
             return
-        # A step without outputs under a permit, such as a check, has governed inputs too.
+        # A step with no outputs under a permit, such as an asset check, can still have governed inputs.
         self._verify_unloaded_inputs(context)
         self._verify_observed_assets(context)
         if self.has_permit:
@@ -181,7 +188,7 @@ class GovernedStep(StepLifecycle):
                 self.partitionings[asset] = to_partitioning(definition, context.instance)
 
     def recheck_narrowed_permit(self, context: StepExecutionContext) -> None:
-        """Repeat the checks that depend on the permit, after a second decision has narrowed it."""
+        """Repeat the checks that depend on the permit after a second decision has narrowed the permit."""
         if self.withholds_data:
             self._require_no_custom_type_checks(context)
         recorded = {asset for asset, _ in self.recorded_outputs}
@@ -193,11 +200,11 @@ class GovernedStep(StepLifecycle):
                 self.lakes[key] = prepare_lake_outputs(self, context, name, under_permit)
 
     def require_committable(self, slot: AssetPartition) -> None:
-        """Raises: UnwritableError: a blocking check has failed for the new version."""
+        """Raise `UnwritableError` if a blocking asset check has failed for the new version."""
         self.checks.require_no_blocking_failure(escape_asset_name(slot.name))
 
     def on_version_recorded(self, version: NewVersion) -> None:
-        """Note a recorded version, and report the results of checks that waited for it."""
+        """Register a newly recorded version, and report the asset check results that were waiting for it."""
         StepLifecycle.on_version_recorded(self, version)
         self.checks.report_pending_results(
             escape_asset_name(version.slot.name), version.slot.partition, version.actuation
@@ -206,10 +213,11 @@ class GovernedStep(StepLifecycle):
     def require_storable(
         self, context: StepExecutionContext, output_name: str, key: dg.AssetKey, *, has_value: bool
     ) -> list[PermittedOutput]:
-        """The permitted partitions of an output that a store of the project keeps.
+        """Check that an output may be written to one of the project's own stores, and return its permitted partitions.
 
         Raises:
-            WriteRefused: the store cannot keep it apart, or the definitions do not allow data that no digest binds.
+            WriteRefused: if the output must be isolated from production and the store can't do that, or if it would
+                have no content hash and the `govern` options don't allow that.
         """
         asset = get_step_asset_id(context, key)
         self.require_in_place_write_allowed(asset, describe_output_writer(context, output_name))
@@ -222,7 +230,10 @@ class GovernedStep(StepLifecycle):
         return outputs
 
     def get_output_permit(self, context: StepExecutionContext, key: dg.AssetKey) -> OutputUnderPermit | None:
-        """An output under the permit of one partition, a restricted one if there is any; None if none is permitted."""
+        """Return an output paired with the permit for one of its partitions, preferring a restricted partition.
+
+        Returns `None` if no partition is permitted.
+        """
         outputs, name = self._list_permitted_partitions(context, key), get_step_asset_id(context, key)
         if not outputs:
             return None
@@ -238,7 +249,11 @@ class GovernedStep(StepLifecycle):
         )
 
     def require_in_place_write_allowed(self, asset: str, writer: str) -> None:
-        """Raise `WriteRefused` in a dry, sampled or isolated run, or as `require_preview_isolation`: `writer` would overwrite."""
+        """Raise `WriteRefused` if an output must be isolated from production, because `writer` would overwrite it.
+
+        This applies to dry, sampled, and isolated runs, and to the previews that `require_preview_isolation` refuses.
+        `writer` describes the store for the error message.
+        """
         if self.response.way != "staged":
             raise WriteRefused(
                 f"{asset} must be kept separate from production data (execution mode {self.response.way}), but"
@@ -249,9 +264,9 @@ class GovernedStep(StepLifecycle):
         self.require_preview_isolation(asset, writer)
 
     def require_preview_isolation(self, asset: str, writer: str) -> None:
-        """Raise `WriteRefused` in a preview, unless `preview_writes="allow"` says that previews have their own stores.
+        """Raise `WriteRefused` in a preview, unless `preview_writes="allow"` confirms that it has separate stores.
 
-        `writer` names a store that does not know previews, and so would replace production's data.
+        `writer` describes a store that is unaware of previews, and would therefore overwrite production data.
         """
         if self.response.apart and self.unbound.previews == "refuse":
             raise WriteRefused(
@@ -265,10 +280,10 @@ class GovernedStep(StepLifecycle):
     def require_unhashed_write_allowed(
         self, output: PermittedOutput, context: StepExecutionContext, output_name: str
     ) -> None:
-        """Raise `WriteRefused` for an output without a digest, if a policy may cover it or an asset before its step.
+        """Raise `WriteRefused` for an output with no content hash if a policy may cover it or an upstream asset.
 
-        Nobody could verify such data. They still pass with `unbound_writes="allow"`, and with `"recorded"` if the
-        node's record can say that it has no digest. A virtual asset never passes.
+        Nobody could verify such data. The output is still accepted with `unbound_writes="allow"`, and with `"recorded"`
+        if the node's record can state that there is no hash. A virtual asset is never accepted.
         """
         self.require_not_virtual(output, context, output_name)
         writes = self.unbound.writes
@@ -287,7 +302,7 @@ class GovernedStep(StepLifecycle):
     def require_not_virtual(
         self, output: PermittedOutput, context: StepExecutionContext, output_name: str
     ) -> None:
-        """Raise `WriteRefused` if an output without a digest is a virtual asset."""
+        """Raise `WriteRefused` if an output that has no content hash is a virtual asset (a view)."""
         key = context.step.step_output_named(output_name).properties.asset_key
         if key is not None and is_virtual(context.job_def.asset_layer.asset_graph, key):
             raise WriteRefused(
@@ -300,7 +315,7 @@ class GovernedStep(StepLifecycle):
             )
 
     def get_declared_location(self, context: StepExecutionContext, key: dg.AssetKey) -> DataLocation | None:
-        """The declared place of an asset's data, or None. An invalid declaration raises `StepRefused`."""
+        """Return an asset's declared data location, or `None`. Raises `StepRefused` if the declaration is invalid."""
         try:
             return find_declared_location(
                 "/".join(key.path), get_asset_metadata(context, key), self.tables.data
@@ -310,10 +325,10 @@ class GovernedStep(StepLifecycle):
             raise StepRefused(str(exc), [cause], self.response) from exc
 
     def redact_result(self, result: object) -> object:
-        """The part of a result that Dagster may see.
+        """Return the part of a function's result that Dagster may see.
 
-        If data are withheld or sealed, metadata could show them, and are removed. Outputs keep their metadata for
-        the IO manager; `ProjectStores.redact_for_log` removes these.
+        If data is withheld or sealed, metadata is removed because it could reveal that data. Outputs retain their
+        metadata for the IO manager, and `ProjectStores.redact_for_log` removes it before it is logged.
         """
         self._has_seen_withheld = self.withholds_data or self._has_unlisted_columns(result)
         if not (self._has_seen_withheld or self.has_sealed_data):
@@ -323,7 +338,7 @@ class GovernedStep(StepLifecycle):
         return result
 
     def build_decision_metadata(self, output: PermittedOutput) -> Metadata:
-        """The metadata of a materialization that describe the decision behind it."""
+        """Build the materialization metadata that describes the decision for an output."""
         response = self._started_outputs.get(get_output_slot(output), self).response
         metadata: Metadata = {
             OUTCOME: dg.MetadataValue.text(output.mode),
@@ -373,7 +388,7 @@ class GovernedStep(StepLifecycle):
         return metadata
 
     def get_op_outputs(self, context: StepExecutionContext) -> Iterable[tuple[str, dg.AssetKey]]:
-        """The outputs of this op that belong to the step's intent: output name and key."""
+        """Return the output name and asset key of each of this op's outputs that belongs to the step's intent."""
         if self._output_keys is None:
             keys = {output.name: output.properties.asset_key for output in context.step.step_outputs}
             self._output_keys = {
@@ -387,7 +402,7 @@ class GovernedStep(StepLifecycle):
         return [step_input.partition for step_input in self.request.inputs if step_input.asset == asset]
 
     def _has_unlisted_columns(self, result: object) -> bool:
-        """Whether the permit lists columns, and a result is a table with further columns."""
+        """Check whether the permit lists specific columns and a result is a table that has additional columns."""
         declared = {column for output in self.response.outputs for column in output.columns}
         untyped: Any = result
         value = untyped.value if isinstance(result, (dg.Output, dg.MaterializeResult)) else untyped
@@ -398,9 +413,9 @@ class GovernedStep(StepLifecycle):
         return not declared.issuperset(find_column_names(value) or ())
 
     def _require_no_custom_type_checks(self, context: StepExecutionContext) -> None:
-        """Refuse outputs whose type's check would tell Dagster of values that are withheld or sealed.
+        """Refuse an output whose Dagster type check could log withheld or sealed values.
 
-        Any custom type check counts, also that of an inner type, whatever it reports.
+        Any custom type check is refused regardless of what it reports, including the check of an inner type.
         """
         reason = "is restricted by its permit" if self.withholds_data else "is sealed"
         for output in context.op_def.output_defs:
@@ -415,17 +430,20 @@ class GovernedStep(StepLifecycle):
                 )
 
     def _start_outputs(self, context: StepExecutionContext) -> None:
-        """Check that this op's outputs can be held to their permit, and have the node record their start.
+        """Check that the permit can be enforced on this op's outputs, and have the node record their start.
 
-        With dbt or Comity's IO managers, only the permitted outputs start. Any other unpermitted output, or none to
-        start, raises `StepRefused`. An op that makes no asset starts all permitted outputs of its graph.
+        With dbt or Comity's IO managers, only the permitted outputs are started. An op that materializes no asset
+        starts all permitted outputs of its graph.
+
+        Raises:
+            StepRefused: if any other output is not permitted, or there is no output to start.
         """
         op_outputs = list(self.get_op_outputs(context))
         keys = [key for _, key in op_outputs]
         self.dbt = find_dbt_models(context, keys, self.tables)
         engine_keys = self._check_engine_outputs(context) if self.dbt is None else set[dg.AssetKey]()
         outside_engines = [(name, key) for name, key in op_outputs if key not in engine_keys]
-        # An asset that names a column of data subjects is refused if Comity will not see its rows.
+        # An asset that declares a data subject column is refused if Comity won't see its rows.
         require_indexable_subjects(context, outside_engines, self.response)
         if self.dbt is not None:
             starting = self._select_permitted_models(context, keys)
@@ -437,29 +455,31 @@ class GovernedStep(StepLifecycle):
         if not op_outputs:
             starting = self._prepare_inner_op(context)
         elif not starting:
-            # Nothing may start. This raises the refusal of the first partition, if the permit does not allow it.
+            # No output may start. This call raises the refusal for the first partition, if the permit doesn't allow it.
             self.require_permitted_output(
                 get_step_asset_id(context, keys[0]), list_output_partitions(context, keys[0])[0]
             )
         if self.response.sealed:
-            # Some outputs must be encrypted. A store cannot do that if the function may write the data elsewhere.
+            # Some outputs must be encrypted. A store can't guarantee that if the function may write the data elsewhere.
             elsewhere = self._find_possible_direct_writes(context)
             self.sealable_assets = {
                 asset for asset in self.sealable_assets if AssetName.from_id(asset).path not in elsewhere
             }
         if self.tables.is_trial:
-            # In a trial, a folder of the node replaces every store. So only Comity could copy an output to partners.
+            # In a trial run, a directory of the node replaces every store, so only Comity could copy an output to
+            # partners.
             self.exchange_copy_assets |= {output.asset for output in starting}
-        # The ops of a graph share one intent, so an earlier op may have recorded the start, in another process.
+        # The ops of a graph share one intent, so an earlier op may already have recorded the start in another process.
         may_reuse_start = context.node_handle.parent is not None and context.previous_attempt_count == 0
         has_verified_inputs = any(
             self.should_verify_input(step_input.asset) for step_input in self.request.inputs
         )
         self.start(starting, has_read=has_verified_inputs, is_continuation=may_reuse_start)
         if not op_outputs and self.has_sealed_data:
-            # Fetch the key now: the permit may end before the op does.
+            # Fetch the key now, because the permit may expire before the op finishes.
             self.get_intermediate_key()
-        # Checking a lake table's old rows needs the pseudonym keys and filter lists, which the node gives at the start.
+        # Checking a lake table's existing rows requires the pseudonym keys and filter lists, which the node provides at
+        # the start.
         in_stores = outside_engines if self.dbt is None else []
         self.lakes = {
             key: prepare_lake_outputs(self, context, name, self.get_output_permit(context, key))
@@ -469,11 +489,14 @@ class GovernedStep(StepLifecycle):
     def _prepare_stores(
         self, context: StepExecutionContext, engine_keys: set[dg.AssetKey]
     ) -> list[PermittedOutput]:
-        """The partitions to start in a step without dbt. Raises `StepError` if a store cannot keep to the permit.
+        """Check each output's store in a step that doesn't use dbt, and return the partitions to start.
 
-        Only Comity's IO managers can leave out unpermitted partitions, or keep a result apart from production's. In a
-        preview, other stores need `preview_writes="allow"`, and must not have production's known location.
-        An output with neither a value nor a declared place gets no digest, so it may be refused under `unbound_writes`.
+        Only Comity's IO managers can skip unpermitted partitions or isolate a result from production. In a preview,
+        other stores require `preview_writes="allow"`, and must not use production's known location. An output that has
+        neither a value nor a declared location gets no content hash, so `unbound_writes` may refuse it.
+
+        Raises:
+            `StepError`: if a store can't comply with the permit.
         """
         if self.response.apart and self.unbound.previews == "refuse":
             for name, writer in iter_unisolated_outputs(context):
@@ -507,7 +530,10 @@ class GovernedStep(StepLifecycle):
     def _check_non_tabular_exports(
         self, context: StepExecutionContext, engine_keys: set[dg.AssetKey]
     ) -> set[dg.AssetKey]:
-        """The exports whose functions return no table. Raises `WriteRefused` unless they read only closed exports."""
+        """Return the exports whose functions return no table, after checking that they read only closed exports.
+
+        Raises `WriteRefused` if such an export reads any other input.
+        """
         non_tabular: set[dg.AssetKey] = set()
         for producer in iter_step_producers(context):
             under_permit = (
@@ -528,9 +554,9 @@ class GovernedStep(StepLifecycle):
         return non_tabular
 
     def _prepare_inner_op(self, context: StepExecutionContext) -> list[PermittedOutput]:
-        """Return all permitted outputs of the graph around this op, and note those that can be copied and sealed.
+        """Return all permitted outputs of this op's enclosing graph, and mark those that can be copied and sealed.
 
-        The op makes no asset by itself, but its results become a part of what the graph makes.
+        The op materializes no asset itself, but its results contribute to the graph's outputs.
         """
         starting = [output for output in self.response.outputs if output.mode in PERMITTED_OUTCOMES]
         names = {
@@ -543,7 +569,7 @@ class GovernedStep(StepLifecycle):
         return starting
 
     def _find_possible_direct_writes(self, context: StepExecutionContext) -> set[str]:
-        """The outputs that declare a place, and whose functions may write there or return a query."""
+        """Return the outputs that declare a location and whose function may write there directly or return a query."""
         return {
             escape_asset_name(get_step_asset_id(context, producer.key))
             for producer in iter_step_producers(context)
@@ -552,10 +578,13 @@ class GovernedStep(StepLifecycle):
         }
 
     def _check_engine_outputs(self, context: StepExecutionContext) -> set[dg.AssetKey]:
-        """Check the outputs that may stay in an engine before the work. Returns those that are known to stay there.
+        """Check the outputs that may be database or Spark tables before execution, and return those that certainly are.
 
-        These raise `WriteRefused` if they cannot be held to their permit, or must be kept apart from production's table
-        and are not. An output whose function may return a data frame (`unknown`) can be refused only in a preview.
+        An output whose function may return a DataFrame (`unknown`) can be refused only in a preview.
+
+        Raises:
+            WriteRefused: if the permit can't be enforced on a table, or the table must be isolated from production's
+                table and is not.
         """
         write_kinds = self.tables.infer_write_kinds(context)
         for key, write_kind in write_kinds.items():
@@ -570,13 +599,14 @@ class GovernedStep(StepLifecycle):
                     context, key, under_permit, has_query=write_kind == "query"
                 )
             else:
-                # The function may return a data frame, so this call refuses nothing. It finds the table's old rows.
+                # The function may return a DataFrame, so this call refuses nothing. It only finds the table's existing
+                # rows.
                 with suppress(StepError):
                     self.tables.check_before_execution(context, key, under_permit, has_query=False)
         return {key for key, write_kind in write_kinds.items() if write_kind != "unknown"}
 
     def require_table_isolation(self, context: StepExecutionContext, key: dg.AssetKey) -> None:
-        """Raise `WriteRefused` if an output in an engine has to be kept apart, and its table is production's."""
+        """Raise `WriteRefused` if a database output must be isolated from production but would use production's table."""
         self.require_in_place_write_allowed(get_step_asset_id(context, key), "its database")
         if self.response.apart:
             self.register_output_location(
@@ -586,7 +616,10 @@ class GovernedStep(StepLifecycle):
     def register_output_location(
         self, context: StepExecutionContext, key: dg.AssetKey, location: str, writer: str
     ) -> None:
-        """Note the digest of an output's location. Raises `WriteRefused` if a preview has production's last one."""
+        """Save the hash of an output's location for its materialization metadata.
+
+        Raises `WriteRefused` if a preview uses the same location as the latest production version.
+        """
         asset = get_step_asset_id(context, key)
         if (
             location
@@ -605,7 +638,10 @@ class GovernedStep(StepLifecycle):
     def _select_permitted_models(
         self, context: StepExecutionContext, keys: Iterable[dg.AssetKey]
     ) -> list[PermittedOutput]:
-        """The outputs of the dbt models whose selected partitions are all permitted. Raises as `require_in_place_write_allowed`."""
+        """Return the outputs of the dbt models whose selected partitions are all permitted, and log the other models.
+
+        Raises `WriteRefused` if the outputs must be isolated from production (see `require_in_place_write_allowed`).
+        """
         permitted: list[PermittedOutput] = []
         skipped: list[str] = []
         for key in keys:
@@ -621,7 +657,7 @@ class GovernedStep(StepLifecycle):
     def _list_permitted_partitions(
         self, context: StepExecutionContext, key: dg.AssetKey
     ) -> list[PermittedOutput]:
-        """The permitted partitions of an asset. If the function writes others, they are refused."""
+        """Return the permitted partitions of an asset. If the function writes other partitions, they are refused."""
         candidates = (
             self.find_output(get_step_asset_id(context, key), partition)
             for partition in list_output_partitions(context, key)
@@ -629,14 +665,14 @@ class GovernedStep(StepLifecycle):
         return [output for output in candidates if output is not None and output.mode in PERMITTED_OUTCOMES]
 
     def _verify_unloaded_inputs(self, context: StepExecutionContext) -> None:
-        """Verify the governed inputs that are still unread, in their declared places, unless `unbound_reads="allow"`.
+        """Verify the governed inputs that haven't been loaded, by reading them at their declared locations.
 
-        An input stays unverified if it declares no place, or if its place is a table and its record is about another
-        value.
+        Nothing is verified with `unbound_reads="allow"`. An input remains unverified if it declares no location, or if
+        its location is a table but its record describes a different value.
 
         Raises:
-            ReadRefused: no record vouches for the data, or an input stays unverified under `unbound_reads="refuse"`.
-            InputMissing: a declared file is missing, or a table that its engine has hashed.
+            ReadRefused: if the data matches no record, or an input remains unverified with `unbound_reads="refuse"`.
+            InputMissing: if a declared file is missing, or a table that was hashed in its database is missing.
         """
         read = {asset for asset, _ in self.reads}
         unread = {step_input.asset for step_input in self.request.inputs} - read
@@ -656,7 +692,7 @@ class GovernedStep(StepLifecycle):
             )
 
     def _require_current_views(self, context: StepExecutionContext) -> None:
-        """Raise `ReadRefused` for a view of dbt whose sources have changed, unless `unbound_reads="allow"`."""
+        """Raise `ReadRefused` if an input is a dbt view whose sources have changed, unless `unbound_reads="allow"`."""
         if self.unbound.reads == "allow":
             return
         for key in iter_op_input_keys(context):
@@ -666,9 +702,9 @@ class GovernedStep(StepLifecycle):
                 )
 
     def _verify_observed_assets(self, context: StepExecutionContext) -> None:
-        """Verify the governed assets that this step observes and checks, so that the checks count for their versions.
+        """Verify the governed assets that this step observes and checks, so that check results apply to their versions.
 
-        Data that no record vouches for may still be observed. Their checks then do not count.
+        Data that matches no record may still be observed, but its check results are not recorded.
         """
         assets_def = context.assets_def
         if assets_def is None or not assets_def.is_observable:

@@ -1,4 +1,7 @@
-"""Verifies inputs, prepares outputs and adopts tables that IO managers keep in Delta or Iceberg (`steps/lakes`)."""
+"""Verifies inputs, prepares outputs, and adopts tables that IO managers store in Delta Lake or Iceberg.
+
+The format-specific code is in `steps/lakes`.
+"""
 
 from __future__ import annotations
 
@@ -40,10 +43,12 @@ def prepare_lake_outputs(
     output_name: str,
     under_permit: OutputUnderPermit | None,
 ) -> dict[str, LakeOutput]:
-    """The partitions of an output whose work has begun, if its IO manager keeps it in a lake table.
+    """Prepare each partition of a started output whose IO manager stores it in a Delta or Iceberg table.
+
+    Returns an empty dict for any other output.
 
     Raises:
-        WriteRefused: the table cannot take rows under the permit, or its old rows break the permit.
+        WriteRefused: if the table can't accept rows under the permit, or its existing rows violate the permit.
     """
     if under_permit is None:
         return {}
@@ -71,14 +76,17 @@ def prepare_lake_outputs(
 
 
 class LakeInput:
-    """An input whose partitions are verified by their files, and then loaded by its IO manager."""
+    """A Delta or Iceberg input whose partitions are verified from their files and then loaded by its IO manager."""
 
     def __init__(self, course: StepLifecycle, name: str, manager: Any, context: dg.InputContext) -> None:
         self._lifecycle, self._name, self._manager, self._context = course, name, manager, context
         self._hashed_tables: dict[str, LakeSnapshot] = {}
 
     def measure_partition(self, partition: str) -> MeasuredVersion | None:
-        """The content of a partition; None if it is not in a lake table, or its record has another kind of digest."""
+        """Hash a partition from its Delta or Iceberg files.
+
+        Returns `None` if the partition is not in such a table, or its record uses a different kind of digest.
+        """
         if not get_lake_manager_kind(self._manager):
             return None
         media_type = self._lifecycle.fetch_recorded_media_type(self._name, partition)
@@ -96,12 +104,12 @@ class LakeInput:
             return lake.measure_content()
 
     def load(self) -> object:
-        """The value that the IO manager loads. Raises: ReadRefused: the table has changed since it was verified."""
+        """Load the input through its IO manager, and raise `ReadRefused` if the table has changed since verification."""
         value = self._manager.load_input(self._context)
         if self._hashed_tables and is_database_manager(self._manager):
             from comity.steps.tables.arrow import is_batch_reader, is_lazy_frame
 
-            # As with other databases, the step gets the rows that were verified.
+            # Collect lazy results now so that, as with other databases, the step gets the rows that were verified.
             if is_lazy_frame(value) or is_batch_reader(value):
                 value = value.collect().lazy() if is_lazy_frame(value) else value.read_all().to_reader()
         for partition, lake in self._hashed_tables.items():
@@ -117,7 +125,10 @@ class LakeInput:
 
 @dataclass(frozen=True, slots=True)
 class LakePartition:
-    """A partition that `comity adopt` has found in a lake table. `kept` hashes it as earlier releases did."""
+    """A partition that `comity adopt` found in a Delta or Iceberg table.
+
+    `measure_legacy` hashes the partition the way that earlier Comity releases did.
+    """
 
     lake: LakeSnapshot
     content: MeasuredVersion
@@ -137,16 +148,23 @@ class LakePartition:
         )
 
     def measure_for_legacy_record(self, media_type: str) -> MeasuredVersion | None:
-        """The content for a record with another kind of digest; None for any other record."""
+        """Hash the partition for comparison with a record whose digest was not computed from Delta or Iceberg files.
+
+        Returns `None` if the record has a lake table digest or no digest.
+        """
         if not media_type or media_type.startswith(LAKE_TABLE_MEDIA_TYPE):
             return None
         try:
             return self.measure_legacy()[0]
-        except Exception:  # noqa: BLE001  # an IO manager may need the annotation of a reader
+        except Exception:  # noqa: BLE001  # an IO manager may require the input's type annotation
             return measure_loaded_value(self.lake.read_table())[0]
 
     def check_for_adoption(self, lifecycle: StepLifecycle, asset: str, partition: str) -> MeasuredVersion:
-        """The content for the record. Raises: UnwritableError: the rows do not show that they meet the permit."""
+        """Check the existing rows against the permit, and return the content to record for the adopted partition.
+
+        Raises:
+            `UnwritableError`: if the rows can't be shown to comply with the permit.
+        """
         from comity.steps.lakes.writing import LakeOutput
 
         under_permit = OutputUnderPermit(

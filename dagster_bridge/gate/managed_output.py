@@ -1,4 +1,4 @@
-"""Gets the content hash of an output that a project's IO manager, dbt or the function stores, or warns without one."""
+"""Hashes an output that a project's IO manager, dbt, or the function stored, and warns if it can't be hashed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def list_asset_partitions(context: StepExecutionContext, key: dg.AssetKey) -> li
 
 
 class DbtModelOutput(InPlaceOutputWriter):
-    """A model that dbt's process has held to its permit, checked and hashed. The value is its report."""
+    """A dbt model that the dbt process has already restricted, checked, and hashed. `value` is dbt's build result."""
 
     def measure_stored_partitions(self) -> Mapping[str, MeasuredVersion]:
         build_result = cast("ModelResult", self.value)
@@ -51,9 +51,9 @@ class DbtModelOutput(InPlaceOutputWriter):
 
 
 class ManagedOutput(SavedOutput):
-    """An output for an IO manager of the project. Without one, its function has stored the data.
+    """An output stored by one of the project's own IO managers, or by the function itself if there is none.
 
-    Before `check`, set `storing` to the context in which Dagster has stored the output.
+    Before calling `check`, set `output_context` to the context in which Dagster stored the output.
     """
 
     output_context: dg.OutputContext
@@ -71,7 +71,7 @@ class ManagedOutput(SavedOutput):
         self._manager, self._output = manager, output
 
     def apply_permit(self) -> None:
-        """Restrict the value to its permit, and find its subjects, if an IO manager is to get it."""
+        """Apply the permit to the value and collect its data subjects, if the value is going to an IO manager."""
         step, context, key = self._step, self._context, self._key
         self.under_permit = cast("OutputUnderPermit", step.get_output_permit(context, key))
         if self._manager is None:
@@ -100,9 +100,13 @@ class ManagedOutput(SavedOutput):
             self.upload_shared_files(tables.get)
 
     def measure_partition(self, under_permit: OutputUnderPermit) -> MeasuredVersion:
-        """The content of a stored partition; outside lakes, `UNBOUND` (no digest) if it cannot be read back or hashed.
+        """Check a stored partition against the permit, and return its digest, row count, and columns.
 
-        Raises `UnwritableError` if the data exceed the permit, or if Comity has to see them and cannot.
+        Except for Delta and Iceberg tables, returns `UNBOUND` (no digest) if the partition can't be read back or
+        hashed.
+
+        Raises:
+            `UnwritableError`: if the data exceeds the permit, or Comity must inspect the data and can't.
         """
         if self.value_summary is not None:
             lakes = self._step.lakes.get(self._key)
@@ -112,7 +116,7 @@ class ManagedOutput(SavedOutput):
             return self._check_and_measure(under_permit)
         except UnwritableError:
             raise
-        except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
+        except Exception as exc:  # noqa: BLE001  # project code may raise anything
             reason = (
                 exc
                 if isinstance(exc, UnhashableError)
@@ -123,10 +127,13 @@ class ManagedOutput(SavedOutput):
             return UNBOUND
 
     def _check_and_measure(self, under_permit: OutputUnderPermit) -> MeasuredVersion:
-        """The content as the IO manager keeps it, or else in the declared place. Both have to keep to the permit."""
+        """Hash the output as its IO manager stores it, or at its declared location if no IO manager received it.
+
+        The data in both places must comply with the permit.
+        """
         location, summary, value_type = under_permit.location, self.value_summary, type(self.value)
         if summary is None:
-            # No IO manager got a value, so only the declared place can show the data.
+            # No IO manager received a value, so the data can be inspected only at the declared location.
             if location is None:
                 return UNBOUND
             if not under_permit.permitted.columns:
@@ -154,13 +161,13 @@ class ManagedOutput(SavedOutput):
         return content
 
     def may_have_older_rows(self) -> bool:
-        """Whether the store may keep rows of earlier runs beside the new rows. False for a step without inputs."""
+        """Check whether the store may retain rows from earlier runs. Always false for a step that has no inputs."""
         if not self._step.request.inputs:
             return False
         if self.value_summary is None or (
             self.under_permit.location is not None and not self.value_summary.is_counted
         ):
-            # Nobody knows whether a function that writes by itself replaces its table.
+            # There is no way to know whether a function that writes directly replaces its table.
             return True
         has_rows = self.value_summary.names is not None or isinstance(self.value, list | dict)
         return has_rows and not is_overwriting_manager(self._manager)

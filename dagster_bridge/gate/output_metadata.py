@@ -1,4 +1,4 @@
-"""Builds a materialization's metadata and log lines: its record, withheld columns and rows, and partners' copies."""
+"""Builds a materialization's metadata and log messages about its record, withheld data, and partner copies."""
 
 from __future__ import annotations
 
@@ -35,13 +35,16 @@ NOT_COPIED: Final = "comity/not_copied"
 
 
 def log_withheld_data(log: dg.DagsterLogManager, name: str, written: Sequence[NewVersion]) -> None:
-    """Name the columns and count the rows that are not written, in the log of the run."""
+    """Log the names of the withheld columns and the number of withheld rows to the run's log."""
     for level, message in iter_withheld_log_messages(name, written):
         log.log(level, "Comity: %s", message)
 
 
 def build_materialization_metadata(step: GovernedStep, written: Sequence[NewVersion]) -> dict[str, Any]:
-    """The metadata of the materialization. It never contains withheld values, which stay with the node."""
+    """Build the Dagster metadata for newly written versions.
+
+    The metadata never contains withheld values, which remain with the node.
+    """
     first = written[0]
     metadata: Metadata = {
         **step.build_decision_metadata(first.permitted),
@@ -68,14 +71,14 @@ def build_materialization_metadata(step: GovernedStep, written: Sequence[NewVers
 
 
 def build_record_id_metadata(written: Sequence[NewVersion]) -> Metadata:
-    """The metadata that name the records of some partitions."""
+    """Build the `comity/record` metadata, which maps each written partition to the ID of its record."""
     return {RECORD: dg.MetadataValue.json({version.slot.partition: version.actuation for version in written})}
 
 
 def report_partner_copies(
     step: GovernedStep, context: dg.OutputContext, name: str, written: Sequence[NewVersion]
 ) -> Metadata:
-    """Warn if a wildcard has published an asset, or if partners get no copy. Returns the same as metadata."""
+    """Warn if a wildcard published an asset or if partners got no copy, and return the same facts as metadata."""
     from comity.steps.storage.exchange.partner_copies import report_refused_copies
 
     metadata: Metadata = {}
@@ -96,7 +99,10 @@ def report_partner_copies(
 def find_withheld_columns(
     context: StepExecutionContext, asset: str, partition: str, version: str
 ) -> list[str]:
-    """The columns that Dagster's log names as withheld from a version of an input; none if it has another version."""
+    """Return the columns that Dagster's event log lists as withheld from a version of an input.
+
+    The result is empty if the input's latest materialization is a different version.
+    """
     key = next((key for key in iter_op_input_keys(context) if get_step_asset_id(context, key) == asset), None)
     if key is None:
         return []

@@ -1,6 +1,6 @@
-"""Finds an asset's IO manager or `comity/data`, validates `unbound_*`, and refuses sealed data in clear between ops.
+"""Finds where an asset is stored, from its IO manager or `comity/data` metadata, and hashes the stored content.
 
-It also hashes the content that an IO manager keeps.
+The module also validates the `unbound_*` options, and refuses to store sealed data unencrypted between ops.
 """
 
 from __future__ import annotations
@@ -40,16 +40,18 @@ PreviewWrites: TypeAlias = Literal["refuse", "allow"]
 
 @dataclass(frozen=True, slots=True)
 class UnhashedDataOptions:
-    """The data that governed steps may read and write outside of Comity's own stores.
+    """The `govern` options that control what governed steps may read and write outside of Comity's own stores.
 
     Attributes:
-        reads: `refuse`; `declared`, assets that the step only depends on and does not load; or `allow`, everything.
-        writes: `refuse`; `recorded`, if a record can say that it names no content; or `allow`, also without a record.
-        previews: `refuse`: a preview writes with Comity's IO managers alone, because other stores would replace
-            production's data; or `allow`, if the project gives its previews stores of their own.
+        reads: When a step may use unverified data: `refuse` (never), `declared` (only assets that the step depends on
+            without loading them), or `allow` (always).
+        writes: When a step may write data without a content hash: `refuse` (never), `recorded` (only if a record can
+            state that there is no hash), or `allow` (even without a record).
+        previews: With `refuse`, a preview may write only through Comity's IO managers, because other stores would
+            overwrite production data. Use `allow` if the project gives its previews separate stores.
 
     Raises:
-        ConfigError: another value. It must not count as a permission.
+        `ConfigError`: for any other value, so that it is never mistaken for a permission.
     """
 
     reads: UnboundReads = "declared"
@@ -71,11 +73,14 @@ class UnhashedDataOptions:
 
 @runtime_checkable
 class VerifyingIOManager(Protocol):
-    """An IO manager that keeps to the permit on write and verifies on read.
+    """The interface of Comity's IO managers, which enforce the permit on write and verify data on read.
 
-    `may_hold` says whether its own store may keep values of a class, and `are_tables` whether it keeps a value.
-    `beside` is the IO manager that keeps other values. `prepare_step` is called with the permitted outputs of an asset
-    before the step's function, and raises an error if there is no place for them. `kept` is what is there now.
+    - `may_hold` checks whether the IO manager's own store may accept values of a type.
+    - `are_tables` checks whether that store accepts a specific value.
+    - `beside` returns the IO manager that stores all other values.
+    - `prepare_step` receives an asset's permitted outputs before the step's function runs, and raises if they can't be
+      stored.
+    - `kept` describes the version that is currently stored.
     """
 
     def load_input(self, context: dg.InputContext) -> object: ...
@@ -96,7 +101,7 @@ class VerifyingIOManager(Protocol):
 
 
 def get_output_manager(context: StepExecutionContext, output_name: str) -> object:
-    """The IO manager that receives an output's value; None if there is none."""
+    """Return the IO manager that receives an output's value, or `None` if the output has no value."""
     output = context.op_def.output_def_named(output_name)
     if output.dagster_type.is_nothing:
         return None
@@ -104,7 +109,7 @@ def get_output_manager(context: StepExecutionContext, output_name: str) -> objec
 
 
 def describe_output_writer(context: StepExecutionContext, output_name: str) -> str:
-    """The writer of an output, in words."""
+    """Return a phrase for error messages that says whether an output is written by its function or its IO manager."""
     manager = get_output_manager(context, output_name)
     if manager is None or isinstance(manager, VerifyingIOManager):
         return "its function (which returns no value)"
@@ -112,9 +117,9 @@ def describe_output_writer(context: StepExecutionContext, output_name: str) -> s
 
 
 def require_sealed_between_ops(context: StepExecutionContext, response: StepResponse) -> None:
-    """Raise `WriteRefused` if a step has sealed data, and would store a value for another op in clear.
+    """Raise `WriteRefused` if a step that handles sealed data would store an intermediate value unencrypted.
 
-    Only Comity's IO managers and Dagster's IO manager for memory may get such a value.
+    Only Comity's IO managers and Dagster's in-memory IO manager may receive values that are passed between such ops.
     """
     if not response.sealed and not response.sealed_inputs:
         return
@@ -134,12 +139,13 @@ def require_sealed_between_ops(context: StepExecutionContext, response: StepResp
 def measure_with_manager(
     manager: Any, context: dg.InputContext, should_hash: Callable[[], object] = lambda: True
 ) -> tuple[MeasuredVersion, object]:
-    """The content of one partition as an IO manager keeps it, and its value, or `UNREAD`.
+    """Hash one partition as an IO manager stores it, and return the measurement with the loaded value.
 
-    Values in files are hashed as bytes, so nothing is parsed before it is verified. `hashes` is as in `measure_loaded_value`.
+    Files are hashed as bytes, so that nothing is parsed before it is verified. In that case, the value is `UNREAD`.
+    `should_hash` is passed on to `measure_loaded_value`.
 
     Raises:
-        Exception: whatever the IO manager raises if it cannot load the value.
+        Exception: whatever the IO manager raises if it can't load the value.
     """
     files = get_partition_paths(manager, context)
     if files is not None:
@@ -149,7 +155,7 @@ def measure_with_manager(
         except FileNotFoundError:
             raise
         except OSError:
-            # Some managers of object stores have credentials that their paths do not have.
+            # Some object store IO managers have credentials that their path objects lack.
             pass
     return measure_loaded_value(manager.load_input(context), should_hash)
 
@@ -157,9 +163,9 @@ def measure_with_manager(
 def find_declared_location(
     name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, DataLocation]
 ) -> DataLocation | None:
-    """The declared place of an asset's data: by its metadata, or else by the first pattern that matches.
+    """Return an asset's declared data location, from its metadata or else from the first matching pattern.
 
-    Raises `ConfigError` if the metadata name neither a table, nor a path, nor a function.
+    Raises `ConfigError` if the metadata value is not a table, a path, or a function.
     """
     location = metadata.get(DATA)
     if location is None:
@@ -179,7 +185,10 @@ def find_declared_location(
 def find_declared_table(
     name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, DataLocation]
 ) -> Table | None:
-    """The table that is declared for an asset; None if it has another place, or a wrong one, which its step reports."""
+    """Return an asset's declared `comity.Table`, or `None` if its location is something else or is invalid.
+
+    An invalid location is reported when the asset's step runs.
+    """
     with contextlib.suppress(ConfigError):
         location = find_declared_location(name, metadata, by_pattern)
         return location if isinstance(location, Table) else None

@@ -29,7 +29,10 @@ log = logging.getLogger("comity.dagster_bridge")
 
 
 def complete_partner_assets(definitions: dg.Definitions) -> list[Any] | None:
-    """Return the project's assets with duplicates merged and stand-ins added, or None if nothing has to change."""
+    """Return the project's assets with duplicate partner assets merged and placeholders added for missing ones.
+
+    Returns `None` if nothing has to change.
+    """
     assets: list[Any] = [*(definitions.assets or ())]
     listed = {asset.key: asset for asset in assets if _is_listed_partner_asset(asset)}
     merged = {
@@ -46,7 +49,7 @@ def complete_partner_assets(definitions: dg.Definitions) -> list[Any] | None:
 
 
 def find_undefined_inputs(definitions: dg.Definitions) -> Iterator[dg.AssetKey]:
-    """Find the loaded inputs whose keys begin with a domain and that nothing defines."""
+    """Yield the loaded inputs that look like partner assets, because their key starts with a domain, but are undefined."""
     assets_defs = list(iter_executable_assets(definitions))
     defined = set(_iter_asset_keys((*(definitions.assets or ()), *assets_defs)))
     for assets in assets_defs:
@@ -66,7 +69,7 @@ def _iter_asset_keys(assets: Iterable[object]) -> Iterator[dg.AssetKey]:
 
 
 def _drop_redundant_placeholders(assets: Sequence[Any]) -> list[Any]:
-    """Remove the stand-ins for assets that were merged into the definitions after `govern`."""
+    """Remove the placeholders for assets whose real definitions were merged in after `govern` was called."""
     others = [asset for asset in assets if not _is_placeholder(asset)]
     defined = set(_iter_asset_keys(others))
     needed = {asset.key: asset for asset in assets if _is_placeholder(asset) and asset.key not in defined}
@@ -88,7 +91,7 @@ def _is_listed_partner_asset(asset: object) -> bool:
 
 
 def _merge_specs(declared: dg.AssetSpec, listed: dg.AssetSpec) -> dg.AssetSpec:
-    """Combine the project's declaration with the listed provenance. The declaration wins."""
+    """Merge the project's own spec for a partner asset with the spec from `partner_assets`, preferring the project's."""
     metadata = {**listed.metadata, **declared.metadata}
     if declared.partitions_def is not None:
         metadata.pop(PARTITIONING, None)

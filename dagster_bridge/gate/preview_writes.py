@@ -1,7 +1,7 @@
-"""Finds the results that would overwrite production's data in a preview or on a local node (`preview_writes`).
+"""Finds the results that would overwrite production data in a preview or on a local node (`preview_writes`).
 
-It is known before the work. Comity's IO managers keep the tables of previews apart. Values between ops that are stored
-by run are apart as well.
+These results can be identified before the step runs. Comity's IO managers isolate a preview's tables from production.
+Intermediate values that are stored per run are isolated too.
 """
 
 from __future__ import annotations
@@ -32,16 +32,20 @@ _MATERIALIZE_RESULT: Final = "MaterializeResult"
 _REPORT_TYPES: Final = frozenset(
     {_MATERIALIZE_RESULT, "AssetCheckResult", "AssetObservation", "ExpectationResult", "ObserveResult"}
 )
-"""Results by which a function reports something. Only the first of them can have a value."""
+"""The result types through which a function reports something. Only `MaterializeResult` can carry a value."""
 _NON_TABULAR_TYPES: Final = frozenset({bool, bytes, float, int, list, set, str})
-"""Return types that are never tables. With any other type, Comity's IO managers decide when they see the value."""
+"""Return types that are never tables. For any other type, Comity's IO managers decide when they receive the value."""
 
 
 def iter_unisolated_outputs(context: StepExecutionContext) -> Iterator[tuple[str, str]]:
-    """Yield the results of a step that are not kept apart: the result and its writer, in words.
+    """Yield a name and a description of the writer for each step result that is not isolated from production.
 
-    They are: data that a function stores by itself, assets of a project's IO manager, values between ops outside files
-    and memory, and assets of Comity's IO managers that are annotated as a type in `_NON_TABULAR_TYPES`.
+    These results are:
+
+    - data that a function writes directly,
+    - assets stored by one of the project's own IO managers,
+    - intermediate values that are stored anywhere other than in files or memory, and
+    - assets that use Comity's IO managers but are annotated with a type in `_NON_TABULAR_TYPES`.
     """
     writes_directly = _writes_data_directly(get_op_function(context.op_def))
     for output in context.step.step_outputs:
@@ -64,7 +68,7 @@ def iter_unisolated_outputs(context: StepExecutionContext) -> Iterator[tuple[str
 
 
 def _writes_data_directly(function: object) -> bool:
-    """Whether the source of a function shows that it returns no value, so that it stores its data by itself."""
+    """Check whether a function's source shows that it returns no value, which implies that it writes its own data."""
     definition = parse_function(function)
     if definition is None:
         return False
@@ -108,10 +112,11 @@ def _get_unqualified_name(node: ast.expr | None) -> str:
 
 
 def check_step_on_local_node(context: StepExecutionContext, node: LocalNode, writes: PreviewWrites) -> None:
-    """If a developer's local node has rules, raise `StepRefused` for a step that could replace production's data.
+    """Raise `StepRefused` if a step could overwrite production data while running on a local node that has a policy.
 
-    Such a step returns no value, or its IO manager may store outside the folders of the node and Dagster's instance.
-    Checks, observations and values that ops pass on in files are allowed. So is any step if `writes` is `allow`.
+    Such a step returns no value, or has an IO manager that may write outside the directories of the node and the
+    Dagster instance. Asset checks, observations, and intermediate values in files are allowed. Every step is allowed if
+    `writes` is `allow`.
     """
     if not is_listening(node.home):
         context.log.info(
@@ -132,17 +137,18 @@ def check_step_on_local_node(context: StepExecutionContext, node: LocalNode, wri
 
 
 def _describe_unsafe_writer(context: StepExecutionContext, node: LocalNode) -> str:
-    """The part of a step that may write where production does, in words; empty if there is none.
+    """Describe the part of a step that may write to production's location, or return an empty string if none does.
 
-    Only IO managers for files or memory are safe, and an asset's files only in the node's or the instance's folder. A
-    function that returns no value is never safe, unless it only checks or observes.
+    Only file and in-memory IO managers are safe, and an asset's files must be in the directory of the node or the
+    Dagster instance. A function that returns no value is never safe, unless it only runs checks or observations.
     """
     outputs = [output for output in context.step.step_outputs if output.properties.asset_check_key is None]
     only_checks = bool(context.step.step_outputs) and not outputs
     only_observes = context.assets_def is not None and not context.assets_def.is_materializable
     if only_checks or only_observes:
         return ""
-    # `dg.materialize` takes other IO managers than the definitions have. Its default keeps values in the instance.
+    # `dg.materialize` uses different IO managers from those in the definitions. Its default stores values in the
+    # instance.
     isolated_folders = {"", str(node.data_dir), context.instance.storage_directory()}
     for output in outputs:
         manager = get_output_manager(context, output.name)

@@ -1,8 +1,9 @@
-"""Verifies, restricts and records what Dagster steps load and store with their own IO managers, or write themselves.
+"""Verifies, restricts, and records data that Dagster steps read or write without Comity's IO managers.
 
-Comity's IO managers stage a new version, and replace the old one only after the node has recorded it. Other stores
-cannot do that. So a value is held to its permit before its IO manager gets it, and its content is recorded afterwards.
-If the node records nothing, the data stay in the store, but no governed step accepts them until they are made again.
+This covers the project's own IO managers, and functions that write data directly. Comity's IO managers stage a new
+version, and replace the old version only after the node has recorded it. Other stores can't do that, so the permit is
+applied to a value before its IO manager receives it, and the content is recorded afterward. If the node records
+nothing, the data remains in the store, but no governed step accepts it until it is materialized again.
 """
 
 from __future__ import annotations
@@ -76,18 +77,21 @@ _NOT_BOUND: Final[Metadata] = {CONTENT: dg.MetadataValue.text(NOT_BOUND)}
 
 
 class ProjectStores:
-    """Governs what steps load from the project's stores, and what they keep there. Implements `StorageHooks`."""
+    """The hooks that govern what steps load from and write to the project's own stores.
+
+    Implements `comity.dagster_bridge.introspection.internals.StorageHooks`.
+    """
 
     def __init__(self) -> None:
         self._open_databases: dict[tuple[str, str], ExitStack] = {}
-        """The databases that stay open while an output is stored, by run and step."""
+        """The databases that stay open while an output is being stored, keyed by run and step."""
         self._pending_outputs: dict[tuple[str, str], ManagedOutput] = {}
-        """The values that an IO manager has got and not yet stored, by run and step."""
+        """The outputs that an IO manager has received but not yet stored, keyed by run and step."""
 
     def on_output_finished(self, context: StepExecutionContext) -> None:
-        """Close the database that a step has kept open.
+        """Close the database that was left open while a step's output was being stored.
 
-        If an IO manager has failed to store a restricted table, warn that the withheld columns may be the reason.
+        If an IO manager failed to store a restricted table, warn that the withheld columns may be the reason.
         """
         self._open_databases.pop((context.run_id, context.step.key), ExitStack()).close()
         output = self._pending_outputs.pop((context.run_id, context.step.key), None)
@@ -105,10 +109,12 @@ class ProjectStores:
 
     @raise_as_dagster_failures()
     def load(self, gate: ComputeGate, manager: Any, context: dg.InputContext) -> object:
-        """Load an input, and verify it if it is governed. `unbound_reads="allow"` exempts the project's own stores.
+        """Load an input, and verify it if it is governed.
+
+        With `unbound_reads="allow"`, inputs from the project's own stores are not verified.
 
         Raises:
-            GovernanceFailure: the step may not go on, or no record vouches for the input.
+            GovernanceFailure: if the step may not continue, or the input matches no record.
         """
         step = cast("Gate", gate).get_governed_step(context.step_context)
         key = get_input_asset_key(context.step_context, context.name)
@@ -132,15 +138,16 @@ class ProjectStores:
     def _load_verified(
         self, step: GovernedStep | None, manager: Any, context: dg.InputContext, key: dg.AssetKey
     ) -> object:
-        """Load an input, and compare each partition with its record if the step has to verify it.
+        """Load an input, and compare each partition with its record if the step must verify the input.
 
-        - A table in an engine is hashed there. `verify_before_load` says whether the input is such a table, and raises on a
-          mismatch. If neither the IO manager nor a declaration locates the table, it is loaded unverified.
-        - Comity's IO managers (`VerifyingIOManager`) verify their own tables in `load_input`. They keep other values in the
-          files of a second manager, `beside`. These files are verified here, even if `unbound.reads` is "allow".
-        - Any other input is hashed as its IO manager keeps it: as a lake table, a file or the loaded value.
+        - A database or Spark table is hashed in place. `EngineInput.verify_before_load` returns whether the input is
+          such a table, and raises on a mismatch. If neither the IO manager nor a declaration locates the table, it is
+          loaded unverified.
+        - Comity's IO managers (`VerifyingIOManager`) verify their own tables in `load_input`. They store other values
+          in the files of a fallback IO manager. Those files are verified here, even with `unbound_reads="allow"`.
+        - Any other input is hashed as its IO manager stores it: as a lake table, a file, or the loaded value.
 
-        `lake.loaded()` has the IO manager load any kind of input. Only a lake table is checked again after that load.
+        `LakeInput.load` has the IO manager load any kind of input. Only a lake table is checked again after that load.
         """
         if step is None:
             return manager.load_input(context)
@@ -188,27 +195,28 @@ class ProjectStores:
             try:
                 values.append(step.read_input(stored_input, partition).content)
             except FileNotFoundError:
-                # The IO manager says what it does about a missing file: some inputs may lack partitions.
+                # The IO manager decides how to handle a missing file, because some inputs are allowed to lack
+                # partitions.
                 if not is_in_files:
                     raise
             except ReadRefused as exc:
-                # Only now the node is asked how the version was hashed, which costs a request.
+                # Ask the node how the version was hashed only at this point, because doing so costs a request.
                 may_have_engine_digest = exc.codes == ["content_changed"] and not any(
                     map(is_engine_table, media_types)
                 )
                 if may_have_engine_digest and engine_input.verify_before_load(manager, context):
                     return engine_input.load(manager, context)
-                # A database has no rows of a partition that was never made.
+                # A database has no rows for a partition that was never materialized.
                 was_never_materialized = partition in empty_partitions and exc.codes == ["lineage_missing"]
                 if not was_never_materialized:
                     raise
         if len(values) == 1 and values[0] is not UNREAD and not context.definition_metadata:
             return values[0]
-        # The IO manager puts partitions together, and chooses columns.
+        # The IO manager combines partitions and selects columns.
         return lake.load()
 
     def redact_for_log(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
-        """An output without its metadata and tags, if the step has seen values that are sealed, or withheld."""
+        """Inspect an output, and strip its metadata and tags if the step has seen sealed or withheld values."""
         step = cast("Gate", gate).get_governed_step(context)
         with wrap_as_io_manager_errors(context, output.output_name), raise_as_dagster_failures():
             output = cast("Gate", gate).inspect_output(context, output)
@@ -223,7 +231,7 @@ class ProjectStores:
         return stripped
 
     def should_bypass_io_manager(self, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
-        """Whether an output is a query, whose table `stored` writes."""
+        """Check whether an asset's output is a `comity.Query`, whose table Comity writes instead of an IO manager."""
         step_output = context.step.step_output_named(output.output_name)
         return isinstance(output.value, Query) and step_output.properties.asset_key is not None
 
@@ -231,13 +239,15 @@ class ProjectStores:
     def prepare_output(
         self, gate: ComputeGate, context: StepExecutionContext, output: dg.Output[Any]
     ) -> dg.Output[Any]:
-        """Take out of a value what its permit withholds, before an IO manager of the project gets it.
+        """Remove withheld data from an output's value before one of the project's own IO managers receives it.
 
-        Other outputs stay as they are: those without a permit or a value, in an engine, or for Comity's own stores.
+        An output is returned unchanged if it has no permit or no value, is a database or Spark table, or goes to one of
+        Comity's stores.
 
         Raises:
-            WriteRefused: the output cannot be held to its permit, kept apart if it must be, or fitted to the existing
-                table. Or a required digest or subject index is impossible, code changed, or a blocking check failed.
+            WriteRefused: if the output can't be made to comply with its permit, isolated when required, or fitted to
+                the existing table. Also raised if a required digest or subject index can't be created, the code has
+                changed, or a blocking check failed.
         """
         step, key = _get_step_and_asset_key(gate, context, output)
         if step is None or key is None:
@@ -292,9 +302,9 @@ class ProjectStores:
     def get_error_redactor(
         self, context: StepExecutionContext, output: dg.Output[Any]
     ) -> ErrorRedactor | None:
-        """A context that keeps values out of errors while a restricted frame of Spark is stored; otherwise None.
+        """Return a context manager that removes data values from errors while a restricted Spark DataFrame is stored.
 
-        Spark computes a frame only while its IO manager writes it.
+        Spark evaluates a DataFrame only while its IO manager writes it. Returns `None` for any other output.
         """
         managed = self._pending_outputs.get((context.run_id, context.step.key))
         summary = managed.value_summary if managed is not None else None
@@ -306,10 +316,13 @@ class ProjectStores:
 
     @raise_as_dagster_failures()
     def on_output_stored(self, gate: ComputeGate, context: dg.OutputContext, output: dg.Output[Any]) -> None:
-        """Write a query's table, even without a permit. Under a permit, record any output before Dagster reports it.
+        """Record a stored output that has a permit, before Dagster reports the materialization.
+
+        If the output is a query, its table is written here, even without a permit.
 
         Raises:
-            GovernanceFailure: the table cannot be written, stored data fail their check, or the node records nothing.
+            GovernanceFailure: if the table can't be written, the stored data fails its check, or the node records
+                nothing.
         """
         step_context = context.step_context
         step, key = _get_step_and_asset_key(gate, step_context, output)
@@ -342,10 +355,13 @@ class ProjectStores:
     def _record_stored_output(
         self, step: GovernedStep, context: dg.OutputContext, key: dg.AssetKey, output: dg.Output[Any]
     ) -> None:
-        """Check and record what dbt, the function or a project's IO manager has stored. Refused data stay stored.
+        """Check and record the data that dbt, the function, or one of the project's own IO managers has stored.
 
-        Raises `WriteRefused` if they exceed the permit, or lack a digest that `unbound_writes` demands. An allowed
-        output without a digest gets no record if the node cannot record such outputs.
+        Refused data remains in the store. An allowed output that has no digest gets no record if the node can't record
+        such outputs.
+
+        Raises:
+            WriteRefused: if the data exceeds the permit, or lacks a digest that `unbound_writes` requires.
         """
         step_context = context.step_context
         manager = _get_storing_manager(step_context, key, output)
@@ -370,7 +386,7 @@ class ProjectStores:
             raise WriteRefused(text, [exc.cause], step.response) from exc
         if managed is not None:
             step.tables.check_table_of_returned_value(step_context, key, under_permit)
-        # Other processes must not wait for the database while the node is asked.
+        # Close the database first, so that other processes don't wait for it during the request to the node.
         self.on_output_finished(step_context)
         unbound = any(map(_lacks_content_hash, stored_output.versions))
         if unbound:
@@ -390,7 +406,10 @@ class ProjectStores:
 def _prepare_directly_written_output(
     step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]
 ) -> InPlaceOutputWriter:
-    """Prepare the check of data that dbt or the function stored. Refuse a restricted model from another program."""
+    """Prepare an output that dbt or the function has already stored, so that it can be checked and recorded.
+
+    A restricted dbt model that another program built is refused.
+    """
     name = get_step_asset_id(context, key)
     stored_output = cast("InPlaceOutputWriter", ManagedOutput(step, context, key, None, output))
     build_result = step.dbt.get_build_result(name) if step.dbt is not None else None
@@ -399,7 +418,7 @@ def _prepare_directly_written_output(
         report_model_columns(step, name)
         stored_output = DbtModelOutput(step, list_asset_partitions(context, key), build_result)
     elif step.dbt is not None:
-        # Another program has built the model, such as dbt Cloud. Nothing has held it to its permit.
+        # Another program, such as dbt Cloud, built the model, so its permit was not enforced.
         under_permit = step.get_output_permit(context, key)
         if under_permit is not None:
             _require_enforceable_type(under_permit, NoneType)
@@ -422,7 +441,7 @@ def _lacks_content_hash(version: NewVersion) -> bool:
 def _report_versions(
     step: GovernedStep, context: dg.OutputContext, versions: Sequence[NewVersion]
 ) -> dict[str, dict[str, Any]]:
-    """Log what was left out of recorded versions. Returns the metadata of each partition's materialization."""
+    """Log what was withheld from newly recorded versions, and return each partition's materialization metadata."""
     log_withheld_data(context.log, context.asset_key.to_user_string(), versions[:1])
     return {
         version.slot.partition: build_materialization_metadata(step, [version])
@@ -432,12 +451,12 @@ def _report_versions(
 
 
 def _check_declared_path(under_permit: OutputUnderPermit, value: object) -> None:
-    """Refuse an output for Comity's IO manager if its declared path also holds a table that exceeds the permit."""
+    """Refuse an output for Comity's IO manager if its declared path also contains a table that exceeds the permit."""
     if under_permit.location is None or callable(under_permit.location) or isinstance(value, WrittenFile):
         return
     path = resolve_declared_location(under_permit.location, under_permit.permitted.partition)
     if Path(f"{path}.comity").exists():
-        # The place is the IO manager's own file, which still has the version before.
+        # The declared path is the IO manager's own file, which still contains the previous version.
         return
     from comity.steps.project_stores.stored_table import check_declared_location_if_written
 
@@ -450,7 +469,7 @@ def _check_declared_path(under_permit: OutputUnderPermit, value: object) -> None
 
 
 def _get_storing_manager(context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]) -> Any:
-    """The IO manager that keeps an output; None if its function has stored the data by itself."""
+    """Return the IO manager that stores an output, or `None` if the function wrote the data directly."""
     manager = get_output_manager(context, output.output_name)
     if manager is None or output.value is None or output.value is NoValueSentinel:
         return None
@@ -464,7 +483,10 @@ def _get_storing_manager(context: StepExecutionContext, key: dg.AssetKey, output
 def _get_step_and_asset_key(
     gate: ComputeGate, context: StepExecutionContext, output: dg.Output[Any]
 ) -> tuple[GovernedStep | None, dg.AssetKey | None]:
-    """The step and the asset of an output that is made under a permit; None for any other output."""
+    """Return the governed step and asset key for an output that is written under a permit.
+
+    Both are `None` if the step has no permit. The key is `None` if the output is not part of the step's intent.
+    """
     step = cast("Gate", gate).get_governed_step(context)
     if step is None or not step.has_permit:
         return None, None

@@ -1,4 +1,4 @@
-"""Inspects a function's results before Dagster does: refuses `comity/` metadata and self-reported materializations."""
+"""Inspects an op's results before Dagster does, refusing `comity/` metadata and self-reported materializations."""
 
 from __future__ import annotations
 
@@ -21,16 +21,17 @@ from comity.protocol.errors import ConfigError
 from comity.steps.lifecycle.errors import WriteRefused
 
 RESERVED_PREFIX: Final = "comity/"
-"""Prefix of the metadata by which a materialization names its decision. Only the bridge may set them."""
+"""The prefix of the metadata keys that describe a materialization's decision. Only Comity may set these keys."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepResultInspector:
-    """Inspects the results of a step's function. Implements `ResultInspector`.
+    """An inspector that checks each result of a step's function before Dagster sees it. Implements `StepResultInspector`.
 
     Attributes:
-        step: None if no policy covers the step.
-        names: says whether the node's list of governed assets names any of these; None if there is no list.
+        step: The governed step, or `None` if no policy covers the step.
+        is_any_governed: Returns whether any of the given assets is on the node's list of governed assets, or `None` if
+            there is no list.
     """
 
     context: StepExecutionContext
@@ -39,11 +40,14 @@ class StepResultInspector:
 
     @raise_as_dagster_failures()
     def inspect_result(self, result: object) -> object:
-        """Report a result's checks, and return it. If data are withheld or sealed, only outputs keep their metadata.
+        """Validate a function's result, report any asset checks in it, and return the part that Dagster may see.
+
+        If data is withheld or sealed, only outputs retain their metadata.
 
         Raises:
-            WriteRefused: it sets Comity's own metadata, or reports a materialization that needs a permit.
-            NodeUnavailable: a check that failed could not be recorded.
+            WriteRefused: if the result sets Comity's reserved metadata, or reports a materialization that requires a
+                permit.
+            NodeUnavailable: if a failed check couldn't be recorded.
         """
         self._require_no_reserved_metadata(result)
         step = self.step
@@ -58,13 +62,13 @@ class StepResultInspector:
         )
 
     def _report_check_result(self, evaluation: dg.AssetCheckEvaluation) -> None:
-        """Report the result of a check. If it cannot count for an asset that may be governed, say so in the log."""
+        """Report an asset check's result, or log that it can't be recorded if the asset may be governed."""
         if self.step is not None and self.step.checks.submit_result(self.context, evaluation):
             return
         if is_in_test_mode() or (self.step is None and evaluation.passed):
             return
         graph, key = self.context.job_def.asset_layer.asset_graph, evaluation.asset_key
-        # An unreadable list rules nothing out.
+        # If the list of governed assets is unreadable, assume that the asset may be governed.
         with contextlib.suppress(ConfigError):
             _, related_assets = collect_output_and_upstream_ids(graph, [key] if graph.has(key) else [], [key])
             if self.is_any_governed(related_assets) is False:
@@ -86,9 +90,10 @@ class StepResultInspector:
             raise self._build_refusal(text, CodedReason("metadata_reserved", {"key": reserved_keys[0]}))
 
     def _check_self_reported_materialization(self, key: dg.AssetKey) -> None:
-        """Refuse a materialization that a function reports by itself under a permit, or of a governed asset.
+        """Refuse a materialization that a function reports directly, if the step has a permit or the asset is governed.
 
-        Without a permit, the report passes if the node has no list, or the asset is in audit mode.
+        Without a permit, the report is accepted if the node has no list of governed assets, or the asset is in audit
+        mode.
         """
         step, name = self.step, get_step_asset_id(self.context, key)
         if step is not None and step.has_permit:
@@ -103,7 +108,7 @@ class StepResultInspector:
                 f" {advice}"
             )
         else:
-            # An unreadable list rules nothing out.
+            # If the list of governed assets is unreadable, assume that the asset may be governed.
             with contextlib.suppress(ConfigError):
                 if not self.is_any_governed(frozenset({name})):
                     return

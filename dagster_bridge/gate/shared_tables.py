@@ -1,4 +1,4 @@
-"""Loads a partner's shared asset for a Dagster step, and splits a returned value into the tables that partners get."""
+"""Loads a partner's shared asset for a Dagster step, and splits a step's output into tables to share."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ from comity.steps.storage.interfaces import FileMissingError, describe_asset_par
 from comity.steps.tables.formats import UnwritableError, as_sentence, is_spark_class
 
 COLUMNS: Final = "columns"
-"""Metadata of an input, as Dagster's IO managers for databases have it: the columns that the step reads."""
+"""The input metadata key that lists the columns that the step reads, as in Dagster's database IO managers."""
 ALLOW_MISSING_PARTITIONS: Final = "allow_missing_partitions"
-"""Metadata of an input, as Dagster's IO managers for files have it: partitions that do not exist yet are left out."""
+"""The input metadata key that allows skipping partitions that don't exist yet, as in Dagster's file-based IO managers.
+"""
 
 
 def load_partner_asset(
@@ -35,9 +36,9 @@ def load_partner_asset(
     key: dg.AssetKey,
     from_location: Callable[[], object],
 ) -> object:
-    """Load a partner's asset from the location that the project names. Without one, it comes from its writer.
+    """Load a partner's asset from the location that the project configures, or else from the partner's node.
 
-    So does a shared asset that has no copy in the project's exchange.
+    A shared asset is also fetched from the partner's node if the project's exchange has no copy of it.
     """
     name, metadata = (
         get_step_asset_id(context.step_context, key),
@@ -65,7 +66,11 @@ def _has_location(manager: Any, context: dg.InputContext, name: str, metadata: M
 def _load_shared_asset(
     step: GovernedStep | None, manager: Any, context: dg.InputContext, name: str
 ) -> object:
-    """Fetch, verify and parse the partitions of an input. Raises: StepError: the step does not get them."""
+    """Fetch a shared asset's partitions from the partner's node, then verify and parse them.
+
+    Raises:
+        `StepError`: if the step can't get the partitions.
+    """
     from comity.steps.storage.files.store import PARTNER_BYTES_MAX, Files
 
     if step is None:
@@ -104,7 +109,10 @@ def assemble_input_value(
     step: GovernedStep | None,
     others: Mapping[str, object] | None = None,
 ) -> object:
-    """The tables of an input in the type that its function wants. `others` are the partitions that are no tables."""
+    """Convert an input's per-partition tables into the value and type that the step's function expects.
+
+    `non_tabular` contains the values of any partitions that are not tables.
+    """
     from comity.steps.tables.data_frames import AS_STORED, RequestedTableType, disable_disk_spill
 
     options = context.definition_metadata or {}
@@ -134,7 +142,10 @@ def assemble_input_value(
 def split_for_sharing(
     context: StepExecutionContext, key: dg.AssetKey, value: object, partitions: Sequence[str]
 ) -> tuple[object, Mapping[str, object]]:
-    """The value for a project's IO manager, and its table in each partition. A value without tables has none."""
+    """Return the value to pass to the project's IO manager, and the table to share for each partition.
+
+    The mapping of tables is empty if the value contains no tables.
+    """
     from comity.steps.tables.arrow import is_table_source
     from comity.steps.tables.column_checks import split_into_partitions
     from comity.steps.tables.column_values import tee_table

@@ -1,6 +1,6 @@
-"""Restricts the value for a project's IO manager, then reads the stored table back through it to check older rows.
+"""Restricts a value before a project's IO manager stores it, then reads the table back to check older rows.
 
-A value of Python's own types, under a permit without limits, needs neither pandas nor pyarrow.
+If the value has a built-in Python type and the permit imposes no limits, neither pandas nor pyarrow is required.
 """
 
 from __future__ import annotations
@@ -51,10 +51,12 @@ def restrict_value_for_store(
     under_permit: OutputUnderPermit,
     lakes: Sequence[LakeOutput],
 ) -> tuple[Any, ValueSummary]:
-    """Restrict a value to its permit. Returns the value for the IO manager, and a description of it.
+    """Apply the permit to an output's value, and return the value for the IO manager along with a summary of it.
 
-    Raises `UnwritableError` if the value cannot be restricted, for all partitions alike, or does not fit the existing
-    table. For partitions in Delta or Iceberg (`lakes`), it also raises if old rows that stay would break the permit.
+    Raises:
+        `UnwritableError`: if the value can't be restricted in the same way for all partitions, or doesn't fit the
+            existing table. For Delta or Iceberg partitions (`lakes`), also if retained older rows would violate the
+            permit.
     """
     value, had_data = output.value, may_retain_existing_files(manager, context, output)
     if value.__class__.__module__ == "builtins" and not (
@@ -73,7 +75,7 @@ def restrict_value_for_store(
 
     if not lakes:
         return restrict_for_store(value, permitted, under_permit, get_existing_table, had_data=had_data)
-    # The output's own metadata may ask for another mode than its definition.
+    # The output's runtime metadata may request a different write mode from its definition.
     mode = get_lake_write_mode(manager, build_output_context(context, output.output_name, output.metadata))
     for lake in lakes:
         lake.validate_before_write(mode)
@@ -96,11 +98,11 @@ def measure_stored_partition(
     under_permit: OutputUnderPermit,
     summary: ValueSummary,
 ) -> MeasuredVersion:
-    """The content of the partition that an IO manager has just stored, with the columns that the store has.
+    """Read back and hash the partition that an IO manager just stored, listing the columns that the store has.
 
     Raises:
-        UnwritableError: the store has more than the permit allows, or it may have, and cannot be looked at.
-        Exception: whatever the IO manager raises if it cannot load the value.
+        `UnwritableError`: if the store contains more than the permit allows, or if it might and can't be inspected.
+        Exception: whatever the IO manager raises if it can't load the value.
     """
     if not is_spark_batch_frame(value):
         return _read_back_and_check(manager, context, value, under_permit, summary)
@@ -125,11 +127,13 @@ def _read_back_and_check(
     under_permit: OutputUnderPermit,
     summary: ValueSummary,
 ) -> MeasuredVersion:
-    """Hash a stored partition, and check the whole of it against the permit: a store may keep older rows.
+    """Hash a stored partition and check all of it against the permit, because a store may retain older rows.
 
-    If older rows are possible and Comity sees no table, the content names no rows or columns. If a policy withholds
-    data or lists the columns (`is_strict`), such an output is refused, unless the IO manager only writes.
-    Raises as `measure_stored_partition`.
+    If there may be older rows but Comity can't read a table, the result lists no rows or columns. If a policy withholds
+    data or lists the allowed columns (`OutputUnderPermit.is_strict`), such an output is refused, unless the IO manager
+    is write-only.
+
+    Raises the same errors as `measure_stored_partition`.
     """
     partition = under_permit.permitted.partition
     input_context, paths = (
@@ -138,7 +142,7 @@ def _read_back_and_check(
     )
     try:
         content, loaded = measure_with_manager(manager, input_context, lambda: summary.hashes)
-        # A frame that is kept as it is may give other rows each time.
+        # A Spark DataFrame that is stored unevaluated may produce different rows each time.
         if is_spark_batch_frame(value) and (loaded is None or (loaded is value and not summary.is_counted)):
             content = UNBOUND
     except Exception as exc:
@@ -154,7 +158,7 @@ def _read_back_and_check(
     content = add_table_shape(content, value if loaded is UNREAD else loaded, summary.restricted)
     has_only_new_rows = paths is not None and (is_overwriting_manager(manager) or not summary.had_data)
     if under_permit.needs_declared_location(type(value)):
-        # The value has no rows. The caller has checked the declared place.
+        # The value has no rows, and the caller has already checked the declared location.
         return content
     if not has_output_constraints(under_permit.permitted):
         may_have_unread_rows = not has_only_new_rows and loaded is UNREAD and is_table(value)
@@ -192,7 +196,10 @@ def _inspect_stored_table(
     paths: Mapping[str, Any] | None,
     partition: str,
 ) -> tuple[InspectedTable | None, str]:
-    """The table that the store has now, or why Comity sees none. `loaded` is `UNREAD` if only files were hashed."""
+    """Return the table that is currently stored, or `None` and the reason why Comity can't read a table.
+
+    `loaded` is `UNREAD` if the files were hashed without being loaded.
+    """
     from comity.steps.tables.table_inspection import inspect_table_value
 
     if is_spark_batch_frame(value):
@@ -209,7 +216,10 @@ def _inspect_stored_table(
 def _inspect_table_with_spark(
     frame: Any, manager: Any, input_context: dg.InputContext, stored: Any
 ) -> InspectedTable | None:
-    """The stored table of a frame, if Spark can read it. `kept` is the path or the value that the IO manager has."""
+    """Return the table that was stored for a Spark DataFrame, reading it with Spark if possible.
+
+    `stored` is the IO manager's path, or the value that the IO manager loaded.
+    """
     from comity.steps.project_stores.spark_frames import load_with_merged_schema
     from comity.steps.tables.table_inspection import inspect_table_path, inspect_table_value
 
@@ -221,7 +231,7 @@ def _inspect_table_with_spark(
     table = inspect_table_path(path, csv=False)
     if table is None:
         return None
-    # Spark may lack the way to these files.
+    # Spark may not have access to these files.
     with contextlib.suppress(Exception):
         table = inspect_table_value(
             load_with_merged_schema(frame, lambda: frame.sparkSession.read.parquet(str(path)))
@@ -232,10 +242,13 @@ def _inspect_table_with_spark(
 def _inspect_table_files(
     manager: Any, input_context: dg.InputContext, path: Any
 ) -> tuple[InspectedTable | None, str]:
-    """The table in the files of an IO manager, or why there is none. That is empty if the IO manager only writes."""
+    """Return the table in an IO manager's files, and the reason to report if no table can be read.
+
+    The reason is empty if the IO manager is write-only.
+    """
     from comity.steps.tables.table_inspection import inspect_table_path, inspect_table_value
 
-    # A reader of a folder may take the columns of the first file for those of all.
+    # Read the files directly first, because a directory reader may assume that all files have the first file's columns.
     if (table := inspect_table_path(path, csv=False)) is not None:
         return table, ""
     try:
@@ -243,7 +256,7 @@ def _inspect_table_files(
         return inspect_table_value(loaded) or inspect_table_path(path), _explain_non_table_value(loaded)
     except NotImplementedError:
         return inspect_table_path(path), ""
-    except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
+    except Exception as exc:  # noqa: BLE001  # project code may raise anything
         return inspect_table_path(path), f"failed to load the asset ({type(exc).__name__})"
 
 

@@ -1,6 +1,7 @@
-"""`comity/subject`: collects the data subjects of a value for a project's store, or refuses an unindexable asset.
+"""Collects the data subjects (the people in a `comity/subject` column) of a value for a project's own store.
 
-Comity's own stores find the subjects when they read a staged version back (`steps/storage/declared_columns.py`).
+An asset whose subjects can't be indexed is refused. Comity's own stores collect the subjects when they read back a
+staged version (`steps/storage/declared_columns.py`).
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ from comity.steps.tables.formats import build_unwritable_error, is_spark_class, 
 def require_indexable_subjects(
     context: StepExecutionContext, outputs: Iterable[tuple[str, dg.AssetKey]], response: StepResponse
 ) -> None:
-    """Raise `WriteRefused` if an asset names a column of subjects, and is a dbt model or has no value.
+    """Raise `WriteRefused` if an asset declares a `comity/subject` column but is a dbt model or returns no value.
 
-    Comity would not see its rows.
+    Comity wouldn't see such an asset's rows, so it couldn't index the people in them.
     """
     for output_name, key in outputs:
         if DBT_ID in get_asset_metadata(context, key) or get_output_manager(context, output_name) is None:
@@ -45,7 +46,7 @@ def require_indexable_subjects(
 def require_no_subject_column(
     context: StepExecutionContext, key: dg.AssetKey, response: StepResponse
 ) -> None:
-    """Raise `WriteRefused` if an output whose rows Comity does not see names a column of subjects."""
+    """Raise `WriteRefused` if an output whose rows Comity can't inspect declares a `comity/subject` column."""
     if get_subject_column(get_asset_metadata(context, key)):
         text = (
             f"{get_step_asset_id(context, key)} declares a subject column, but Comity cannot inspect its rows. Declare"
@@ -55,7 +56,7 @@ def require_no_subject_column(
 
 
 def warn_subjects_not_indexed(context: StepExecutionContext, output_name: str) -> None:
-    """Warn if an output that is made without a permit names a column of subjects."""
+    """Warn that no subject index is created if an output without a permit declares a `comity/subject` column."""
     key = context.step.step_output_named(output_name).properties.asset_key
     if key is not None and SUBJECT in get_asset_metadata(context, key):
         text = "Comity: No subject index was created for %s, because no policy is enforced for it."
@@ -65,13 +66,14 @@ def warn_subjects_not_indexed(context: StepExecutionContext, output_name: str) -
 def collect_output_subjects(
     context: StepExecutionContext, key: dg.AssetKey, value: object, *, preserve_type: bool
 ) -> tuple[object, dict[str, SubjectSet]]:
-    """The value to store and, if the asset names a column of subjects, the people in each partition.
+    """Return the value to store and, if the asset declares a `comity/subject` column, the people in each partition.
 
-    A query is executed here, once, so both have the same rows.
+    A lazy query is executed once here, so that the stored value and the subject index are based on the same rows.
 
     Raises:
-        UnwritableError: the value is not a table, cannot be split into its partitions, or has no subjects. Or it is
-            pandas on Spark, or a DuckDB relation that the store has to get as a relation (`keeps_class`).
+        `UnwritableError`: if the value is not a table, can't be split into its partitions, or has no subjects. Also
+            raised for a pandas-on-Spark DataFrame, or a DuckDB relation that the store must receive as a relation
+            (`preserve_type`).
     """
     column, partitions = (
         get_subject_column(get_asset_metadata(context, key)),
@@ -133,7 +135,7 @@ def _collect_column_subjects(value: object, column: str) -> SubjectSet:
     from comity.steps.tables.subjects import collect_subjects
 
     if isinstance(value, pd.DataFrame):
-        # The store may take an index, or other columns, that Arrow cannot write.
+        # The store may accept an index, or other columns, that Arrow can't convert.
         frame = cast("Any", value)
         value = frame.loc[:, frame.columns == column].reset_index(drop=True)
     table = convert_to_arrow(value)

@@ -1,8 +1,8 @@
-"""Rewrites definitions for `comity dev` and a local node: stores results apart, and reads samples of partners' assets.
+"""Rewrites definitions for trial runs under `comity dev` or a local node, isolating results from production.
 
-The nodes of `comity dev` and the local node of a developer have no lineage of the data that a project only reads. So
-these assets get names that no policy covers. Steps read made-up samples in the place of partners' assets. A partner's
-real data are never read in a trial, because the partner has not been asked.
+These development nodes have no lineage for the data that a project only reads, so those assets get names that no policy
+covers. Steps read made-up samples in place of partners' assets. A trial run never reads a partner's real data, because
+the partner hasn't been asked for consent.
 """
 
 from __future__ import annotations
@@ -28,27 +28,30 @@ from comity.steps.lifecycle.errors import InputMissing
 from comity.steps.tables.formats import FORMATS, FileFormat, UnwritableError
 
 IO_MANAGER: Final = "io_manager"
-"""The key of the default IO manager, for outputs that name none."""
+"""The key of the default IO manager, which stores outputs that don't specify an IO manager."""
 EXTERNAL_MANAGER: Final = "comity_dev_outside"
-"""The key of the project's own default IO manager. It loads what the project does not make."""
+"""The key to which the project's own default IO manager is moved. It loads the assets that the project doesn't
+materialize.
+"""
 _IO_MANAGER_METADATA_KEY: Final = "dagster/io_manager_key"
 _STUB: Final = "dagster/auto_created_stub_asset"
-"""Dagster's metadata of an asset that is only named in `deps`."""
+"""The metadata key with which Dagster marks an asset that appears only in `deps`."""
 
 SAMPLES_MANAGER: Final = "comity_samples"
-"""The key of the IO manager that reads samples."""
+"""The key of the IO manager that reads sample data."""
 _SAMPLE_OF: Final = "comity/sample_of"
-"""Metadata of a stand-in: the id of the partner's asset."""
+"""The metadata key on a sample asset that contains the ID of the partner's asset that it replaces."""
 
 
 def adapt_for_trial_run(
     definitions: dg.Definitions, manager: object, external_domain: str, keys: Collection[str] = (IO_MANAGER,)
 ) -> dg.Definitions:
-    """The definitions with another IO manager, and with the assets that the project only reads set apart.
+    """Return definitions for a local trial run, with a replacement IO manager and external assets renamed.
 
     Args:
-        outside: the domain for these assets; empty if they stay as they are.
-        keys: the keys under which the IO manager replaces that of the project.
+        external_domain: The domain under which to name the assets that the project only reads. If it is empty, those
+            assets are unchanged.
+        keys: The resource keys under which `manager` replaces the project's IO manager.
     """
     resources = dict(definitions.resources or {})
     moved_keys = {key: EXTERNAL_MANAGER + key.removeprefix(IO_MANAGER) for key in keys if key in resources}
@@ -59,7 +62,8 @@ def adapt_for_trial_run(
         else definitions.assets,
         {
             **{name: resources[key] for key, name in moved_keys.items()},
-            # A cell of a notebook may pass the same definitions again. They have the project's own managers already.
+            # A notebook cell may pass the same definitions again, and they already contain the project's own IO
+            # managers.
             **resources,
             **dict.fromkeys(keys, manager),
         },
@@ -69,9 +73,10 @@ def adapt_for_trial_run(
 def with_partner_samples(
     definitions: dg.Definitions, project: LocalNode, *, is_isolated: bool = True
 ) -> dg.Definitions:
-    """The definitions with stand-ins for partners' assets; the same definitions if they have none.
+    """Return the definitions with each partner asset replaced by a placeholder that reads sample data.
 
-    Samples are read only if results are kept `apart`. Otherwise made-up rows could replace real data.
+    Definitions without partner assets are returned unchanged. Samples can be read only if results are isolated from
+    production (`is_isolated`), because made-up rows could otherwise overwrite real data.
     """
     assets = _substitute_sample_assets(definitions)
     if assets is None:
@@ -109,9 +114,10 @@ def rebuild_definitions(
 def _rename_external_assets(
     definitions: dg.Definitions, external_domain: str, moved_keys: Mapping[str, str]
 ) -> Iterator[Any]:
-    """The assets of a project. Those that it does not make are named in `outside`, a domain that no policy covers.
+    """Yield the project's assets, with external assets renamed into `external_domain`, which no policy covers.
 
-    Only the project's own IO managers can load these assets. `moved_keys` has their new keys, by their former keys.
+    Only the project's own IO managers can load the external assets. `moved_keys` maps the original key of each such IO
+    manager to its new key.
     """
 
     def rename_external_spec(spec: dg.AssetSpec) -> dg.AssetSpec:
@@ -119,13 +125,15 @@ def _rename_external_assets(
         renamed = spec.merge_attributes(metadata=_build_external_metadata(external_domain, spec.key))
         return renamed.with_io_manager_key(moved_keys.get(manager, manager))
 
-    # Before anything is changed: Dagster looks at all definitions to tell which assets are only named.
+    # Resolve the graph before changing anything, because Dagster needs all definitions to find the assets that appear
+    # only in `deps`.
     graph = definitions.resolve_asset_graph()
     stub_keys = [key for key in graph.external_asset_keys if _STUB in graph.get(key).metadata]
     yield from (rename_external_spec(dg.AssetSpec(key)) for key in sorted(stub_keys))
     for asset in definitions.assets or ():
         if isinstance(asset, dg.SourceAsset):
-            # Dagster cannot copy it with its function. This process has no other use for it.
+            # Modify the asset in place, because Dagster can't copy it with its function, and this process has no other
+            # use for it.
             asset.metadata = asset.raw_metadata = {
                 **asset.raw_metadata,
                 **_build_external_metadata(external_domain, asset.key),
@@ -146,9 +154,9 @@ def _build_external_metadata(external_domain: str, key: dg.AssetKey) -> dict[str
 
 
 class SampleIOManager(dg.IOManager):
-    """Reads the sample of a partner's asset from `<folder>/<member>/<path>.csv` or `.parquet`.
+    """An IO manager that reads sample data for a partner's asset from `<folder>/<member>/<path>.csv` or `.parquet`.
 
-    If `lacking` names something that the user must do first, every read fails with that advice.
+    If `prerequisite` describes something that the user must do first, every read fails with that advice.
     """
 
     def __init__(self, folder: Path, lacking: str = "") -> None:
@@ -159,10 +167,11 @@ class SampleIOManager(dg.IOManager):
 
     @raise_as_dagster_failures()
     def load_input(self, context: dg.InputContext) -> object:
-        """Read the sample, as the kind of table that the input asks for.
+        """Read the sample file as the type of table that the input requests.
 
         Raises:
-            InputMissing: the sample is missing or unreadable, or the project has no rules yet that keep results apart.
+            InputMissing: if the sample is missing or unreadable, or the project doesn't yet have a policy that isolates
+                its results.
         """
         from comity.steps.tables.arrow import parse_table
         from comity.steps.tables.data_frames import RequestedTableType
@@ -203,10 +212,10 @@ class SampleIOManager(dg.IOManager):
 
 
 def _substitute_sample_assets(definitions: dg.Definitions) -> list[Any] | None:
-    """The assets of a project, with a stand-in for each asset of a partner. None if it has no such asset.
+    """Return the project's assets with each partner asset replaced by a sample placeholder.
 
-    These are the assets that name a partner's in their metadata, and the inputs `<member>/<path>` that
-    `partner_assets` would have defined.
+    Partner assets are those whose metadata contains a partner's asset ID, and the undefined inputs `<member>/<path>`
+    that `partner_assets` would have defined. Returns `None` if there are no partner assets.
     """
     assets: list[Any] = [*(definitions.assets or ())]
     partner_specs = [

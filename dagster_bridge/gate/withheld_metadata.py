@@ -1,8 +1,8 @@
-"""Removes the metadata, descriptions and tags from a step's results: they may hold data that a permit withholds.
+"""Removes metadata, descriptions, and tags from a step's results, because they may contain withheld data.
 
-A preview, a sample of the rows that fail a check, or counts by group are values of the table, and they go to
-Dagster's event log without passing an IO manager. Nothing can tell those that hold a withheld value from others.
-An IO manager still gets the metadata of its output, because they may tell it how to write.
+A table preview, a sample of rows that failed a check, and counts by group all contain values from the table, and they
+reach Dagster's event log without passing through an IO manager. There is no way to tell which entries contain a
+withheld value. An IO manager still receives its output's metadata, which may tell it how to write.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ import dagster as dg
 from comity.dagster_bridge.introspection.step_facts import get_check_partition
 
 StrippedResult: TypeAlias = tuple[object, int]
-"""A result with its value alone, and how many entries were taken out."""
+"""A result with its metadata removed, and the number of entries that were removed."""
 
 
 def strip_result_metadata(result: object) -> StrippedResult:
-    """A result of a step's function with its value alone, and how many entries were taken out.
+    """Strip the metadata from a function's result, and return the result and the number of entries removed.
 
-    A data version stays, because Dagster needs it to tell what is stale. So does a check's verdict. The metadata
-    of an output stay until `strip_output_metadata`.
+    The data version is retained, because Dagster needs it to detect stale assets, and so is whether a check passed. An
+    output's own metadata is retained until `strip_output_metadata` is called.
     """
     original: Any = result
     if isinstance(result, dg.MaterializeResult):
@@ -48,7 +48,7 @@ def strip_result_metadata(result: object) -> StrippedResult:
     if isinstance(result, dg.AssetCheckResult):
         return _strip_check_metadata(original)
     if isinstance(result, dg.AssetCheckEvaluation):
-        # Earlier releases of Dagster take no partition.
+        # Older Dagster releases don't accept a partition.
         partition: dict[str, Any] = {"partition": original.partition} if get_check_partition(original) else {}
         stripped = dg.AssetCheckEvaluation(
             asset_key=original.asset_key,
@@ -68,7 +68,10 @@ def strip_result_metadata(result: object) -> StrippedResult:
 
 
 def strip_output_metadata(output: Any) -> StrippedResult:
-    """An output with its value and its data version alone. Dagster has merged all its metadata into it."""
+    """Return an output with only its value and data version, and the number of metadata entries and tags removed.
+
+    By this point, Dagster has merged all of the output's metadata into the output object.
+    """
     output_type = cast("Any", type(output))
     if isinstance(output, dg.DynamicOutput):
         dynamic = cast("Any", output)

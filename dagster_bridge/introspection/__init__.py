@@ -1,4 +1,4 @@
-"""Everything that is read from Dagster, including its internals.
+"""Reads information from Dagster, including from its internals.
 
-`internals` lists the parts of Dagster that are not public.
+`dagster_bridge/introspection/internals.py` lists the non-public parts of Dagster that Comity uses.
 """

@@ -1,7 +1,7 @@
-"""Reads outputs, inputs and partitions from Dagster's asset graph, and parses metadata such as `comity/subject`.
+"""Reads outputs, inputs, and partitions from Dagster's asset graph, and parses metadata such as `comity/subject`.
 
-A step and the launcher that asks for it beforehand have to state exactly the same facts. Then the step finds the intent
-that was filed for it.
+The run launcher submits a step's intent ahead of time. The step must describe itself with exactly the same facts in
+order to find that intent.
 """
 
 from __future__ import annotations
@@ -45,19 +45,19 @@ EXTERNAL_EFFECT: Final = "comity/external_effect"
 SUBJECT: Final = "comity/subject"
 """Asset metadata that you set. The column that identifies the person each row is about (the data subject)."""
 PARTITION_EXPR: Final = "partition_expr"
-"""Dagster's own metadata: the column that says to which partition a row belongs, or one column for each dimension."""
+"""Dagster's metadata key for the column that determines a row's partition, or for one such column per dimension."""
 UNTYPED: Final = "string"
-"""The type that Dagster fills in if a column has no declared type. Such a column is not checked."""
+"""The type that Dagster assigns to a column with no declared type. Such a column is not type-checked."""
 
 INPUTS_MAX: Final = INTENT_PARTITIONS_MAX
-"""Most asset partitions that one step can read: as many as an intent can make."""
+"""The maximum number of asset partitions that one step can read, which equals the number that an intent can write."""
 
 
 def get_asset_id(key: dg.AssetKey, metadata: Mapping[str, Any]) -> str:
-    """The id of an asset: for a partner's asset the id in its metadata, otherwise the path of its key.
+    """Return an asset's Comity ID: the `comity/asset` metadata of a partner's asset, or else the path of its key.
 
     Raises:
-        ConfigError: the metadata names no asset.
+        `ConfigError`: if the metadata is not a valid asset ID.
     """
     declared_id = metadata.get(ASSET_KEY)
     if declared_id is None:
@@ -72,22 +72,27 @@ def get_asset_id(key: dg.AssetKey, metadata: Mapping[str, Any]) -> str:
 
 
 def is_partner_asset(metadata: Mapping[str, Any]) -> bool:
-    """Whether the metadata of an asset say that a partner makes it."""
+    """Check whether an asset's metadata indicates that a partner writes the asset."""
     return ASSET_KEY in metadata and DEV_READ_ONLY_KEY not in metadata
 
 
 def get_asset_id_from_graph(graph: AssetGraph, key: dg.AssetKey) -> str:
-    """The id of an asset that a graph has, or only names. Raises as `get_asset_id`."""
+    """Return the Comity ID of an asset that the graph defines or only refers to.
+
+    This function raises the same errors as `get_asset_id`.
+    """
     return get_asset_id(key, graph.get(key).metadata if graph.has(key) else {})
 
 
 def collect_output_and_upstream_ids(
     graph: AssetGraph, outputs: Collection[dg.AssetKey], input_keys: Iterable[dg.AssetKey] = ()
 ) -> tuple[frozenset[str], frozenset[str]]:
-    """The assets that some work makes, and all that they come from, however far up. No limit on size applies.
+    """Return the IDs of the `outputs` assets, and the IDs of all their ancestors together with `input_keys`.
+
+    No size limit applies.
 
     Raises:
-        ConfigError: a partner's asset has no name.
+        `ConfigError`: if a partner's asset has no valid ID.
     """
     origins = {origin for key in outputs for origin in graph.get_ancestor_asset_keys(key)}
     name = partial(get_asset_id_from_graph, graph)
@@ -95,19 +100,26 @@ def collect_output_and_upstream_ids(
 
 
 def find_input_keys(graph: AssetGraph, keys: Collection[dg.AssetKey]) -> set[dg.AssetKey]:
-    """The assets on which the assets of a unit of work depend. One that depends on itself reads earlier partitions."""
+    """Return the parent assets that a step reads in order to materialize `keys`.
+
+    Parents that the same step materializes are excluded, except for an asset that depends on its own earlier
+    partitions.
+    """
     return {
         parent for key in keys for parent in graph.get(key).parent_keys if parent not in keys or parent == key
     }
 
 
 def is_virtual(graph: AssetGraph, key: dg.AssetKey) -> bool:
-    """Whether an asset is declared as a view of its parents. Earlier releases of Dagster have no such assets."""
+    """Check whether an asset is declared as a virtual view of its parents. Older Dagster releases have no such assets."""
     return graph.has(key) and bool(getattr(graph.get(key), "is_virtual", False))
 
 
 def trace_view_sources(graph: AssetGraph, key: dg.AssetKey) -> tuple[set[dg.AssetKey], set[dg.AssetKey]]:
-    """The views that an asset consists of, and all assets that these read. Both are empty if it is not a view."""
+    """Follow a dbt view upstream, and return the views that it is built from and all assets that those views read.
+
+    The first set includes the asset itself. Both sets are empty if the asset is not a dbt view.
+    """
     full_graph: AssetGraph = getattr(graph, "source_asset_graph", graph)
     views, sources, pending = set[dg.AssetKey](), set[dg.AssetKey](), {key}
     while pending:
@@ -119,7 +131,7 @@ def trace_view_sources(graph: AssetGraph, key: dg.AssetKey) -> tuple[set[dg.Asse
 
 
 def _is_dbt_view(graph: AssetGraph, key: dg.AssetKey) -> bool:
-    """Whether an asset is a view of dbt. Other virtual assets name their place, so readers can verify them."""
+    """Check whether an asset is a dbt view. Other virtual assets declare their location, so readers can verify them."""
     kind = graph.get(key).metadata.get(_DBT_MATERIALIZATION) if graph.has(key) else None
     return bool(getattr(kind, "value", kind) == "view")
 
@@ -127,8 +139,8 @@ def _is_dbt_view(graph: AssetGraph, key: dg.AssetKey) -> bool:
 def _require_view_sources_declared(
     step_label: str, graph: AssetGraph, input_keys: Collection[dg.AssetKey]
 ) -> None:
-    """Raise `ConfigError` if some work reads a virtual asset that no step makes, and does not name its sources."""
-    # The graph of a job has only the job's assets and their parents.
+    """Raise `ConfigError` if a step reads a virtual asset that no step materializes, without listing its sources."""
+    # Use the full graph, because a job's graph contains only the job's assets and their parents.
     full_graph: AssetGraph = getattr(graph, "source_asset_graph", graph)
     for key in input_keys:
         if not is_virtual(full_graph, key):
@@ -152,17 +164,18 @@ def iter_output_specs(
     stores: ReversibilityByAsset,
     unchecked_assets: Collection[str],
 ) -> Iterator[OutputSpec]:
-    """The outputs of a unit of work.
+    """Yield an `OutputSpec` for each asset partition that a step materializes.
 
-    A function may mix all of its inputs, whatever its definition says. A dbt model is only made from those it names.
+    A Python function is assumed to mix all of its inputs, whatever its definition declares. A dbt model is derived only
+    from the inputs that it references.
 
     Args:
-        where: the unit of work, as error messages name it.
-        unseen: the assets whose declared columns Comity cannot check.
+        step_label: how to refer to the step in error messages.
+        unchecked_assets: the assets whose declared columns Comity cannot check.
 
     Raises:
-        ConfigError: there are more outputs than one intent holds, or the metadata of an asset does not say clearly
-            whether it has an outside effect, or which column names its subjects.
+        `ConfigError`: if there are more outputs than one intent can contain, or an asset's metadata about external
+            effects or its subject column is invalid.
     """
     if len(keys) * max(1, len(partitions)) > INTENT_PARTITIONS_MAX:
         raise ConfigError(
@@ -174,7 +187,7 @@ def iter_output_specs(
         node = graph.get(key)
         name, metadata = get_asset_id_from_graph(graph, key), node.metadata
         internal_parents = {parent for parent in node.parent_keys if parent in keys and parent != key}
-        # None stands for all inputs of the unit.
+        # `None` means all of the step's inputs.
         input_keys = (
             set(node.parent_keys)
             if DBT_ID in metadata
@@ -189,7 +202,7 @@ def iter_output_specs(
         )
         columns, notes = get_declared_column_names(metadata), build_column_annotations(metadata)
         external_effect = _has_external_effect(name, metadata)
-        # A wrong value stops the step before it asks.
+        # Validate the metadata now, so that an invalid value stops the step before it sends an intent.
         get_subject_column(metadata)
         for partition in partitions if node.partitions_def is not None and partitions else ("",):
             yield OutputSpec(
@@ -214,10 +227,13 @@ def build_input_specs(
     input_keys: Collection[dg.AssetKey],
     partitions: tuple[str, ...],
 ) -> tuple[InputSpec, ...]:
-    """The slots that a unit of work reads of the assets in `read`. `where` names the unit in errors.
+    """Return an `InputSpec` for each partition that a step reads from the assets in `input_keys`.
+
+    `step_label` identifies the step in error messages.
 
     Raises:
-        ConfigError: the unit reads more slots than one intent can hold, or a view whose sources it does not name.
+        `ConfigError`: if the step reads more partitions than one intent can contain, or reads a view without listing
+            the view's sources.
     """
     if outputs:
         _require_view_sources_declared(step_label, graph, input_keys)
@@ -251,7 +267,7 @@ def _has_external_effect(name: str, metadata: Mapping[str, Any]) -> bool:
     entry = metadata.get(EXTERNAL_EFFECT, False)
     declared = entry.value if isinstance(entry, dg.BoolMetadataValue) else entry
     if not isinstance(declared, bool):
-        # If another value counted as False, the message would be sent without the approval.
+        # If an invalid value counted as `False`, a side effect such as sending a message could happen without approval.
         raise ConfigError(
             f"Invalid {EXTERNAL_EFFECT} metadata on {name}: expected True or False, got {declared!r:.80}."
         )
@@ -259,10 +275,10 @@ def _has_external_effect(name: str, metadata: Mapping[str, Any]) -> bool:
 
 
 def get_subject_column(metadata: Mapping[str, Any]) -> str:
-    """The column that names the subjects of an asset's decisions; empty if the asset has none.
+    """Return the column that identifies the person each row of an asset is about, or `""` if none is declared.
 
     Raises:
-        ConfigError: the metadata is not the name of a column.
+        `ConfigError`: if the metadata is not a column name.
     """
     entry = metadata.get(SUBJECT)
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
@@ -280,19 +296,20 @@ def get_subject_column(metadata: Mapping[str, Any]) -> str:
 
 def get_declared_column_names(metadata: Mapping[str, Any]) -> list[str] | None:
     if DBT_ID in metadata:
-        # A dbt project describes the columns that somebody wanted to explain, and not all that a model has.
+        # A dbt project describes only the columns that someone chose to document, which may not be all of a model's
+        # columns.
         return None
-    # A schema without columns declares nothing. It must not look like a table without columns to protect.
+    # A schema without columns declares nothing. It must not be mistaken for a table that has no columns to protect.
     return [column.name for column in get_schema_columns(metadata)] or None
 
 
 def read_column_declarations(
     context: StepExecutionContext, key: dg.AssetKey, partition: str
 ) -> DeclaredColumns:
-    """Read the column types and the partition columns that are declared for one partition of an asset.
+    """Read the column types, partition columns, and subject column that are declared for one partition of an asset.
 
     Raises:
-        ConfigError: `partition_expr` names no column for a dimension of the asset's partitions.
+        `ConfigError`: if `partition_expr` doesn't specify a column for each dimension of the asset's partitions.
     """
     node = context.job_def.asset_layer.get(key)
     types = {
@@ -304,7 +321,11 @@ def read_column_declarations(
 
 
 def get_partition_conditions(node: Any, partition: str, column: str = "") -> dict[str, str | TimeWindow]:
-    """The rows of one partition of an asset, by a column or by `partition_expr`. Raises as `read_column_declarations`."""
+    """Return the key or time window that each partition column must match in the rows of one partition.
+
+    The columns come from `column`, or else from the asset's `partition_expr`. This function raises the same errors as
+    `read_column_declarations`.
+    """
     return _build_partition_filter(
         node.partitions_def, column or node.metadata.get(PARTITION_EXPR), partition, node.key
     )

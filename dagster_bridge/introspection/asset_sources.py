@@ -25,11 +25,13 @@ if TYPE_CHECKING:
     from comity.steps.evidence.dbt_sources import DbtSources
 
 SourceLoaders: TypeAlias = dict[str, Callable[[], AssetSource]]
-"""By asset. A source is listed when it is first needed, because the process of a step needs only its own."""
+"""A function that lists each asset's source files, keyed by asset name. The files are listed on first use, because a
+step's process needs only its own.
+"""
 
 
 def build_source_loaders(definitions: dg.Definitions, entry: Path) -> SourceLoaders:
-    """The sources of the assets. Code that cannot be read has none."""
+    """Return a function for each asset that lists its source files. Assets with unreadable code are omitted."""
     sources: SourceLoaders = {}
     with contextlib.suppress(ConfigError):
         code, load_project = ProjectCode(entry), cache(_load_dbt_project)
@@ -48,7 +50,7 @@ def build_source_loaders(definitions: dg.Definitions, entry: Path) -> SourceLoad
 def load_asset_sources(
     sources: Mapping[str, Callable[[], AssetSource]], assets: Iterable[str]
 ) -> dict[str, AssetSource]:
-    """The sources of those assets that have one."""
+    """List the source files of the given assets, skipping any asset whose source can't be determined."""
     by_asset: dict[str, AssetSource] = {}
     for name in sorted(sources.keys() & assets):
         with contextlib.suppress(ConfigError):
@@ -68,10 +70,11 @@ def _list_model_source(
     resources: list[Any],
     load_project: Callable[[str], DbtSources],
 ) -> AssetSource:
-    """The source of a model. dbt's own process checks that it has parsed these files.
+    """List the source files of a dbt model. The dbt process later checks that it parsed these same files.
 
     Raises:
-        ConfigError: the project is not known, or its files do not show all that dbt compiles into the model.
+        `ConfigError`: if the dbt project is unknown, or its files don't show everything that dbt compiles into the
+            model.
     """
     manifest, model = getattr(metadata.get(DBT_MANIFEST), "manifest", {}), metadata[DBT_ID]
     holders = (metadata.get("dagster_dbt/project"), *resources)
@@ -88,7 +91,7 @@ def _list_definition_source(code: ProjectCode, assets: dg.AssetsDefinition) -> A
     functions = [inspect.unwrap(get_op_function(op)) for op in assets.node_def.iterate_op_defs()]
     code_objects = [function.__code__ for function in functions if inspect.isfunction(function)]
     function_refs = [(body.co_filename, body.co_qualname) for body in code_objects]
-    # A graph is more than its ops, even if it has only one.
+    # A graph's code includes more than its ops, even if it has only one op.
     return code.get_source_for_functions(
         function_refs if isinstance(assets.node_def, dg.OpDefinition) else [*function_refs, ("", "")]
     )

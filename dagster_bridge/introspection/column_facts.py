@@ -1,4 +1,4 @@
-"""Reads columns' classes and sources from an asset's column schema and lineage in Dagster, or its dbt project."""
+"""Reads column classes and sources from an asset's Dagster column schema and lineage, or from its dbt project."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ COLUMN_LINEAGE: Final = "dagster/column_lineage"
 CLASS_TAG: Final = "comity/data_class"
 """A column tag that you set in `dagster/column_schema`. Assigns an additional class to the column."""
 DBT_ID: Final = "dagster_dbt/unique_id"
-"""Metadata that `dagster-dbt` gives to each asset: the id of its model, seed, snapshot or source."""
+"""The metadata key under which `dagster-dbt` stores the ID of an asset's model, seed, snapshot, or source."""
 DBT_MANIFEST: Final = "dagster_dbt/manifest"
 
 
 def get_schema_columns(metadata: Mapping[str, Any]) -> Sequence[dg.TableColumn]:
-    """The columns that the definition of an asset describes."""
+    """Return the columns in an asset's `dagster/column_schema` metadata."""
     declared = metadata.get(COLUMN_SCHEMA)
     schema = declared.schema if isinstance(declared, dg.TableSchemaMetadataValue) else declared
     return schema.columns if isinstance(schema, dg.TableSchema) else ()
 
 
 def may_retain_older_rows(metadata: Mapping[str, Any]) -> bool:
-    """Whether an asset is a model of dbt whose table may keep the rows of earlier runs."""
+    """Check whether an asset is a dbt model whose table may retain rows from earlier runs."""
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if manifest is None or DBT_ID not in metadata:
         return False
@@ -37,10 +37,10 @@ def may_retain_older_rows(metadata: Mapping[str, Any]) -> bool:
 
 
 def build_column_annotations(metadata: Mapping[str, Any]) -> list[ColumnAnnotationSpec]:
-    """The notes on the columns of an asset, from the metadata of its definition.
+    """Return the declared data classes and source columns for each column of an asset, based on its metadata.
 
     Raises:
-        ConfigError: `meta.comity` of a column in dbt does not name a class.
+        `ConfigError`: if a dbt column's `meta.comity` doesn't specify a class.
     """
     classes, sources = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
     for column in get_schema_columns(metadata):

@@ -1,4 +1,4 @@
-"""Reads the signs that an asset leaves the organization from its group, its IO manager and its dbt model."""
+"""Looks for evidence that an asset is exported, based on its Dagster group, its IO manager, and its dbt model."""
 
 from __future__ import annotations
 
@@ -19,13 +19,15 @@ from comity.steps.evidence.direct_writes import DirectWrite, find_writes_in_sour
 
 _DEFAULT_MANAGER: Final = "io_manager"
 _LOCATION_SETTINGS: Final = re.compile(r"bucket|container|database|dataset|dir|host|path|prefix|schema|url")
-"""Settings of an IO manager that say where it writes."""
+"""Matches the names of IO manager settings that specify where the manager writes."""
 _WRITES_FILE: Final = re.compile(
     r"""\b(copy(?=\s[^;]*\bto\s*(?:['"{]|program\b)|\s+into\s+[@'])"""
     r"""|unload(?=\s*\()|export(?=\s+data(?:base\s+['{]|\s+(?:options|with)\b)))""",
     re.IGNORECASE,
 )
-"""SQL that writes a file in DuckDB, PostgreSQL, Snowflake, Redshift, or BigQuery. The target may be Jinja."""
+"""Matches SQL that writes a file in DuckDB, PostgreSQL, Snowflake, Redshift, or BigQuery. The target may be a Jinja
+expression.
+"""
 _COPIES_MODEL: Final = re.compile(
     r"copy\s*(\(\s*select\s+\*\s+from\s*)?\{\{\s*this\s*\}\}\s*\)?\s*to\b", re.IGNORECASE
 )
@@ -33,7 +35,7 @@ _COMMENTS: Final = re.compile(r"(?<!\S)--[^\n]*|/\*.*?\*/|\{#.*?#\}", re.DOTALL)
 
 
 def describe_io_manager(key: str, manager: object) -> list[str]:
-    """The key and the class of an IO manager, and the settings that say where it writes; empty for the default one."""
+    """Return an IO manager's key, class name, and location settings, or an empty list for the default IO manager."""
     if key == _DEFAULT_MANAGER:
         return []
     fields: Mapping[str, Any] = getattr(type(manager), "model_fields", {})
@@ -42,7 +44,7 @@ def describe_io_manager(key: str, manager: object) -> list[str]:
 
 
 def is_published(manager: object, path: str) -> bool:
-    """Whether one of Comity's IO managers copies an asset for partners."""
+    """Check whether an IO manager's `publish` setting copies the asset at `path` to partners."""
     publish = getattr(manager, "publish", None)
     if not publish:
         return False
@@ -65,9 +67,10 @@ def get_dbt_schema(metadata: Mapping[str, Any]) -> str:
 
 
 def find_dbt_writes(metadata: Mapping[str, Any], *, is_restricted: bool = False) -> list[DirectWrite]:
-    """Return how a dbt model writes files: through its materialization, its hooks, its macros, or its Python code.
+    """Find the ways in which a dbt model writes files: through its materialization, hooks, macros, or Python code.
 
-    With `is_restricted`, skip files that contain only the model's own table, to which Comity has applied the permit.
+    If `is_restricted` is true, skip files that contain only the model's own table, to which Comity has applied the
+    permit.
     """
     model = get_dbt_node(metadata)
     config, path = model.get("config", {}), model.get("original_file_path") or ""
@@ -95,25 +98,26 @@ def _read_macros(manifest: Any, model: Any) -> Iterator[str]:
 
 
 def suggest_export_in_step(context: StepExecutionContext, key: dg.AssetKey) -> str:
-    """Call `suggest_export` for one of a step's outputs."""
+    """Return the reason why the location of a step's output asset suggests an export, or `""` if it doesn't."""
     node = context.job_def.asset_layer.asset_graph.get(key)
     folder, schema = get_dbt_folder(node.metadata), get_dbt_schema(node.metadata)
     return suggest_export("/".join(key.path), group=node.group_name or "", folder=folder, schema=schema)
 
 
 def get_dbt_folder(metadata: Mapping[str, Any]) -> str:
-    """The folder of a dbt model within its project; empty for another asset."""
+    """Return the directory of a dbt model within its project, or `""` if the asset is not a dbt model."""
     return "/".join(PurePosixPath(get_dbt_node(metadata).get("original_file_path") or "").parts[:-1])
 
 
 @dataclass(frozen=True, slots=True)
 class ExportHints:
-    """The facts of a project that only make a step warn.
+    """Weak evidence that a project's assets are exported, which can cause a warning but never blocks a step.
 
     Attributes:
-        unread: the assets that no other asset reads. A file that such an asset writes is for somebody else.
-        read: the names of the other assets that the project materializes.
-        managers: by asset, the key of its IO manager if others may read there.
+        terminal_assets: the assets that no other asset reads. A file that such an asset writes is meant for someone
+            else.
+        consumed_assets: the names of the other assets that the project materializes.
+        managers: the IO manager key of each asset whose storage other parties may be able to read.
     """
 
     terminal_assets: frozenset[dg.AssetKey] = frozenset()
@@ -121,7 +125,7 @@ class ExportHints:
     consumed_assets: frozenset[str] = frozenset()
 
     def has_reader(self, name: str) -> bool:
-        """Return whether another asset in the code location reads the asset."""
+        """Check whether another asset in the code location reads the asset called `name`."""
         return escape_asset_name(name) in self.consumed_assets
 
 
@@ -142,7 +146,10 @@ def collect_export_hints(definitions: dg.Definitions) -> ExportHints:
 
 
 def find_step_export_signals(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> dict[str, str]:
-    """The signs of a step's outputs, by their names. The node looks at the names by itself."""
+    """Return the reason why each of a step's outputs appears to be exported, keyed by asset ID.
+
+    Asset names are not considered here, because the node checks them itself.
+    """
     assets, graph, signals = context.assets_def, context.job_def.asset_layer.asset_graph, dict[str, str]()
     if assets is None:
         return signals
@@ -161,6 +168,9 @@ def find_step_export_signals(context: StepExecutionContext, keys: Iterable[dg.As
 
 
 def _get_configured_manager(context: StepExecutionContext, key: str) -> object:
-    """An IO manager as the definitions have it. Every op of a graph finds the same, whichever resources it has."""
+    """Return an IO manager as it is configured in the job's definition.
+
+    Every op in a graph gets the same result, regardless of which resources the op requires.
+    """
     definition: Any = context.job_def.resource_defs.get(key)
     return getattr(definition, "configurable_resource", definition)

@@ -1,8 +1,8 @@
-"""Passes `govern`'s options to the launcher in a code location's metadata, so that it asks as the gate will.
+"""Passes the options of `govern` to the run launcher through a code location's metadata.
 
-`govern` puts these facts into the metadata of the definitions. Other processes read the metadata; the user interface
-does not show it. The process of the code server measures its own code and environment. Each step measures its own
-process again.
+The launcher needs these options to send the same intents that the gate (the permit check before each step) will send.
+`govern` adds them to the metadata of the definitions, which other processes can read but the Dagster UI doesn't show.
+The code server process measures its own code and environment, and each step measures its own process again.
 """
 
 from __future__ import annotations
@@ -22,17 +22,24 @@ from comity.steps.storage.interfaces import Reversibility
 
 GATE_PREFIX: Final = "comity/gate/"
 FACTS_BYTES_MAX: Final = 4_194_304
-"""Some ten thousand assets, each with its store and its purpose."""
+"""The maximum size of the serialized options, enough for tens of thousands of assets, each with a store and a purpose.
+"""
 SOURCES_BYTES_MAX: Final = 2_097_152
-"""The sources of all assets: half of a request to the node. With more, only the steps ask."""
+"""The maximum size of all assets' sources, which is half the limit for a request to the node. Above this size, only the
+steps send intents.
+"""
 
 
 class GateFacts(msgspec.Struct, frozen=True):
-    """The terms under which the gate of a code location asks the node.
+    """The options that a code location's steps use when they send intents to the node.
 
-    `asks_at_step`: the gate signs its own ticket for each run, so only its steps can ask. `stores` says for each asset
-    whether its store can put back the version before a wrong one. `purposes` has the purposes of assets that name one.
-    `unseen` are the assets whose declared columns Comity cannot check. `pooled` are the pooled assets.
+    Attributes:
+        asks_at_step: whether only the steps, and not the launcher, can send intents, for example because the gate signs
+            its own ticket for each run.
+        stores: for each asset, whether its store can restore the version that preceded an invalidated version.
+        purposes: the purpose of each asset that declares one.
+        unseen: the assets whose declared columns Comity cannot check.
+        pooled: the assets that are results of pooled queries.
     """
 
     code: str
@@ -42,7 +49,7 @@ class GateFacts(msgspec.Struct, frozen=True):
     location: str = ""
     revision: str = ""
     asks_at_step: bool = False
-    stores: dict[str, Reversibility] = {}  # msgspec copies it
+    stores: dict[str, Reversibility] = {}  # safe, because msgspec copies the default
     purposes: dict[str, str] = {}
     unseen: tuple[str, ...] = ()
     sources: SourceManifest = msgspec.field(default_factory=SourceManifest)
@@ -50,14 +57,17 @@ class GateFacts(msgspec.Struct, frozen=True):
 
 
 class ConflictingGatesError(ConfigError):
-    """Merged definitions have gates with different options. From outside, nobody can tell which asset has which."""
+    """Merged definitions were passed to `govern` with different options.
+
+    Another process can't determine which options apply to which asset.
+    """
 
 
 def write_gate_facts(definitions: dg.Definitions, facts: GateFacts) -> None:
-    """Write the facts about the gate into the metadata of definitions, in place.
+    """Add the options of `govern` to the metadata of `definitions`, modifying it in place.
 
     Raises:
-        ConfigError: this Dagster version keeps the metadata in a form that nothing can be added to.
+        `ConfigError`: if this Dagster version stores the metadata in an immutable format.
     """
     metadata: Any = definitions.metadata
     if not isinstance(metadata, MutableMapping):
@@ -72,11 +82,11 @@ def write_gate_facts(definitions: dg.Definitions, facts: GateFacts) -> None:
 
 
 def read_gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
-    """Read the facts about the gate from a code location's metadata. Returns None if the definitions are not governed.
+    """Read the options of `govern` from a code location's metadata, or return `None` if it is not governed.
 
     Raises:
-        SeveralGatesError: the definitions were governed with different options.
-        ConfigError: the metadata does not have the form that `announce` writes.
+        ConflictingGatesError: if the definitions were governed with different options.
+        `ConfigError`: if the metadata is not in the format that `write_gate_facts` writes.
     """
     entries = [value for key, value in sorted(metadata.items()) if key.startswith(GATE_PREFIX)]
     if not entries:
@@ -107,7 +117,7 @@ def read_gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
         unseen=unseen,
         pooled=tuple(sorted({name for facts in gates for name in facts.pooled})),
         sources=build_sources_spec(sources),
-        # If two files have governed an asset, only its step knows which was the last.
+        # If two files governed the same asset, only the asset's step knows which of them came last.
         asks_at_step=first.asks_at_step or any(sources[name] != lists for name, lists in pairs),
     )
 

@@ -1,9 +1,9 @@
-"""Lists, creates, holds, requeues and fails runs in Dagster's instance, and turns their retries off and on.
+"""Lists, creates, holds, requeues, and fails runs in a Dagster instance, and disables or restores their retries.
 
-Everything of Dagster's instance, launchers and queue that the bridge uses and Dagster does not promise to keep.
-
-`internals` does the same for code locations, and `version_check` checks both. The functions here are the few actions on
-runs that the launcher and the coordinator need.
+These are the run operations that Comity's launcher and coordinator need. This module wraps the parts of Dagster's
+instance, launchers, and queue that Dagster doesn't guarantee to keep stable.
+`dagster_bridge/introspection/internals.py` does the same for code locations, and
+`dagster_bridge/introspection/version_check.py` checks both.
 """
 
 from __future__ import annotations
@@ -57,14 +57,16 @@ __all__ = [
 ]
 
 MAX_RETRIES_TAG: Final = "dagster/max_retries"
-"""Dagster's own: how often its daemon starts a failed run again."""
+"""Dagster's tag for the number of times that its daemon retries a failed run."""
 RETRY_ON_FAILURE_TAG: Final = "dagster/retry_on_asset_or_op_failure"
-"""Dagster's own: whether its daemon may start a run again after a step of it has failed."""
+"""Dagster's tag for whether its daemon may retry a run after one of the run's steps has failed."""
 _BACKUP_TAGS: Final[Mapping[str, str]] = {
     MAX_RETRIES_TAG: "comity/max_retries",
     RETRY_ON_FAILURE_TAG: "comity/retry_on_failure",
 }
-"""Tags in which a refused run keeps the previous values of these tags; empty if a tag had no value."""
+"""For each retry tag, the tag in which a refused run saves the previous value. The saved value is empty if the tag was
+not set.
+"""
 _REFUSAL_ERROR_NAME: Final = "GovernanceRefusal"
 _TAG_LIMITS: Final = "tag_concurrency_limits"
 _FINISHED_STATUSES: Final = (
@@ -73,15 +75,15 @@ _FINISHED_STATUSES: Final = (
     dg.DagsterRunStatus.CANCELED,
 )
 _UNLAUNCHED_STATUSES: Final = (dg.DagsterRunStatus.NOT_STARTED, dg.DagsterRunStatus.MANAGED)
-"""Runs that were not launched yet, and runs of which Dagster only keeps a record."""
+"""The statuses of runs that haven't been launched yet, and of runs that Dagster only keeps a record of."""
 ACTIVE_STATUSES: Final = tuple(
     status for status in dg.DagsterRunStatus if status not in (*_FINISHED_STATUSES, *_UNLAUNCHED_STATUSES)
 )
-"""All others, also in a status that a later version of Dagster has added: such a run may still write."""
+"""All other statuses, including any that a later Dagster version adds, because such a run may still write data."""
 
 
 def open_project_instance() -> dg.DagsterInstance:
-    """The instance of the project, which knows its partitions, or an empty one."""
+    """Return the project's Dagster instance, which tracks its partitions, or an ephemeral one without `DAGSTER_HOME`."""
     instance_class: Any = dg.DagsterInstance
     return cast(
         "dg.DagsterInstance", instance_class.get() if is_dagster_home_set() else instance_class.ephemeral()
@@ -91,10 +93,12 @@ def open_project_instance() -> dg.DagsterInstance:
 def load_graph_and_metadata(
     run: dg.DagsterRun, workspace: Workspace | None
 ) -> tuple[Any, Mapping[str, object]] | None:
-    """The asset graph and the metadata of the definitions that a run was launched from; None without a code location.
+    """Return the asset graph and metadata of the definitions that a run was launched from.
+
+    The result is `None` if the run has no code location.
 
     Raises:
-        Exception: Dagster's own error, if the code location cannot be loaded. Dagster's daemon handles it.
+        Exception: Dagster's own error, if the code location cannot be loaded. Dagster's daemon handles this error.
     """
     origin = run.remote_job_origin
     if origin is None or workspace is None:
@@ -107,7 +111,7 @@ def load_graph_and_metadata(
 def plan_subset_job(
     instance: dg.DagsterInstance, run: dg.DagsterRun, workspace: Workspace, keys: frozenset[dg.AssetKey]
 ) -> tuple[Any, Any]:
-    """Dagster's job for some of a run's assets, and its plan."""
+    """Return the Dagster job and execution plan that materialize only the subset `keys` of a run's assets."""
     origin = run.remote_job_origin
     if origin is None:
         raise dg.DagsterInvariantViolationError(
@@ -139,10 +143,10 @@ def create_replacement_run(
     planned: tuple[Any, Any],
     graph: Any,
 ) -> None:
-    """Create a run that replaces a run, and submit it to nobody yet. `planned` is from `plan_subset_job`."""
+    """Create a child run that replaces `run`, without submitting it. `planned` comes from `plan_subset_job`."""
     job, plan = planned
     root = run.root_run_id or run.run_id
-    # Dagster does not declare the types of its parameters.
+    # The cast is needed because Dagster doesn't annotate this method's parameters.
     cast("Any", instance).create_run(
         job_name=run.job_name,
         run_id=run_id,
@@ -168,7 +172,7 @@ def create_replacement_run(
 def _select_asset_checks(
     run: dg.DagsterRun, keys: frozenset[dg.AssetKey]
 ) -> frozenset[dg.AssetCheckKey] | None:
-    """The checks of a part: all checks of its assets (None), or the ones in the run's own selection."""
+    """Return the asset checks that `run` selects for the assets in `keys`, or `None` to select all of their checks."""
     if run.asset_check_selection is None:
         return None
     return frozenset(check for check in run.asset_check_selection if check.asset_key in keys)
@@ -181,26 +185,29 @@ def log_run_event(
     metadata: Mapping[str, Any],
     reporter_class: type[object],
 ) -> None:
-    """Write an event without an error into a run's log: only for such events the user interface shows the metadata."""
+    """Write a non-error engine event to a run's log. The Dagster UI shows metadata only for non-error events."""
     instance.report_engine_event(message, run, EngineEventData(metadata=dict(metadata)), cls=reporter_class)
 
 
 def requeue_run(instance: dg.DagsterInstance, run: dg.DagsterRun) -> None:
-    """Put a run that was taken out of the queue back into it."""
+    """Put a dequeued run back into the queue."""
     instance.report_dagster_event(dg.DagsterEvent.job_enqueue(run), run_id=run.run_id)
 
 
 def build_no_retry_tags(run: dg.DagsterRun, tag: str, value: str) -> dict[str, str]:
-    """Tags that keep Dagster from starting a refused run again, and that keep the tag's previous value.
+    """Return tags that set a retry tag to `value` and save its previous value, so that a refused run isn't retried.
 
-    Dagster copies all tags to a re-execution. The re-execution may be permitted, and then gets its retries back.
+    Dagster copies all tags to a re-execution. If the re-execution is permitted, the saved value restores its retries.
     """
     backup_tag = _BACKUP_TAGS[tag]
     return {tag: value, backup_tag: run.tags.get(backup_tag, run.tags.get(tag, ""))}
 
 
 def build_restore_retry_tags(instance: dg.DagsterInstance, run: dg.DagsterRun) -> dict[str, str]:
-    """Tags that give a permitted run its retries back if it re-executes a refused run. Empty for any other run."""
+    """Return tags that restore the retry settings of a permitted run that re-executes a refused run.
+
+    The result is empty for any other run.
+    """
     defaults = {
         MAX_RETRIES_TAG: str(instance.run_retries_max_retries),
         RETRY_ON_FAILURE_TAG: str(instance.run_retries_retry_on_asset_or_op_failure).lower(),
@@ -213,7 +220,7 @@ def build_restore_retry_tags(instance: dg.DagsterInstance, run: dg.DagsterRun) -
 
 
 def fail_run_without_retry(instance: dg.DagsterInstance, run: dg.DagsterRun, message: str) -> None:
-    """End a run as failed because of a decision, without an exception. Dagster does not start it again."""
+    """Mark a run as failed because of a governance decision, without raising, and stop Dagster from retrying it."""
     instance.add_run_tags(run.run_id, build_no_retry_tags(run, MAX_RETRIES_TAG, "0"))
     current = instance.get_run_by_id(run.run_id)
     error = SerializableErrorInfo(message, [], _REFUSAL_ERROR_NAME)
@@ -222,8 +229,11 @@ def fail_run_without_retry(instance: dg.DagsterInstance, run: dg.DagsterRun, mes
 
 
 def build_inner_launcher(module: str, class_name: str, config: Mapping[str, Any]) -> RunLauncher[Any]:
-    """Make the launcher that another one wraps. Dagster's own error names a wrong module, class or setting."""
-    # Every JSON is YAML, which Dagster keeps configuration in.
+    """Instantiate the run launcher that Comity's launcher wraps.
+
+    If the module, class, or configuration is invalid, Dagster raises its own error that identifies the problem.
+    """
+    # Dagster expects the configuration as YAML, and JSON is valid YAML.
     data = ConfigurableClassData(module, class_name, json.dumps(dict(config)))
     return data.rehydrate(as_type=cast("type[RunLauncher[Any]]", RunLauncher))
 
@@ -235,7 +245,7 @@ def list_oldest_runs(
     limit: int,
     cursor: str | None = None,
 ) -> Sequence[dg.DagsterRun]:
-    """Runs with one of these statuses and all of these tags, the oldest first."""
+    """Return the runs that have any of `statuses` and all of `tags`, oldest first."""
     filters = dg.RunsFilter(statuses=list(statuses), tags=dict(tags))
     return instance.get_runs(filters, cursor=cursor, limit=limit, ascending=True)
 
@@ -243,7 +253,7 @@ def list_oldest_runs(
 def list_in_progress_run_ids(
     instance: dg.DagsterInstance, released_tags: Mapping[str, str], limit: int
 ) -> list[str]:
-    """Ids of the runs that have left the queue and have not ended, and of the queued runs with these tags."""
+    """Return the IDs of unfinished runs that have left the queue, and of queued runs that have `released_tags`."""
     dequeued_statuses = [status for status in ACTIVE_STATUSES if status != dg.DagsterRunStatus.QUEUED]
     started = instance.get_run_ids(dg.RunsFilter(statuses=dequeued_statuses), limit=limit)
     released_filter = dg.RunsFilter(statuses=[dg.DagsterRunStatus.QUEUED], tags=dict(released_tags))
@@ -251,7 +261,7 @@ def list_in_progress_run_ids(
 
 
 def find_finished_runs(instance: dg.DagsterInstance, run_ids: Iterable[str]) -> list[dg.DagsterRun]:
-    """The given runs that have ended. Runs that this instance does not know are left out."""
+    """Return the runs in `run_ids` that have finished, ignoring IDs that this instance doesn't recognize."""
     selected = list(run_ids)
     if not selected:
         return []
@@ -260,26 +270,26 @@ def find_finished_runs(instance: dg.DagsterInstance, run_ids: Iterable[str]) -> 
 
 
 def get_last_event_time(instance: dg.DagsterInstance, run: dg.DagsterRun) -> float:
-    """When the newest event of a run was reported, in seconds since 1970; 0 if somebody has deleted its events.
+    """Return the Unix timestamp of a run's latest event, or 0 if its events were deleted.
 
-    The run's record has a time as well, but PostgreSQL and MySQL keep it in the time zone of their server.
+    The run's own record also has a timestamp, but PostgreSQL and MySQL store it in the server's time zone.
     """
     newest = instance.get_records_for_run(run.run_id, limit=1, ascending=False).records
     return newest[0].event_log_entry.timestamp if newest else 0.0
 
 
 def with_queue_hold(config: RunQueueConfig, key: str, value: str) -> RunQueueConfig:
-    """A queue's configuration by which runs with a tag stay in the queue."""
+    """Return a run queue configuration that keeps runs with the tag `key=value` in the queue."""
     return config._replace(
         tag_concurrency_limits=_add_zero_tag_limit(config.tag_concurrency_limits, key, value)
     )
 
 
 def add_hold_to_settings(instance: dg.DagsterInstance, key: str, value: str) -> None:
-    """Make the instance's settings keep runs with a tag in the queue, too.
+    """Modify the instance's concurrency settings so that they also keep runs with the tag `key=value` in the queue.
 
-    If `concurrency` in dagster.yaml limits tags, Dagster uses these limits instead of those of the queue. It reads them
-    each time after it has asked the queue for its configuration.
+    If `concurrency` in dagster.yaml has tag limits, Dagster uses those instead of the queue's limits. It rereads them
+    each time after it requests the queue's configuration.
     """
     runs: dict[str, Any] = instance.get_settings("concurrency").get("runs", {})
     if _TAG_LIMITS in runs:
@@ -294,7 +304,7 @@ def _add_zero_tag_limit(
 
 
 def iter_plan_outputs(plan: ExecutionPlanSnapshot) -> Iterator[tuple[str, dg.AssetKey]]:
-    """Yield each asset that a run's steps output: the step's outermost node, and the asset's key."""
+    """Yield `(top_level_node_name, asset_key)` for each asset that the steps in an execution plan output."""
     selected = frozenset(plan.step_keys_to_execute)
     for step in plan.steps:
         if selected and step.key not in selected:

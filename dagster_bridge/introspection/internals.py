@@ -1,10 +1,12 @@
-"""Finds all ops of the definitions, and patches them and Dagster's loading, storing and dbt calls to call the gate.
+"""Finds every op in the definitions, and patches the ops and Dagster's internals so that they call Comity's gate.
 
-The gates in Dagster's own functions, and everything of steps and definitions that has no public name.
+The *gate* is the check that obtains a permit before a step runs. No public Dagster hook runs before every step, so each
+op's function is replaced in place. Dagster's functions for loading inputs, storing outputs, and running dbt are patched
+too. This module also wraps the other non-public parts of Dagster's steps and definitions.
 
-No public hook of Dagster runs before every step, so the function of each op is replaced in place. `version_check`
-checks that Dagster has the names. Tests fail if a new Dagster uses them differently
-(tests/dagster_bridge/introspection/test_canaries.py). Tested with Dagster 1.12.0 and 1.13.
+`dagster_bridge/introspection/version_check.py` checks that the names used here exist in the installed Dagster. Tests
+fail if a new Dagster release uses them differently (tests/dagster_bridge/dagster_facts/test_canaries.py). Tested with
+Dagster 1.12.0 and 1.13.
 """
 
 from __future__ import annotations
@@ -64,86 +66,98 @@ __all__ = [
 ]
 
 AssetGraph: TypeAlias = BaseAssetGraph[Any]
-"""The graph of a running job's assets, or that of a code location as other processes see it."""
+"""The asset graph of a running job, or the asset graph of a code location as other processes see it."""
 
 ErrorRedactor: TypeAlias = contextlib.AbstractContextManager[None]
 
 NODES_MAX: Final = 100_000
-"""Ops and graphs of one code location, nested ones included. A definition that contains itself ends here."""
+"""The maximum number of ops and graphs in one code location, including nested ones. The limit also stops the traversal
+of a definition that contains itself.
+"""
 
 _GATE_ATTRIBUTE: Final = "__comity_gate__"
 
 
 class ComputeGate(Protocol):
-    """Checks a step before its function runs, and looks at the function's results."""
+    """The interface of a gate, which authorizes a step before its function runs and inspects the function's results."""
 
     def filter_event(self, context: StepExecutionContext, event: object) -> object:
-        """Return what Dagster may see of an event that a function reports. Raises if Dagster may see nothing."""
+        """Return the part of an event reported by a step that Dagster may see, or raise if Dagster may see none of it."""
         ...
 
     def on_step_failure(self, context: StepExecutionContext, error: BaseException) -> None:
-        """Called when a step has failed, with the error that Dagster shows."""
+        """Handle the failure of a step, given the error that Dagster displays."""
         ...
 
     def check_mappings(self, context: StepExecutionContext) -> None:
-        """Raise if the step's partition mappings could select the wrong partitions of an input."""
+        """Raise an error if the step's partition mappings could select the wrong partitions of an input."""
         ...
 
     def rewrite_dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
-        """Return the command that the step's function runs instead of a command of dbt."""
+        """Return the command that the step should run in place of the given dbt command."""
         ...
 
     def enter(self) -> ResultInspector | None:
-        """Called before the function runs. Raises if it may not run. Returns None if its results are not looked at."""
+        """Authorize the step just before its function runs, and raise an error if it may not run.
+
+        Returns:
+            An inspector for the function's results, or `None` if the results don't need to be inspected.
+        """
         ...
 
 
 class StorageHooks(Protocol):
-    """Looks at everything that passes between the steps with a gate and the stores of the project."""
+    """Hooks that intercept all data passing between governed steps and the project's IO managers."""
 
     def load(self, gate: ComputeGate, manager: Any, context: dg.InputContext) -> object:
-        """Have an IO manager or input manager load an input. Raises if the step may not have the input."""
+        """Load an input with an IO manager or input manager, and raise an error if the step may not read the input."""
         ...
 
     def redact_for_log(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
-        """Return what Dagster's event log may see of an output. The IO manager still gets all its metadata."""
+        """Return the version of an output that Dagster's event log may see. The IO manager still gets all the metadata."""
         ...
 
     def should_bypass_io_manager(self, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
-        """Whether `stored` keeps an output by itself, so that no IO manager gets it."""
+        """Check whether `on_output_stored` saves this output itself, so that it must not be passed to an IO manager."""
         ...
 
     def prepare_output(
         self, gate: ComputeGate, context: StepExecutionContext, output: dg.Output[Any]
     ) -> dg.Output[Any]:
-        """Return what Dagster may store of an output. Raises if it may store nothing."""
+        """Return the part of an output that Dagster may store, or raise an error if none of it may be stored."""
         ...
 
     def get_error_redactor(
         self, context: StepExecutionContext, output: dg.Output[Any]
     ) -> ErrorRedactor | None:
-        """The context in which the IO manager gets an output, if its errors could show withheld values."""
+        """Return a context manager to run the IO manager in if its errors could reveal withheld values, or `None`."""
         ...
 
     def on_output_stored(self, gate: ComputeGate, context: dg.OutputContext, output: dg.Output[Any]) -> None:
-        """Called when an output is stored, and before Dagster says so. Raises if Dagster may not say so."""
+        """Handle an output that was just stored, before Dagster logs the materialization.
+
+        Raise an error to prevent Dagster from logging it.
+        """
         ...
 
     def on_output_finished(self, context: StepExecutionContext) -> None:
-        """Called when Dagster has done with an output, also if it could not be stored."""
+        """Handle the end of Dagster's processing of an output, whether or not the output was stored."""
         ...
 
 
 class ResultInspector(Protocol):
-    """Looks at each result of a governed step before Dagster sees it."""
+    """The interface for inspecting each result of a governed step before Dagster receives it."""
 
     def inspect_result(self, result: object) -> object:
-        """Return what Dagster may see of a result. Raises if it may see nothing."""
+        """Return the part of a step's result that Dagster may see, or raise an error if Dagster may see none of it."""
         ...
 
 
 def get_current_step() -> StepExecutionContext | None:
-    """The step that this thread executes; None outside of a run, for example in a test of an asset's function."""
+    """Return the context of the step that this thread is executing.
+
+    The result is `None` outside of a run, for example when a test calls an asset's function directly.
+    """
     try:
         context = dg.OpExecutionContext.get()
     except DagsterInvariantViolationError:
@@ -152,26 +166,27 @@ def get_current_step() -> StepExecutionContext | None:
 
 
 def is_step_process() -> bool:
-    """Whether Dagster's default executor has started this process for one step. If in doubt, it has not."""
+    """Check whether Dagster's default executor started this process to run one step. If unsure, return `False`."""
     functions = (frame.f_code.co_name for frame, _ in traceback.walk_stack(inspect.currentframe()))
     return EXECUTE_IN_CHILD in functions
 
 
 def read_dotenv_variables(folder: Path) -> dict[str, str]:
-    """The environment variables that `dagster dev` reads from the `.env` of a folder."""
+    """Return the environment variables that `dagster dev` would read from the `.env` file in `folder`."""
     return get_env_var_dict(str(folder))
 
 
 def create_pickle_io_manager(folder: Path) -> dg.IOManager:
-    """Dagster's own IO manager for values in files below a folder.
+    """Create Dagster's built-in IO manager that pickles values to files under `folder`.
 
-    The public way to make it, from `dg.FilesystemIOManager`, needs a context that brings a Dagster instance of its own.
+    The public API, `dg.FilesystemIOManager`, isn't used because it needs a context that brings its own Dagster
+    instance.
     """
     return PickledObjectFilesystemIOManager(base_dir=str(folder))  # type: ignore[no-untyped-call]
 
 
 def get_code_location_name(run: dg.DagsterRun) -> str:
-    """The code location that a run was started from; empty if the run was started within a process."""
+    """Return the name of the code location that a run was launched from, or `""` for an in-process run."""
     origin = run.remote_job_origin
     return origin.repository_origin.code_location_origin.location_name if origin is not None else ""
 
@@ -179,10 +194,12 @@ def get_code_location_name(run: dg.DagsterRun) -> str:
 def build_check_evaluation(
     context: StepExecutionContext, result: dg.AssetCheckResult
 ) -> dg.AssetCheckEvaluation:
-    """Return a result with the asset and the name of its check, whether the run selects that check or not.
+    """Convert an asset check result to an evaluation that identifies its asset and check.
+
+    This works whether or not the run selects the check.
 
     Raises:
-        dagster.DagsterInvariantViolationError: the result belongs to no check of this step's definition.
+        dagster.DagsterInvariantViolationError: if the result doesn't belong to any check in this step's definition.
     """
     specs = _get_check_specs(context)
     check_names_by_asset: dict[dg.AssetKey, set[str]] = {}
@@ -193,7 +210,7 @@ def build_check_evaluation(
 
 
 def is_blocking_check(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
-    """Whether an evaluation, or the definition of its check, says that the check blocks downstream assets."""
+    """Check whether an evaluation, or the definition of its asset check, says that the check blocks downstream assets."""
     spec = _get_check_specs(context).get(dg.AssetCheckKey(evaluation.asset_key, evaluation.check_name))
     return bool(evaluation.blocking) or (spec is not None and spec.blocking)
 
@@ -205,9 +222,9 @@ def _get_check_specs(context: StepExecutionContext) -> dict[dg.AssetCheckKey, dg
 
 
 def drop_asset_metadata(context: StepExecutionContext) -> list[str]:
-    """Remove the metadata that were added to assets through a step's context. Returns their keys.
+    """Remove the metadata that was added to assets through a step's context, and return the removed keys.
 
-    Dagster merges the metadata that were added to outputs into each output.
+    Metadata that was added to outputs is left in place, because Dagster merges it into each output.
     """
     accumulator = getattr(context, METADATA_ACCUMULATOR)
     entries: Mapping[Any, Mapping[str, object]] = accumulator.per_output_metadata
@@ -220,12 +237,15 @@ def drop_asset_metadata(context: StepExecutionContext) -> list[str]:
 def _expose_metadata_to_manager(
     context: StepExecutionContext, metadata: Mapping[str, Any]
 ) -> Generator[None]:
-    """Give an IO manager the metadata of an output, and keep them out of the event log if it repeats them."""
+    """Temporarily pass an output's full metadata to its IO manager, while keeping the metadata out of the event log.
+
+    If the IO manager logs any of the same entries, they are filtered out.
+    """
     untyped: Any = context
     original = untyped.get_output_context
 
     def is_repeated(key: str, value: Any) -> bool:
-        # Equal numbers under another key are chance, and the bridge says its own entries by itself.
+        # An equal number under a different key is a coincidence, and the `comity/` entries are Comity's own.
         is_number = isinstance(getattr(value, "value", None), (int, float))
         return not key.startswith("comity/") and (
             metadata.get(key) == value or (not is_number and value in metadata.values())
@@ -250,7 +270,7 @@ def _expose_metadata_to_manager(
 def _redact_io_manager_errors(
     context: StepExecutionContext, redactor: ErrorRedactor | None
 ) -> Generator[None]:
-    """Let a step's IO manager handle one output within a shield, before Dagster sees its errors."""
+    """Temporarily run a step's IO manager inside `redactor`, which intercepts its errors before Dagster sees them."""
     if redactor is None:
         yield
         return
@@ -275,7 +295,7 @@ def _redact_io_manager_errors(
 def wrap_as_io_manager_errors(
     context: StepExecutionContext, output_name: str
 ) -> contextlib.AbstractContextManager[None]:
-    """Treat errors as those of an IO manager, so that the step's retry policy sees them."""
+    """Return a context manager that reports errors as IO manager errors, so that the step's retry policy applies."""
     step, text = context.step.key, f"Error occurred while handling output {output_name!r}:"
     return op_execution_error_boundary(
         DagsterExecutionHandleOutputError, lambda: text, context, step_key=step, output_name=output_name
@@ -285,9 +305,9 @@ def wrap_as_io_manager_errors(
 def add_partition_metadata(
     context: StepExecutionContext, key: dg.AssetKey, by_partition: Mapping[str, Mapping[str, object]]
 ) -> None:
-    """Add metadata to the materialization of each partition, or of the whole asset if the partition is empty.
+    """Add metadata to the materialization of each partition, or of the whole asset if the partition key is empty.
 
-    Dagster's own `add_asset_metadata` does the same, but lists all partitions of the run again for each of them.
+    Dagster's `add_asset_metadata` does the same, but lists all of the run's partitions again for each partition.
     """
     accumulator = getattr(context, METADATA_ACCUMULATOR)
     for partition, metadata in by_partition.items():
@@ -296,7 +316,10 @@ def add_partition_metadata(
 
 
 def has_custom_type_check(dagster_type: dg.DagsterType) -> bool:
-    """Whether a type has a custom check function. Such a function's text about a value goes to the event log."""
+    """Check whether a Dagster type, or a type nested in it, has a custom type check function.
+
+    Whatever such a function reports about a value is written to the event log.
+    """
     is_custom = type(dagster_type) is dg.DagsterType or not type(dagster_type).__module__.startswith(
         "dagster."
     )
@@ -304,7 +327,7 @@ def has_custom_type_check(dagster_type: dg.DagsterType) -> bool:
 
 
 def get_op_function(op: dg.OpDefinition) -> Callable[..., Any]:
-    """The function that an op calls, with its gate if it has one."""
+    """Return the function that an op calls, which is Comity's wrapper if the op is governed."""
     function: Any = op.compute_fn
     return function.decorated_fn if isinstance(function, DecoratedOpFunction) else function
 
@@ -314,15 +337,15 @@ def get_op_gate(op: dg.OpDefinition) -> ComputeGate | None:
 
 
 def is_run_scoped_manager(manager: object) -> bool:
-    """Whether an IO manager keeps values that are no assets by run, so that no run replaces those of another one."""
+    """Check whether an IO manager stores non-asset values per run, so that runs can't overwrite each other's values."""
     return isinstance(manager, (UPathIOManager, InMemoryIOManager))
 
 
 def iter_ops(definitions: dg.Definitions) -> Iterator[dg.OpDefinition]:
-    """Every op that a run of these definitions can execute, each once.
+    """Yield every op that a run of these definitions can execute, without duplicates.
 
     Raises:
-        ConfigError: an asset is built only when the definitions are loaded, so it cannot get a gate.
+        `ConfigError`: if an asset is built only when the definitions are loaded, and therefore can't be governed.
     """
     seen: dict[int, object] = {}
     pending: list[object] = [*_iter_assets(definitions), *_iter_jobs(definitions)]
@@ -349,14 +372,14 @@ def iter_ops(definitions: dg.Definitions) -> Iterator[dg.OpDefinition]:
 
 
 def iter_executable_assets(definitions: dg.Definitions) -> Iterator[dg.AssetsDefinition]:
-    """The assets that these definitions can make."""
+    """Yield the asset definitions that are executable."""
     for asset in _iter_assets(definitions):
         if isinstance(asset, dg.AssetsDefinition) and asset.is_executable:
             yield asset
 
 
 def iter_observable_sources(definitions: dg.Definitions) -> Iterator[dg.SourceAsset]:
-    """Source assets with an observation function, which Dagster turns into an op later."""
+    """Yield the source assets that have an observation function, which Dagster later turns into an op."""
     for asset in _iter_assets(definitions):
         if isinstance(asset, dg.SourceAsset) and asset.observe_fn is not None:
             yield asset
@@ -376,7 +399,7 @@ def _iter_jobs(definitions: dg.Definitions) -> Iterator[object]:
 
 
 def _iter_automation_targets(definitions: dg.Definitions) -> Iterator[AutomationTarget]:
-    """Yield the targets of schedules and sensors. A target may be a job that the definitions list nowhere else."""
+    """Yield the targets of schedules and sensors. A target may be a job that isn't listed elsewhere in the definitions."""
     for schedule in definitions.schedules or ():
         if isinstance(schedule, dg.ScheduleDefinition):
             yield schedule.target
@@ -387,14 +410,15 @@ def _iter_automation_targets(definitions: dg.Definitions) -> Iterator[Automation
 
 
 def install_gate(op: dg.OpDefinition, gate: ComputeGate) -> None:
-    """Put a gate before an op's function, in place: every reference to the op is governed then.
+    """Wrap an op's function so that `gate` authorizes each call, modifying the op in place.
 
-    The replacement is of the same kind (function, generator, coroutine, asynchronous generator) and has the
-    same signature. So Dagster treats it as before, and a test can still call an asset's function directly.
+    Every reference to the op is then governed. The wrapper has the same signature and is of the same kind (function,
+    generator, coroutine, or asynchronous generator). Dagster therefore treats it like the original, and a test can
+    still call an asset's function directly.
     """
     function = op.compute_fn
     if isinstance(function, DecoratedOpFunction):
-        # _replace keeps the subclass: it decides whether the function takes a context.
+        # `_replace` preserves the subclass, which determines whether the function takes a context.
         governed: Any = function._replace(decorated_fn=_wrap_with_gate(function.decorated_fn, gate))
     else:
         governed = _wrap_raw_compute_function(function, gate)
@@ -402,7 +426,7 @@ def install_gate(op: dg.OpDefinition, gate: ComputeGate) -> None:
 
 
 def remove_gate(op: dg.OpDefinition) -> None:
-    """Give an op the function back that it had before `install_gate`, if it has a gate."""
+    """Restore the function that an op had before `install_gate`. Do nothing if the op has no gate."""
     if get_op_gate(op) is None:
         return
     function: Any = op.compute_fn
@@ -413,7 +437,10 @@ def remove_gate(op: dg.OpDefinition) -> None:
 
 
 def patch_function(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
-    """Put the decorated function around one of Dagster's, once per process. It gets Dagster's function first."""
+    """Return a decorator that replaces Dagster's function `owner.name` with a wrapper, at most once per process.
+
+    The decorated function is the wrapper, and receives the original function as its first argument.
+    """
 
     def apply_patch(wrapper: Callable[..., Any]) -> None:
         original: Any = getattr(owner, name)
@@ -431,10 +458,11 @@ def patch_function(owner: Any, name: str) -> Callable[[Callable[..., Any]], None
 
 
 def install_step_hooks(stores: StorageHooks) -> None:
-    """Let the gate of a step look at what the step loads, stores and reports, and at how it fails.
+    """Patch Dagster so that each governed step's gate sees what the step loads, stores, and reports, and how it fails.
 
-    The managers are known only when a run resolves its resources, and each can be of any class. Dagster loads every
-    input in one place, and stores every output in one place. Steps without a gate are not looked at.
+    IO managers can be of any class, and are known only once a run resolves its resources. The patches therefore target
+    the single function through which Dagster loads every input, and the one through which it stores every output. Steps
+    without a gate are unaffected.
     """
 
     @patch_function(plan_inputs, LOAD_INPUT)
@@ -496,14 +524,14 @@ def install_step_hooks(stores: StorageHooks) -> None:
     def capture_failure(fail: Any, context: StepExecutionContext, exception: BaseException) -> None:
         gate = get_op_gate(context.op_def)
         if gate is not None:
-            # A retry policy wraps the error that it has repeated too often.
+            # When a retry policy runs out of retries, the original error is wrapped in `RetryRequested`.
             wrapped = isinstance(exception, dg.RetryRequested)
             gate.on_step_failure(context, (exception.__cause__ if wrapped else None) or exception)
         fail(context, exception)
 
 
 def install_mapping_hook() -> None:
-    """Let a step's gate check the partition mappings before Dagster applies them."""
+    """Patch Dagster so that a governed step's partition mappings are checked before Dagster applies them."""
 
     @patch_function(StepExecutionContext, FETCH_INPUT_VERSIONS)
     def map_inputs(map_inputs: Any, context: StepExecutionContext) -> None:
@@ -513,7 +541,7 @@ def install_mapping_hook() -> None:
 
 
 def install_asset_filter(select: Callable[[Sequence[Any]], Sequence[Any]]) -> None:
-    """Filter the assets of a code location when Dagster resolves its definitions."""
+    """Patch Dagster to filter a code location's assets through `select` when it resolves the definitions."""
     from dagster._core.definitions import definitions_class
 
     @patch_function(definitions_class, CREATE_REPOSITORY)
@@ -522,7 +550,10 @@ def install_asset_filter(select: Callable[[Sequence[Any]], Sequence[Any]]) -> No
 
 
 def install_dbt_hook() -> None:
-    """Let the gate of a step choose the command that runs dbt, once per process, if `dagster-dbt` is imported."""
+    """Patch `dagster-dbt` so that Comity can replace the dbt command that a governed step runs.
+
+    The patch is applied once per process, and only if `dagster-dbt` has been imported.
+    """
     if "dagster_dbt" not in sys.modules:
         return
     from dagster_dbt import DbtCliResource
@@ -546,7 +577,10 @@ def install_dbt_hook() -> None:
     original = inspect.getattr_static(resource, DBT_VERSION)
 
     def get_dbt_version(self: Any) -> Any:
-        """The gate runs the dbt of this environment. Starting it to ask for its version takes seconds."""
+        """Return the dbt version, using the installed package's metadata if the step is governed.
+
+        A governed step runs this environment's dbt, and starting dbt just to get its version takes seconds.
+        """
         if _rewrite_dbt_command(["dbt"]) != ["dbt"]:
             with contextlib.suppress(PackageNotFoundError):
                 return Version(installed_version("dbt-core"))
@@ -556,7 +590,7 @@ def install_dbt_hook() -> None:
 
 
 def _rewrite_dbt_command(command: Sequence[str]) -> Sequence[str]:
-    """The command that the current step runs instead of a command of dbt. Without a gate, it is the same command."""
+    """Return the command that the current step runs in place of a dbt command, which is unchanged if it has no gate."""
     context = get_current_step()
     gate = get_op_gate(context.op_def) if context is not None else None
     return command if context is None or gate is None else gate.rewrite_dbt_command(context, command)
@@ -564,7 +598,7 @@ def _rewrite_dbt_command(command: Sequence[str]) -> Sequence[str]:
 
 @dataclass(frozen=True, slots=True)
 class _GatedManager:
-    """A manager as Dagster sees it, if the step that reads has a gate."""
+    """A wrapper around an IO or input manager that routes a governed step's input loading through `StorageHooks`."""
 
     stores: StorageHooks
     gate: ComputeGate
@@ -575,13 +609,13 @@ class _GatedManager:
 
 
 def install_observation_gate(source: dg.SourceAsset, gate: ComputeGate) -> None:
-    """Put a gate before the function that observes a source asset."""
+    """Wrap a source asset's observation function so that `gate` authorizes each call."""
     if source.observe_fn is not None and not hasattr(source.observe_fn, _GATE_ATTRIBUTE):
         source.observe_fn = _wrap_with_gate(source.observe_fn, gate)
 
 
 def _get_observation_gate(op: dg.OpDefinition) -> ComputeGate | None:
-    """The gate of a source asset, if Dagster has made this op around the function that observes it."""
+    """Return a source asset's gate if Dagster generated `op` from the asset's observation function, or else `None`."""
     function = get_op_function(op)
     if getattr(function, "__module__", "") != dg.SourceAsset.__module__:
         return None
@@ -590,7 +624,10 @@ def _get_observation_gate(op: dg.OpDefinition) -> ComputeGate | None:
 
 
 def _wrap_raw_compute_function(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:
-    """For an op made without a decorator: Dagster iterates what the function returns."""
+    """Wrap the compute function of an op that was defined without a decorator, so that `gate` authorizes each call.
+
+    Dagster iterates over whatever such a function returns.
+    """
 
     @functools.wraps(function)
     def run_gated_compute(context: Any, inputs: Any) -> Any:
@@ -654,10 +691,10 @@ def _build_matching_wrapper(function: Callable[..., Any], gate: ComputeGate) -> 
 
 
 def _inspect_return_value(result: object, inspector: ResultInspector | None) -> object:
-    """Pass the return value of a function to the watch, and return what Dagster may see of it."""
+    """Pass a function's return value through `inspector`, and return the part that Dagster may see."""
     if inspector is None:
         return result
-    # Dagster's own results are named tuples. Only a plain tuple stands for several outputs.
+    # Dagster's own result types are named tuples. Only a plain tuple represents multiple outputs.
     if type(result) is tuple:
         return tuple(inspector.inspect_result(output) for output in cast("tuple[object, ...]", result))
     return inspector.inspect_result(result)

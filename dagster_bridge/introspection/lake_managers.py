@@ -1,6 +1,6 @@
-"""Reads the table and write mode from the IO managers of dagster-deltalake, dagster-iceberg and dagster-polars."""
+"""Reads the table and write mode from the IO managers of dagster-deltalake, dagster-iceberg, and dagster-polars."""
 
-# ruff: noqa: SLF001  # Dagster has no public way to look at what an IO manager keeps
+# ruff: noqa: SLF001  # Dagster has no public API for inspecting what an IO manager stores
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ _REBUILD_METADATA: Final = {
     _POLARS: '{"mode": "overwrite", "delta_write_options": {"schema_mode": "overwrite"}}',
     _ICEBERG: '{"write_mode": "overwrite"}',
 }
-"""By the class of an IO manager or of its client: how it replaces a table."""
+"""The metadata that makes an IO manager replace a table, keyed by the class name of the manager or its client."""
 
 
 def get_lake_manager_kind(manager: Any) -> str:
-    """The kind of an IO manager that keeps lake tables; empty for any other."""
+    """Return the class name that identifies a Delta or Iceberg IO manager, or `""` for any other IO manager."""
     writer = (
         getattr(manager._db_client, "_client", manager._db_client)
         if is_database_manager(manager)
@@ -44,7 +44,10 @@ def get_lake_manager_kind(manager: Any) -> str:
 
 
 def open_lake_snapshot(manager: Any, context: Any, partition: str) -> LakeSnapshot | None:
-    """The snapshot of a partition that an IO manager loads or writes to; None if it has no lake table."""
+    """Open the Delta or Iceberg snapshot of a partition that an IO manager reads or writes.
+
+    The result is `None` if the IO manager has no such table.
+    """
     if not (kind := get_lake_manager_kind(manager)):
         return None
     from comity.steps.lakes.delta import load_delta_snapshot
@@ -59,7 +62,7 @@ def open_lake_snapshot(manager: Any, context: Any, partition: str) -> LakeSnapsh
     partition_filter = _build_partition_filter(manager, load_context, partition)
     if kind == _POLARS:
         path = (get_partition_paths(manager, load_context) or {})[partition]
-        # A reader can ask for an earlier version, which may hold withheld values.
+        # A reader can request an earlier table version, which may contain withheld values.
         version = (context.definition_metadata or {}).get("version") if is_input else None
         version = manager.version if is_input and version is None else version
         return load_delta_snapshot(
@@ -73,7 +76,7 @@ def open_lake_snapshot(manager: Any, context: Any, partition: str) -> LakeSnapsh
 
 
 def get_output_partition_filter(manager: Any, context: Any, partition: str) -> PartitionSelector:
-    """The rows of a partition that an IO manager writes, also if it has no table yet."""
+    """Return the row filter for a partition that an IO manager writes, even if its table doesn't exist yet."""
     return _build_partition_filter(manager, build_readback_context(context, None, partition), partition)
 
 
@@ -100,7 +103,7 @@ def _get_key_or_time_window(keys: Any) -> Any:
 
 
 def get_lake_write_mode(manager: Any, context: Any) -> WriteMode:
-    """The way in which an IO manager for lake tables will write an output."""
+    """Determine how a Delta or Iceberg IO manager will write an output, such as whether it retains existing rows."""
     from comity.steps.lakes.writing import DROP_TABLE_ADVICE, WriteMode
 
     kind = get_lake_manager_kind(manager)
@@ -136,7 +139,7 @@ def get_lake_write_mode(manager: Any, context: Any) -> WriteMode:
         new_schema = (
             _unwrap_value(getattr(manager, "schema_mode", None) or options.get("schema_mode")) == "overwrite"
         )
-        # A predicate of the user replaces only some rows.
+        # An overwrite with a user-supplied predicate replaces only some of the rows.
         mode = "append" if options.get("predicate") and not columns else mode
     keeps_rows = mode not in (None, "overwrite")
     replaces_schema = new_schema and not keeps_rows and not columns
@@ -149,7 +152,7 @@ def get_lake_write_mode(manager: Any, context: Any) -> WriteMode:
 
 
 def _unwrap_value(value: Any) -> Any:
-    """A setting without the enum or the metadata value around it."""
+    """Return the raw value of a setting that may be wrapped in an enum or a Dagster metadata value."""
     return getattr(value, "value", value)
 
 

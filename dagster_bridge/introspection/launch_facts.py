@@ -1,7 +1,7 @@
-"""Reads a run's planned steps, their order and their partitions from Dagster, for their intents before the launch.
+"""Reads a run's planned steps, their order, and their partitions, so that intents can be sent before the launch.
 
-The facts are read from the run's plan and from the graph of its code location. Each step states the same facts when it
-begins (`step_facts`), so it finds the intent that was filed for it.
+The information comes from the run's execution plan and its code location's asset graph. Each step reports the same
+facts when it starts (see `step_facts`), so it finds the intent that was submitted for it.
 """
 
 from __future__ import annotations
@@ -38,9 +38,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class PlannedStep:
-    """One unit of work: the step or graph that makes some assets, with what it makes and reads.
+    """An op or graph in a run's plan that materializes assets, with its inputs and outputs.
 
-    `keys` are its assets by name. `inside` are the slots among its inputs that the run itself makes.
+    Attributes:
+        keys: the Dagster keys of the step's assets, by asset ID.
+        in_run_inputs: the input partitions that the same run materializes.
     """
 
     name: str
@@ -49,22 +51,32 @@ class PlannedStep:
     inputs: tuple[InputSpec, ...]
     in_run_inputs: frozenset[AssetPartitionKey] = frozenset()
     external_inputs: tuple[InputSpec, ...] = ()
-    """The inputs, with those that the run itself makes replaced by what these are made of."""
+    """The step's inputs, with each input that the same run materializes replaced by that input's own sources."""
     is_indivisible: bool = False
-    """Whether Dagster makes its assets only together: one function without `can_subset`, or one graph."""
+    """Whether Dagster can materialize the step's assets only all together, as for a graph or a function without
+    `can_subset`.
+    """
     depends_on_pooled_query: bool = False
-    """Whether it pools answers, or reads what the run pools. Only its step can know the owners of its inputs."""
+    """Whether the step runs a pooled query, or reads the result of one in the same run. If so, the owners of its inputs
+    are known only when the step runs.
+    """
 
     @property
     def output_partitions(self) -> frozenset[AssetPartitionKey]:
         return frozenset(AssetPartitionKey(output.asset, output.partition) for output in self.outputs)
 
     def to_launched_step(self, purpose: str) -> LaunchStepSpec:
-        """The unit as it is asked for. `purpose` is that of its assets, if they name one."""
+        """Convert this step to the `LaunchStepSpec` for which the launcher requests a permit.
+
+        `purpose` is the purpose that the step's assets declare, if any.
+        """
         return LaunchStepSpec(self.name, list(self.outputs), list(self.inputs), self.is_indivisible, purpose)
 
     def to_dry_run_step(self, purpose: str) -> LaunchStepSpec:
-        """The unit as a dry run can judge it before its inputs exist: with `outside` as its inputs."""
+        """Convert this step to a `LaunchStepSpec` that a dry run can evaluate before the step's inputs exist.
+
+        It uses `external_inputs` in place of the real inputs.
+        """
         return LaunchStepSpec(
             self.name, list(self.outputs), list(self.external_inputs), self.is_indivisible, purpose
         )
@@ -72,13 +84,13 @@ class PlannedStep:
 
 @dataclass(frozen=True, slots=True)
 class LaunchFacts:
-    """The units of a run. Each unit comes after the units that make its inputs."""
+    """The planned steps of a Dagster run, ordered so that each step follows the steps that produce its inputs."""
 
     graph: AssetGraph
     steps: tuple[PlannedStep, ...]
     partitions: tuple[str, ...]
     upstream_assets: frozenset[str]
-    """Every asset that the outputs of the run come from, however far up."""
+    """The IDs of all direct and indirect ancestors of the run's outputs."""
 
     @property
     def output_assets(self) -> frozenset[str]:
@@ -90,12 +102,15 @@ class LaunchFacts:
 
     @property
     def ready_steps(self) -> tuple[PlannedStep, ...]:
-        """The units whose inputs all exist, up to `LAUNCH_STEPS_MAX`. The other units ask when they begin."""
+        """The steps that need no input from this run, up to `LAUNCH_STEPS_MAX`.
+
+        The other steps send their intents when they start.
+        """
         return tuple(step for step in self._predictable_steps if not step.in_run_inputs)[:LAUNCH_STEPS_MAX]
 
     @property
     def dependent_steps(self) -> tuple[PlannedStep, ...]:
-        """The units that read assets which the run itself makes, up to `LAUNCH_LATER_STEPS_MAX`."""
+        """The steps that read assets that the same run materializes, up to `LAUNCH_LATER_STEPS_MAX`."""
         return tuple(step for step in self._predictable_steps if step.in_run_inputs)[:LAUNCH_LATER_STEPS_MAX]
 
 
@@ -107,11 +122,13 @@ def read_launch_facts(
     unchecked_assets: Collection[str],
     pooled: Collection[str] = (),
 ) -> LaunchFacts | None:
-    """The facts of a run that makes assets; None for any other. `GateFacts` explains the last three parameters.
+    """Return the planned steps and partitions of a run, or `None` if the run materializes no assets.
+
+    The last three parameters come from `GateFacts`.
 
     Raises:
-        ConfigError: a partition does not exist, a partner's asset has no name, or there are more partitions than one
-            intent can hold.
+        `ConfigError`: if a partition doesn't exist, a partner's asset has no valid ID, or there are more partitions
+            than one intent can contain.
     """
     by_step = _group_assets_by_step(run, graph, instance)
     if not by_step:
@@ -133,7 +150,7 @@ def read_launch_facts(
 def collect_run_asset_ids(
     run: dg.DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance
 ) -> tuple[frozenset[str], frozenset[str]]:
-    """As `collect_output_and_upstream_ids`, for a run."""
+    """Return the IDs of the assets that a run materializes, and the IDs of all their ancestors."""
     return collect_output_and_upstream_ids(
         graph, {key for keys in _group_assets_by_step(run, graph, instance).values() for key in keys}
     )
@@ -142,7 +159,7 @@ def collect_run_asset_ids(
 def _group_assets_by_step(
     run: dg.DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance
 ) -> dict[str, set[dg.AssetKey]]:
-    """The assets that a run makes, by unit of work."""
+    """Return the keys of the assets that a run materializes, grouped by top-level op or graph."""
     if run.execution_plan_snapshot_id is None:
         return {}
     plan = instance.get_execution_plan_snapshot(run.execution_plan_snapshot_id)
@@ -171,7 +188,8 @@ def _build_planned_step(
             step_label, graph, instance, ordered, find_input_keys(graph, keys), partitions
         )
     except Exception:
-        # Explain Dagster's error. Otherwise the check is left to the step, because this graph may list outdated keys.
+        # Check the mappings only to explain Dagster's error. Otherwise the step checks them, because this graph may
+        # list outdated keys.
         require_safe_mappings(graph, ordered, ())
         raise
     is_indivisible = any(len(graph.get(key).execution_set_asset_keys) > 1 for key in ordered)
@@ -187,19 +205,23 @@ def _build_planned_step(
 def find_partitions_definition(
     graph: AssetGraph, keys: Iterable[dg.AssetKey]
 ) -> dg.PartitionsDefinition[Any] | None:
-    """The partitions of a run's assets. All partitioned assets of a run have the same partitions."""
+    """Return the partitions definition that a run's partitioned assets share, or `None` if none is partitioned."""
     return next((defined for key in keys if (defined := graph.get(key).partitions_def) is not None), None)
 
 
 def _read_run_partitions(
     run: dg.DagsterRun, instance: dg.DagsterInstance, definition: dg.PartitionsDefinition[Any] | None
 ) -> tuple[str, ...]:
-    """The partitions in a run's tags, as its steps read them. Raises `ConfigError` for an unknown partition."""
+    """Return the partition keys that a run's tags select, interpreted as the run's steps will interpret them.
+
+    Raises:
+        `ConfigError`: if the partition doesn't exist.
+    """
     partition = run.tags.get(PARTITION_NAME_TAG)
     if partition is not None:
         with partition_loading_context(dynamic_partitions_store=instance):
             if definition is not None and not definition.has_partition_key(partition):
-                # A run for a partition that cannot exist would wait forever.
+                # A run for a partition that can't exist would wait forever.
                 raise ConfigError(f"Partition {partition} does not exist.")
         return (partition,)
     first, last = run.tags.get(ASSET_PARTITION_RANGE_START_TAG), run.tags.get(ASSET_PARTITION_RANGE_END_TAG)
@@ -210,7 +232,7 @@ def _read_run_partitions(
 
 
 def _sort_topologically(steps: list[PlannedStep]) -> tuple[PlannedStep, ...]:
-    """The units with `inside` and `outside` filled in, each after the units that make its inputs."""
+    """Sort steps so that each follows the producers of its inputs, and fill in their in-run and external inputs."""
     producers: dict[AssetPartitionKey, PlannedStep] = {
         slot: step for step in steps for slot in step.output_partitions
     }
@@ -220,7 +242,8 @@ def _sort_topologically(steps: list[PlannedStep]) -> tuple[PlannedStep, ...]:
         ready = [
             step for step in remaining if all(name in done for name in _find_upstream_steps(step, producers))
         ]
-        # Slots cannot form a cycle. If Dagster's partition mapping reports one, the units keep their present order.
+        # Partitions can't form a cycle. If Dagster's partition mapping reports one anyway, the steps keep their current
+        # order.
         for step in ready or remaining:
             done[step.name] = _trace_step_inputs(step, producers, done)
         remaining = [step for step in remaining if step.name not in done]

@@ -1,4 +1,4 @@
-"""Converts between Dagster's partitions definitions and the `Partitioning` that is sent along with a share."""
+"""Converts between Dagster partitions definitions and the `Partitioning` that is sent with a shared asset."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from comity.protocol.limits import PARTITIONING_BYTES_MAX
 def get_partition_dimensions(
     definition: dg.PartitionsDefinition[Any],
 ) -> dict[str, dg.PartitionsDefinition[Any]]:
-    """Return the dimensions by name, in the order of a partition key's parts. A single dimension has no name."""
+    """Return a partitions definition's dimensions by name, in the order of the parts of a partition key.
+
+    A definition with a single dimension uses the empty string as its name.
+    """
     if not isinstance(definition, dg.MultiPartitionsDefinition):
         return {"": definition}
     dimensions = sorted(definition.partitions_defs, key=lambda dimension: dimension.name)
@@ -27,7 +30,7 @@ def get_partition_dimensions(
 def to_partitioning(
     definition: dg.PartitionsDefinition[Any] | None, instance: dg.DagsterInstance
 ) -> Partitioning | None:
-    """Describe a definition for partners, or return None if it exceeds the limits of a `Partitioning`."""
+    """Convert a partitions definition to a `Partitioning` for partners, or return `None` if it exceeds the limits."""
     if definition is None:
         return None
     with partition_loading_context(dynamic_partitions_store=instance):
@@ -61,9 +64,10 @@ def _describe_dimension(name: str, definition: dg.PartitionsDefinition[Any]) -> 
 
 
 def build_partitions_definition(partitioning: Partitioning) -> dg.PartitionsDefinition[Any] | None:
-    """Rebuild a partner's definition. The description is untrusted, so Dagster may raise any exception.
+    """Rebuild a Dagster partitions definition from a partner's description of it.
 
-    Dynamic partitions become static ones, because their keys are stored in the partner's Dagster instance.
+    The description is untrusted, so Dagster may raise any exception. Dynamic partitions become static, because their
+    keys are stored in the partner's Dagster instance.
     """
     built = {dimension.name: _build_dimension(dimension) for dimension in partitioning.dimensions}
     return dg.MultiPartitionsDefinition(built) if len(built) > 1 else next(iter(built.values()), None)

@@ -34,7 +34,7 @@ _STRUCTURED_MAPPINGS: Final = (dg.TimeWindowPartitionMapping, dg.MultiPartitionM
 
 
 def has_unknown_partitioning(graph: AssetGraph, key: dg.AssetKey) -> bool:
-    """Return whether an asset's partitions are merely the keys that `partner_assets` found."""
+    """Check whether a partner's asset has no reported partitioning, only the keys that `partner_assets` found."""
     if not graph.has(key) or PARTITIONING not in graph.get(key).metadata:
         return False
     return isinstance(graph.get(key).partitions_def, dg.StaticPartitionsDefinition)
@@ -43,7 +43,7 @@ def has_unknown_partitioning(graph: AssetGraph, key: dg.AssetKey) -> bool:
 def require_safe_mappings(
     graph: AssetGraph, outputs: Iterable[dg.AssetKey], partitions: Collection[str]
 ) -> None:
-    """Raise `ConfigError` if it is unclear which partitions of a partner's asset these outputs have to read."""
+    """Raise `ConfigError` if it is unclear which partitions of a partner's asset the `outputs` must read."""
     for child in outputs:
         for parent in graph.get(child).parent_keys:
             if problem := _explain_unsafe_mapping(graph, child, parent, partitions):
@@ -127,12 +127,12 @@ def _explain_unknown_partitioning_risk(
 
 
 def _are_chronologically_sortable(keys: Sequence[str]) -> bool:
-    """Return whether the keys sort chronologically as text, as ISO dates do."""
+    """Check whether sorting the partition keys as strings puts them in chronological order, as it does for ISO dates."""
     return len(keys) == 1 or all(key[:4].isdecimal() and len(key) == len(keys[0]) for key in keys)
 
 
 def _have_same_windows(keys: Sequence[str], definition: dg.PartitionsDefinition[Any]) -> bool:
-    """Return whether a writer's keys are consistent with each time dimension of the reader's definition."""
+    """Check whether an upstream asset's partition keys are consistent with each time dimension of `definition`."""
     dimensions = list(get_partition_dimensions(definition).values())
     split_keys = [key.split(KEY_SEPARATOR, len(dimensions) - 1) for key in keys]
     if any(len(parts) != len(dimensions) for parts in split_keys):
@@ -153,17 +153,17 @@ def _matches_time_windows(keys: Collection[str], definition: dg.TimeWindowPartit
         _is_finest_window_for_format(window.start, window.end, definition.fmt) for window in windows.values()
     ):
         return True
-    # A key can have a suffix that tells apart the two hours at the end of daylight saving time.
+    # A key can have a suffix that distinguishes the repeated hour at the end of daylight saving time.
     if not all(key.startswith(window.start.strftime(definition.fmt)) for key, window in windows.items()):
         return False
-    # One key proves nothing for long windows: a daily asset may so far have only the first day of a month.
+    # A single key proves nothing for long windows, because a daily asset may so far have only the first day of a month.
     return len(keys) > 1 or all(
         window.end - window.start <= timedelta(hours=1) for window in windows.values()
     )
 
 
 def _is_finest_window_for_format(start: datetime, end: datetime, key_format: str) -> bool:
-    """Return whether no shorter window could have a key of its own in this format, as for a day in `%Y-%m-%d`."""
-    # A day that begins at an offset, such as 06:00, touches two dates.
+    """Check whether a time window is the shortest that `key_format` can identify, like a day in `%Y-%m-%d`."""
+    # A day that starts at an offset, such as 06:00, spans two dates.
     probe = start.replace(hour=0, minute=0) if end - start == timedelta(days=1) else start
     return probe.strftime(key_format) == (probe + (end - start) - timedelta(seconds=1)).strftime(key_format)

@@ -1,8 +1,7 @@
-"""Recognizes the ops of `pooled_asset`, for which the gate does not ask.
+"""Recognizes the ops that `pooled_asset` creates, which are exempt from the usual permit request before a step.
 
-The ops of pooled assets. They ask by themselves, because their inputs exist only after the question.
-
-An op is known by the identity of Comity's own function. No tag, metadata or wrapper exempts other code from the gate.
+These ops send their own intents, because their inputs exist only after the pooled query has been sent. An op is
+recognized by the identity of Comity's own function, so no tag, metadata, or wrapper can exempt other code.
 """
 
 from __future__ import annotations
@@ -20,20 +19,20 @@ _POOLED_FUNCTIONS: Final = WeakValueDictionary[int, Callable[[], Any]]()
 
 
 def register_pooled_function(function: Callable[[], Any]) -> Callable[[], Any]:
-    """Note the function of a pooled asset."""
+    """Register a function as the implementation of a pooled asset, and return it unchanged."""
     _POOLED_FUNCTIONS[id(function)] = function
     return function
 
 
 def is_pooled_op(op: object) -> bool:
-    """Whether an op has a gate, and the function of a pooled asset right behind it."""
+    """Check whether an op is governed, and its gate directly wraps the registered function of a pooled asset."""
     if not isinstance(op, dg.OpDefinition) or get_op_gate(op) is None:
         return False
     return id(getattr(get_op_function(op), "__wrapped__", None)) in _POOLED_FUNCTIONS
 
 
 def iter_pooled_asset_ids(definitions: dg.Definitions) -> Iterator[str]:
-    """The names of the pooled assets in governed definitions."""
+    """Yield the IDs of the pooled assets in governed definitions."""
     for assets in iter_executable_assets(definitions):
         if is_pooled_op(assets.node_def):
             yield from (get_asset_id(spec.key, spec.metadata) for spec in assets.specs)

@@ -1,7 +1,7 @@
-"""Finds the files, values and table columns of a project's IO managers, and puts database writes in a transaction.
+"""Inspects the files, values, and table columns that a project's own Dagster IO managers store.
 
-Dagster gives an IO manager one context for all partitions. Each partition has a record of its own, so the contexts here
-are for one partition.
+The module also wraps database writes in a transaction. Dagster gives an IO manager one context for all partitions, but
+Comity records each partition separately, so the contexts built here cover a single partition.
 """
 
 from __future__ import annotations
@@ -38,30 +38,32 @@ from comity.steps.tables.formats import UnwritableError, build_unwritable_error,
 from comity.steps.tables.open_file import AnyPath
 
 _QUERY_METHODS: Final = ("execute", "cursor", "query")
-"""In this order: DuckDB and SQLAlchemy, DB-API, BigQuery."""
+"""The methods that run a query on a connection: `execute` for DuckDB and SQLAlchemy, `cursor` for DB-API, and `query`
+for BigQuery.
+"""
 _COLUMN_CATALOGS: Final = (
     "information_schema.columns WHERE lower(table_schema) = lower('{schema}') AND lower(table_name) = lower('{table}')",
     "`{database}.{schema}`.INFORMATION_SCHEMA.COLUMNS WHERE lower(table_name) = lower('{table}')",
     "(SELECT name column_name, iif(\"notnull\", 'NO', 'YES') is_nullable FROM pragma_table_info('{table}'))",
 )
-"""The lists of the columns of a table: in most databases, in BigQuery, and in SQLite."""
+"""SQL `FROM` clauses that list a table's columns: for most databases, for BigQuery, and for SQLite."""
 _POSITIONAL_SUFFIXES: Final = (".csv", ".tsv")
-"""Files in which the cells of an added row belong to columns by their position."""
+"""File formats in which the cells of an appended row are matched to columns by position."""
 _ERROR_CHARS_MAX: Final = 300
-"""Most characters of a database's own error that a message repeats."""
+"""The maximum number of characters of a database error to include in a message."""
 _SERVER_SETTINGS: Final = ("account", "host", "port", "project")
-"""Settings that name the server of a database. No secret is among them."""
+"""The resource settings that identify a database server. None of them is a secret."""
 VERSIONS_MAX: Final = 100
-"""Newest versions that are searched for one of production. The others are those of previews."""
+"""The maximum number of recent materializations to search for a production version among preview versions."""
 
 
 def list_context_partitions(context: dg.InputContext | dg.OutputContext) -> tuple[str, ...]:
-    """The partitions that a context is for; one empty name if the asset has none."""
+    """Return the partition keys that a context covers, or `("",)` if the asset is unpartitioned."""
     return tuple(map(str, context.asset_partition_keys)) if context.has_asset_partitions else ("",)
 
 
 def narrow_context_to_partition(context: dg.InputContext, partition: str) -> dg.InputContext:
-    """The context for one partition, without metadata that select a part of the table."""
+    """Copy an input context for a single partition, without any metadata that selects only part of the table."""
     input_context: Any = copy.copy(context)
     input_context._definition_metadata = {}
     input_context._resources_cm = None
@@ -73,7 +75,10 @@ def narrow_context_to_partition(context: dg.InputContext, partition: str) -> dg.
 def clone_context_for_partition(
     context: dg.InputContext, partition: str, metadata: Mapping[str, Any]
 ) -> dg.InputContext:
-    """The context in which another partition is loaded outside of a run. Dagster would make two instances for it."""
+    """Copy an input context so that it loads a different partition outside of a run.
+
+    Dagster would create two instances if it built the context itself.
+    """
     clone: Any = copy.copy(context)
     clone._resources_cm = None
     clone._definition_metadata, clone._partition_key = metadata, partition
@@ -85,7 +90,7 @@ def clone_context_for_partition(
 
 
 def build_readback_context(context: dg.OutputContext, value: object, partition: str) -> dg.InputContext:
-    """The context in which an IO manager loads what it has just stored, as a value of the same type."""
+    """Build an input context in which an IO manager reloads the value that it just stored, as the same type."""
     output_context: Any = context
     partitions_def = output_context.asset_partitions_def if partition else None
     return dg.InputContext(
@@ -107,14 +112,14 @@ def build_readback_context(context: dg.OutputContext, value: object, partition: 
 
 
 def _get_public_class(value_type: type) -> type:
-    """The class by which an annotation names a value. Spark's frames are of a subclass."""
+    """Return the class to use in a type annotation, which for any Spark subclass is `pyspark.sql.DataFrame`."""
     return (
         importlib.import_module("pyspark.sql").DataFrame if is_spark_frame_class(value_type) else value_type
     )
 
 
 def with_spark_frame_type(context: dg.InputContext) -> dg.InputContext:
-    """The context of an input that asks for a data frame of Spark."""
+    """Copy an input context so that it requests a Spark DataFrame."""
     input_context: Any = copy.copy(context)
     input_context._dagster_type = dg.PythonObjectDagsterType(importlib.import_module("pyspark.sql").DataFrame)
     input_context._resources_cm = None
@@ -130,7 +135,7 @@ def _build_partition_subset(context: dg.InputContext | dg.OutputContext, partiti
 def get_partition_paths(
     manager: object, context: dg.InputContext | dg.OutputContext
 ) -> Mapping[str, AnyPath] | None:
-    """The file or folder of each partition, if an IO manager keeps values in files; otherwise None."""
+    """Return the file or directory of each partition, or `None` if the IO manager is not file-based."""
     if not isinstance(manager, UPathIOManager):
         return None
     untyped: Any = manager
@@ -140,7 +145,7 @@ def get_partition_paths(
 
 
 def may_retain_existing_files(manager: object, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
-    """Whether an IO manager keeps an output in files, and may keep a part of those that exist."""
+    """Check whether an output already has files whose contents its IO manager might partly retain on write."""
     if not isinstance(manager, UPathIOManager) or is_overwriting_manager(manager):
         return False
     paths = (
@@ -153,7 +158,10 @@ def may_retain_existing_files(manager: object, context: StepExecutionContext, ou
 
 
 def is_overwriting_manager(manager: object) -> bool:
-    """Whether an IO manager is known to keep exactly the value that it got last: Dagster's own for files."""
+    """Check whether an IO manager is known to store exactly the last value that it received.
+
+    This is known only for IO managers that use the write methods of Dagster's built-in filesystem IO manager.
+    """
     base: Any = PickledObjectFilesystemIOManager
     return all(
         getattr(type(manager), name, None) is getattr(base, name)
@@ -162,10 +170,11 @@ def is_overwriting_manager(manager: object) -> bool:
 
 
 def is_database_manager(manager: object) -> bool:
-    """Whether an IO manager is one of Dagster's for databases.
+    """Check whether an IO manager is one of Dagster's database IO managers.
 
-    They delete the old rows of a table and then insert the new ones, mostly by position. Another number of columns
-    would empty the table, and another order would shift its values.
+    These IO managers delete a table's old rows and then insert the new rows, usually matching columns by position. A
+    different number of columns would leave the table empty, and a different order would put values in the wrong
+    columns.
     """
     return isinstance(manager, DbIOManager)
 
@@ -173,11 +182,11 @@ def is_database_manager(manager: object) -> bool:
 def inspect_existing_table(
     manager: Any, context: StepExecutionContext, output: dg.Output[Any], withheld: Sequence[str]
 ) -> ExistingTable | None:
-    """The table that an IO manager is about to write to; None if there is no table that stays.
+    """Describe the table that an IO manager is about to write to, or return `None` if no table will be retained.
 
     Raises:
-        UnwritableError: nobody can tell whether there is a table, or which columns it has; or the rows of a partition
-            could not be found again.
+        `UnwritableError`: if the table's existence or columns can't be determined, or if the permit withholds a column
+            that the database needs to find a partition's rows.
     """
     output_context = build_output_context(context, output.output_name, output.metadata)
     if (paths := get_partition_paths(manager, output_context)) is not None:
@@ -215,15 +224,18 @@ def build_output_context(
 
 
 def _inspect_table_by_loading(manager: Any, output_context: Any, value: object) -> ExistingTable | None:
-    """The table that an IO manager loads; None if it only writes, finds no file, or loads a value without columns.
+    """Describe the existing table by loading it through its IO manager.
 
-    If loading fails and Dagster knows an earlier materialization, this raises `UnwritableError`.
+    Returns `None` if the IO manager is write-only, finds no file, or loads a value that has no columns.
+
+    Raises:
+        `UnwritableError`: if loading fails although Dagster has an earlier materialization.
     """
     partition = list_context_partitions(output_context)[0]
     try:
         table: Any = manager.load_input(build_readback_context(output_context, value, partition))
     except (NotImplementedError, FileNotFoundError):
-        # The receiver of an export may take each file away.
+        # The recipient of an export may remove each file after it is written.
         return None
     except Exception as exc:
         query = dg.AssetRecordsFilter(
@@ -243,17 +255,20 @@ def _inspect_table_by_loading(manager: Any, output_context: Any, value: object) 
 
 
 def _inspect_database_table(client: Any, output_context: Any, table: Any) -> ExistingTable | None:
-    """The table as its own database describes it. Only an empty answer of the catalogue says that there is none."""
+    """Read an existing table's columns from its database.
+
+    If the table can't be read, it is considered missing only when the database catalog lists no columns for it.
+    """
     name = f"{table.schema}.{table.table}"
     try:
         with client.connect(output_context, table) as connection:
             if not any(hasattr(connection, method) for method in _QUERY_METHODS):
-                # A format such as Delta or Iceberg: it replaces a version at once, and knows columns by their names.
+                # Formats such as Delta and Iceberg replace a version atomically and match columns by name.
                 return None
             columns, _ = _run_query(connection, f"{client.get_select_statement(table)} WHERE 1 = 0")
             return ExistingTable(name, tuple(columns))
-    except Exception as exc:  # noqa: BLE001  # each library has errors of its own
-        # The error itself would keep its connection open, and with it DuckDB's file locked.
+    except Exception as exc:  # noqa: BLE001  # each library has its own error types
+        # Retaining the exception object would keep its connection open, and with it the lock on DuckDB's file.
         error = _summarize_error(exc)
     nullability = _query_column_nullability(client, output_context, table)
     if nullability is not None and not nullability:
@@ -264,20 +279,23 @@ def _inspect_database_table(client: Any, output_context: Any, table: Any) -> Exi
 
 
 def _query_column_nullability(client: Any, output_context: Any, table: Any) -> dict[str, bool] | None:
-    """By column of a table: whether it takes missing values. Empty if there is no such table; None if nobody says."""
+    """Query the database catalog for whether each column of a table is nullable.
+
+    Returns an empty dict if the table doesn't exist, or `None` if no catalog can be queried.
+    """
     names = {part: str(getattr(table, part)).replace("'", "''") for part in ("database", "schema", "table")}
     for catalog in _COLUMN_CATALOGS:
-        # An error ends the transaction of some databases, so each question has a connection of its own.
+        # In some databases an error aborts the transaction, so each query uses its own connection.
         with contextlib.suppress(Exception), client.connect(output_context, table) as connection:
             client.ensure_schema_exists(output_context, table, connection)
-            query = f"SELECT column_name, is_nullable FROM {catalog.format(**names)}"  # noqa: S608  # escaped names
+            query = f"SELECT column_name, is_nullable FROM {catalog.format(**names)}"  # noqa: S608  # names are escaped
             _, rows = _run_query(connection, query)
             return {str(column): str(optional).upper() == "YES" for column, optional in rows}
     return None
 
 
 def _run_query(connection: Any, query: str) -> tuple[list[str], list[tuple[Any, ...]]]:
-    """The names of the columns and the rows of an answer, whichever library the connection is of."""
+    """Run a query on any supported kind of database connection, and return the column names and rows."""
     if hasattr(connection, "exec_driver_sql"):
         rows = connection.exec_driver_sql(query)
         return list(rows.keys()), list(rows)
@@ -296,16 +314,16 @@ def _summarize_error(error: Exception) -> str:
 def open_duckdb_connection(
     manager: Any, context: StepExecutionContext, output: dg.Output[Any]
 ) -> contextlib.ExitStack:
-    """Keep the database of Dagster's IO manager for DuckDB open, until the returned stack is closed.
+    """Open the database of Dagster's DuckDB IO manager, and leave it open until the returned stack is closed.
 
-    A governed write connects three times: for the columns of the table, to write, and to read back. DuckDB starts its
-    engine for the first connection only, if that stays open.
+    A governed write connects three times: to read the table's columns, to write, and to read the result back. While the
+    first connection stays open, DuckDB doesn't have to restart its engine for the others.
     """
     stack = contextlib.ExitStack()
     client = manager._db_client if is_database_manager(manager) else None
     if client is not None and type(getattr(client, "_client", client)).__name__ == "DuckDbClient":
         output_context = build_output_context(context, output.output_name, output.metadata)
-        # The next connection reports the error.
+        # If connecting fails, the next connection attempt reports the error.
         with contextlib.suppress(Exception):
             stack.enter_context(
                 client.connect(output_context, manager._get_table_slice(output_context, output_context))
@@ -314,15 +332,15 @@ def open_duckdb_connection(
 
 
 def enable_transactional_writes(manager: Any) -> None:
-    """Have an IO manager for databases delete old rows and insert the new ones in one transaction."""
+    """Make a database IO manager delete the old rows and insert the new rows in a single transaction."""
     if is_database_manager(manager) and not isinstance(manager._db_client, _TransactionalClient):
         manager._db_client = _TransactionalClient(manager._db_client)
 
 
 class _TransactionalClient:
-    """The client of a database, with a transaction around each write.
+    """A wrapper for an IO manager's database client that runs each write in a transaction.
 
-    Connections of DuckDB and Snowflake commit each statement by themselves. Others have a transaction already.
+    DuckDB and Snowflake connections commit every statement automatically. Other connections already use a transaction.
     """
 
     def __init__(self, client: Any) -> None:
@@ -341,7 +359,7 @@ class _TransactionalClient:
                     connection.commit()
             except BaseException:
                 if self._transaction_connection is connection:
-                    # A lost connection has undone everything already.
+                    # If the connection was lost, the transaction has already been rolled back.
                     with contextlib.suppress(Exception):
                         connection.rollback()
                     context.log.info(
@@ -359,33 +377,33 @@ class _TransactionalClient:
         if self._transaction_connection is not None:
             try:
                 _run_query(connection, "SELECT 1")
-            except Exception:  # noqa: BLE001  # each library has its own error for a transaction that has failed
-                # The client has passed over an error, because there is no table yet. Nothing was deleted.
+            except Exception:  # noqa: BLE001  # each library has its own error for a failed transaction
+                # The client ignored an error because the table doesn't exist yet. Nothing was deleted.
                 connection.rollback()
                 self._transaction_connection = None
 
 
 def _begin_transaction(connection: Any) -> bool:
-    """Begin a transaction, if the connection has none of its own."""
+    """Begin a transaction unless the connection manages its own, and return whether a transaction was begun."""
     if hasattr(connection, "exec_driver_sql") or not hasattr(connection, "rollback"):
         return False
     try:
         (connection if hasattr(connection, "execute") else connection.cursor()).execute("BEGIN")
-    except Exception:  # noqa: BLE001  # each library has its own error for a transaction that has begun
+    except Exception:  # noqa: BLE001  # each library has its own error for an open transaction
         return False
     return True
 
 
 def get_base_path(manager: object) -> str:
-    """The folder or bucket of an IO manager that keeps each value in a file; empty for other IO managers."""
+    """Return the base directory or bucket of a file-based IO manager, or an empty string for other IO managers."""
     untyped: Any = manager
     return str(untyped._base_path) if isinstance(manager, UPathIOManager) else ""
 
 
 def hash_output_location(context: StepExecutionContext, output_name: str, manager: object) -> str:
-    """A digest of the place in which an IO manager keeps an output; empty if the place is not known.
+    """Hash the location where an IO manager stores an output, or return an empty string if it is unknown.
 
-    It tells whether a preview would write where production's data are.
+    The hash is used to detect a preview that would write to the same location as production.
     """
     untyped: Any = manager
     location_parts: list[Any]
@@ -403,14 +421,17 @@ def hash_output_location(context: StepExecutionContext, output_name: str, manage
         ]
     else:
         return ""
-    # Paths can be relative to the folder in which the run works.
+    # Paths can be relative to the run's working directory.
     return sha256("\n".join(map(str, [Path.cwd(), *location_parts])).encode()).hex()
 
 
 def find_latest_metadata_value(
     context: StepExecutionContext, key: dg.AssetKey, name: str, without: str
 ) -> object:
-    """A value in the metadata of the newest materialization that has it, and has nothing under `without`; else None."""
+    """Return the metadata value `name` from the asset's latest materialization that has that key.
+
+    Materializations that have the metadata key `without` are skipped. Returns `None` if nothing matches.
+    """
     newest = context.instance.fetch_materializations(dg.AssetRecordsFilter(key), limit=VERSIONS_MAX)
     for record in newest.records:
         event = record.asset_materialization
@@ -420,7 +441,7 @@ def find_latest_metadata_value(
 
 
 def get_dagster_instance(context: dg.InputContext) -> dg.DagsterInstance | None:
-    """The Dagster instance that an input is loaded for; None if the caller outside of a run has named none."""
+    """Return the Dagster instance for an input, or `None` if a caller outside of a run didn't specify an instance."""
     step = get_current_step()
     if step is not None:
         return step.instance
@@ -430,16 +451,16 @@ def get_dagster_instance(context: dg.InputContext) -> dg.DagsterInstance | None:
 
 
 def is_default_manager(manager: object, instance: dg.DagsterInstance) -> bool:
-    """Whether an IO manager is the one that Dagster gives to definitions that name none."""
+    """Check whether an IO manager is the default that Dagster uses for definitions that don't specify their own."""
     default = PickledValueStore(instance).manager
     return type(manager) is type(default) and getattr(manager, "base_dir", None) == default.base_dir
 
 
 class PickledValueStore:
-    """Values that are no tables, in the files in which Dagster's own IO manager keeps them for one instance.
+    """Storage for non-tabular values, in the pickle files that Dagster's default IO manager uses for an instance.
 
-    Dagster uses that IO manager for assets that name none, so such an asset keeps its value under the governed IO
-    manager, too.
+    Dagster stores an asset in these files if the asset specifies no IO manager, so the asset's value remains available
+    after it switches to one of Comity's IO managers.
     """
 
     def __init__(self, instance: dg.DagsterInstance) -> None:
@@ -449,7 +470,7 @@ class PickledValueStore:
         self.manager.handle_output(context, value)
 
     def read(self, context: dg.InputContext) -> Mapping[str, object]:
-        """The values that exist, by partition."""
+        """Load the pickled values that exist for an input, keyed by partition."""
         paths = get_partition_paths(self.manager, context) or {}
         return {
             partition: self.manager.load_from_path(context, path)
@@ -458,7 +479,7 @@ class PickledValueStore:
         }
 
     def delete(self, context: dg.OutputContext) -> None:
-        """Delete the values that tables have replaced."""
+        """Delete an output's pickled values after tables have replaced them."""
         for path in (get_partition_paths(self.manager, context) or {}).values():
             if path.is_file():
                 path.unlink(missing_ok=True)
@@ -468,7 +489,7 @@ LoadFunction: TypeAlias = Callable[[dg.IOManager, dg.InputContext], object]
 
 
 class _LoadOnlyManager(dg.IOManager):
-    """An IO manager that only loads: by a function, which gets an IO manager of the project."""
+    """A read-only IO manager that loads inputs by calling a function with one of the project's IO managers."""
 
     def __init__(self, manager: dg.IOManager, load: LoadFunction) -> None:
         self._manager, self._load = manager, load
@@ -481,7 +502,7 @@ class _LoadOnlyManager(dg.IOManager):
 
 
 class AssetLoader(AssetValueLoader):
-    """Loads the assets of a graph outside of any run, through a function that gets their IO manager."""
+    """A loader that reads assets outside of a run by passing each asset's IO manager to a custom load function."""
 
     def __init__(self, graph: Any, instance: dg.DagsterInstance, load: LoadFunction) -> None:
         super().__init__({key: graph.get(key).assets_def for key in graph.get_all_asset_keys()}, instance)
@@ -496,14 +517,17 @@ class AssetLoader(AssetValueLoader):
 
     def __exit__(self, *exc: object) -> None:
         super().__exit__(*exc)  # type: ignore[no-untyped-call]
-        # Dagster leaves the databases of its contexts to the garbage collector, and only this thread may close them.
+        # Dagster leaves its contexts' databases to the garbage collector, and only this thread may close them.
         gc.collect()
 
 
 def iter_sibling_op_inputs(
     context: StepExecutionContext,
 ) -> Iterator[tuple[dg.AssetKey, Callable[[str], object]]]:
-    """The inputs of the graph around an op that only its other ops load, each with a loader of a partition."""
+    """Yield the inputs of an op's enclosing graph that are loaded only by the graph's other ops.
+
+    Each asset key is paired with a function that loads one partition of that asset.
+    """
     assets = context.assets_def
     if assets is None or context.node_handle.parent is None:
         return
@@ -534,7 +558,10 @@ def iter_sibling_op_inputs(
 def iter_publishable_assets(
     job: dg.JobDefinition, assets: dg.AssetsDefinition | None
 ) -> Iterator[dg.AssetKey]:
-    """The assets whose IO manager gives copies to partners. An op within a graph has not built that IO manager."""
+    """Yield the assets whose IO manager can copy versions to partners.
+
+    This inspects the resource definitions, because an op inside a graph hasn't instantiated that IO manager.
+    """
     if assets is None:
         return
     for key in assets.keys:

@@ -1,6 +1,7 @@
-"""Reads `comity/purpose` from assets and ops, and picks a step's purpose. The step and its launcher pick the same.
+"""Reads `comity/purpose` from assets and ops, and chooses the purpose of a step.
 
-The nearest purpose counts: that of the asset, then that of the run, then that of `govern`, then the node's.
+The step and its run launcher make the same choice. The most specific setting wins: the asset's purpose, then the run's,
+then the purpose passed to `govern`, then the node's default.
 """
 
 from __future__ import annotations
@@ -22,34 +23,34 @@ PURPOSE_KEY: Final = "comity/purpose"
 
 @dataclass(frozen=True, slots=True)
 class PurposeResolver:
-    """The purposes of a code location.
+    """The purposes declared in a Dagster code location.
 
     Attributes:
-        otherwise: the purpose of steps for which neither an asset nor the run names one.
-        of_assets: by name of an asset, the purpose of the function that makes it. They are not compared, because the
-            same op may be in several definitions.
+        default: The purpose to use if neither an asset nor the run specifies a purpose.
+        by_asset: The purpose of the function that materializes each asset, keyed by asset name. It is excluded from
+            equality checks, because the same op may belong to several `Definitions` objects.
     """
 
     default: str = ""
     by_asset: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
 
     def get_asset_purpose(self, assets: Iterable[str]) -> str:
-        """The purpose that the assets of a step name; empty if they name none."""
+        """Return the purpose that a step's assets declare, or an empty string if they declare none."""
         return next((self.by_asset[name] for name in assets if name in self.by_asset), "")
 
     def resolve(self, assets: Iterable[str], run: str = "") -> str:
-        """The purpose of a step that makes some assets, in a run with its own purpose."""
+        """Return a step's purpose: its assets' purpose if declared, otherwise the run's, otherwise the default."""
         return self.get_asset_purpose(assets) or run or self.default
 
 
 def collect_purposes(definitions: dg.Definitions, default: str) -> PurposeResolver:
-    """The purposes that the definitions name.
+    """Collect the purposes that the assets and ops in `definitions` declare.
 
-    One function works for one purpose. So an asset that names none has the purpose of the others that its function
-    makes, also in a run that leaves those out.
+    Each function has a single purpose. An asset that declares no purpose therefore inherits the purpose of the other
+    assets that its function materializes, even in a run that doesn't select those assets.
 
     Raises:
-        ConfigError: a function makes assets for different purposes, or a purpose is not a text.
+        `ConfigError`: if a function materializes assets with different purposes, or a purpose is not a string.
     """
     by_asset: dict[str, str] = {}
     for assets in iter_executable_assets(definitions):
@@ -71,7 +72,7 @@ def collect_purposes(definitions: dg.Definitions, default: str) -> PurposeResolv
 
 
 def _iter_declared_purposes(assets: dg.AssetsDefinition) -> Iterator[tuple[str, str]]:
-    """The purposes that a function and its assets name, each with the place where it stands."""
+    """Yield each purpose declared on a function or its assets, preceded by a description of where it is declared."""
     locations: list[tuple[str, Mapping[str, Any]]] = [("op's tags", assets.node_def.tags)]
     for key, spec in assets.specs_by_key.items():
         locations += [(f"metadata of {key.to_user_string()}", spec.metadata)]

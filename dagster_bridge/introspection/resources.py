@@ -1,4 +1,4 @@
-"""Opens the Dagster resource that a `comity.Table` names as its connection, in any step or outside of a run."""
+"""Opens the Dagster resource that a `comity.Table` uses as its connection, in any step or outside of a run."""
 
 from __future__ import annotations
 
@@ -19,10 +19,13 @@ from comity.steps.engines.table import Table
 
 
 def bind_connection_resource(table: Table, scope: StepExecutionContext | dg.Definitions) -> Table:
-    """A table whose connection opens the resource that it names, in a step or outside of any run."""
+    """Return a table whose connection opens the Dagster resource that `table` refers to.
+
+    `scope` is the running step's context, or the project's definitions outside of a run.
+    """
     source: Any = table.connection
     if isinstance(source, dg.ConfigurableResource):
-        # Its `EnvVar`s have no values yet.
+        # The resource's `EnvVar` fields haven't been resolved yet.
         return replace(table, connection=source.process_config_and_initialize_cm)
     return (
         replace(table, connection=partial(_open_resource, scope, source))
@@ -32,7 +35,10 @@ def bind_connection_resource(table: Table, scope: StepExecutionContext | dg.Defi
 
 
 def get_manager_table(manager: Any, context: dg.InputContext) -> Table | None:
-    """The table that one of Dagster's IO managers for databases loads, with its connection; None for other managers."""
+    """Return the table that a Dagster database IO manager loads, with its connection.
+
+    Returns `None` for other IO managers.
+    """
     if is_database_manager(manager):
         client, table = manager._db_client, manager._get_table_slice(context, context.upstream_output)  # noqa: SLF001
         with contextlib.suppress(ConfigError):
@@ -42,10 +48,12 @@ def get_manager_table(manager: Any, context: dg.InputContext) -> Table | None:
 
 @contextlib.contextmanager
 def _open_resource(scope: Any, path: str) -> Generator[object]:
-    """A resource by its key, or an attribute of it as in `warehouse.open`. The run's own instance comes first.
+    """Open a Dagster resource by its key, or get one of its attributes by a dotted path such as `warehouse.open`.
+
+    If the run has already instantiated the resource, that instance is used.
 
     Raises:
-        ConfigError: the project has no such resource.
+        `ConfigError`: if the project has no such resource.
     """
     key, *attributes = path.split(".")
     with contextlib.ExitStack() as stack:
@@ -80,7 +88,7 @@ def _build_resource(
     stack: contextlib.ExitStack,
     **options: Any,
 ) -> object:
-    """A resource and those that it needs, until the stack is closed."""
+    """Build a Dagster resource and its dependencies, which stay open until `stack` is closed."""
     if key not in definitions:
         raise ConfigError(
             f"The project has no resource named {key!r}. Available resources:"

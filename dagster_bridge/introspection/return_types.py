@@ -1,6 +1,6 @@
-"""Predicts from annotation and source whether an asset's function returns a table, a query or nothing.
+"""Predicts from annotations and source code whether an asset's function returns a table, a query, or nothing.
 
-This only makes a refusal earlier. Each value is looked at again when the function has given it.
+The prediction only lets Comity refuse a step earlier. Each value is checked again after the function returns it.
 """
 
 from __future__ import annotations
@@ -28,26 +28,34 @@ _LITERALS: Final[dict[type, type]] = {
     ast.DictComp: dict,
 }
 _NON_OUTPUT_RESULTS: Final = frozenset({"AssetCheckResult", "AssetObservation", "ExpectationResult"})
-"""Results that belong to no output of an asset."""
+"""The Dagster result types that don't correspond to an asset's output."""
 _PIPES_RESULT_METHODS: Final = frozenset({"get_materialize_result", "get_results"})
 _UNTYPED_RESULT: Final = re.compile(r"MaterializeResult(?!\[(?!(typing\.)?Any\]))")
 STATUS_VALUE_TYPES: Final = (NoneType, int, float)
-"""Classes of values by which a function only tells of a table that it has written, such as by its number of rows."""
+"""The types of value that only report on a table that the function wrote directly, such as a row count."""
 ReturnKind: TypeAlias = Literal["query", "itself", "unknown"]
-"""A function returns a query, or writes its table by itself. If nothing says which, it may also return a data frame."""
+"""How a function produces its database table: it returns a query (`query`) or writes the table directly (`itself`). If
+this can't be determined (`unknown`), the function may also return a DataFrame.
+"""
 SCOPE_NODE_TYPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 
 
 @dataclass(frozen=True, slots=True)
 class AssetProducer:
-    """The op that makes an asset, and its output. In a graph this can be another op than the one that runs now."""
+    """The op and op output that produce an asset.
+
+    In a graph-backed asset, this op may differ from the op that is currently running.
+    """
 
     key: dg.AssetKey
     op: dg.OpDefinition
     output: dg.OutputDefinition
 
     def infer_engine_write_kind(self, *, has_table: bool) -> ReturnKind | None:
-        """How the function makes its table in an engine; None if the asset is kept as a value."""
+        """Predict whether the asset's function returns a query or writes its database table directly.
+
+        Returns `None` if the asset is stored as an ordinary return value.
+        """
         if not has_table:
             return "query" if self.output.dagster_type.typing_type is Query else None
         value_type = self.infer_value_type()
@@ -65,7 +73,7 @@ class AssetProducer:
         )
 
     def infer_value_type(self) -> type:
-        """The class of the value: `NoneType` if there is no value, and `object` if nothing says it."""
+        """Predict the type of the asset's value: `NoneType` if there is no value, or `object` if the type is unknown."""
         if self.output.dagster_type.is_nothing:
             return NoneType
         value_type: Any = self.output.dagster_type.typing_type
@@ -78,7 +86,7 @@ class AssetProducer:
             return value_type
         function: Any = get_op_function(self.op)
         function = function.__wrapped__ if get_op_gate(self.op) is not None else function
-        # The code object is that of a decorator's wrapper, which may change the value.
+        # Inspect the code object, because it belongs to a decorator's wrapper (if any), which may change the value.
         value_types = _FunctionBody(
             self, _get_source(getattr(function, "__code__", None))
         ).infer_output_types()
@@ -90,19 +98,19 @@ class AssetProducer:
 
 
 def iter_step_producers(context: StepExecutionContext) -> Iterator[AssetProducer]:
-    """Yield the origin of each asset that a step, or the graph around it, makes in this run."""
+    """Yield the producing op of each asset that a step, or its enclosing graph, materializes in this run."""
     yield from iter_asset_producers(context.assets_def) if context.assets_def is not None else ()
 
 
 def iter_asset_producers(assets: Any) -> Iterator[AssetProducer]:
-    """Yield the origin of each asset of an `AssetsDefinition`."""
+    """Yield the producing op of each asset in an `AssetsDefinition`."""
     for name, key in assets.keys_by_output_name.items():
         output, _ = assets.node_def.resolve_output_to_origin(name, None)
         yield AssetProducer(key, assets.node_def.resolve_output_to_origin_op_def(name), output)
 
 
 def parse_function(function: Any) -> ast.FunctionDef | ast.AsyncFunctionDef | None:
-    """The parsed definition of a function; None if its source cannot be read."""
+    """Parse a function's source into its AST definition, or return `None` if the source can't be read."""
     try:
         (definition,) = ast.parse(textwrap.dedent(_get_source(function))).body
     except (ValueError, SyntaxError):
@@ -111,19 +119,19 @@ def parse_function(function: Any) -> ast.FunctionDef | ast.AsyncFunctionDef | No
 
 
 def _is_abstract_or_protocol(value_type: type) -> bool:
-    """Whether values of other classes fit this annotation."""
+    """Check whether an annotation is an abstract class or a protocol, so that the actual type may differ."""
     return inspect.isabstract(value_type) or bool(getattr(value_type, "_is_protocol", False))
 
 
 def _get_source(code: Any) -> str:
-    """The source of a function or a code object; empty if it is not at hand."""
+    """Return the source of a function or code object, or an empty string if it is unavailable."""
     with contextlib.suppress(OSError, TypeError):
         return inspect.getsource(code)
     return ""
 
 
 class _FunctionBody:
-    """The statements of a function, without those of the functions within it."""
+    """The AST nodes of a function's body, excluding nested functions, used to infer what the function returns."""
 
     def __init__(self, origin: AssetProducer, text: str) -> None:
         self._producer = origin
@@ -135,7 +143,7 @@ class _FunctionBody:
             first = first.body[0] if isinstance(first, ast.If) else first
             if isinstance(first, (ast.FunctionDef, ast.AsyncFunctionDef)):
                 self._nodes += first.body
-                # A function within this one may assign to its names, too.
+                # A nested function may also assign to this function's variables.
                 self._assigned_elsewhere = {part.arg for part in ast.walk(first) if isinstance(part, ast.arg)}
                 shared = (part for part in ast.walk(first) if isinstance(part, (ast.Nonlocal, ast.Global)))
                 self._assigned_elsewhere.update(name for part in shared for name in part.names)
@@ -143,7 +151,7 @@ class _FunctionBody:
             self._nodes += () if isinstance(node, SCOPE_NODE_TYPES) else ast.iter_child_nodes(node)
 
     def infer_output_types(self) -> set[type]:
-        """The classes of the values that the output may get. `object` stands for any class."""
+        """Infer the types that the function may return or yield for the output. `object` means any type."""
         if not self._nodes:
             return {object}
         exits = (node for node in self._nodes if isinstance(node, (ast.Return, ast.Yield, ast.YieldFrom)))
@@ -171,12 +179,15 @@ class _FunctionBody:
                 for value in values
                 for value_type in self._infer_expression_types(value, visited | {node.id})
             } or {object}
-        # A list may hold the results that a generator yields.
+        # With `yield from`, a list may contain the results instead of being the result.
         is_yielded = any(isinstance(part, ast.YieldFrom) for part in self._nodes)
         return {object if is_yielded else _LITERALS.get(type(node), object)}
 
     def _find_assigned_values(self, name: str) -> list[ast.expr]:
-        """The values of a local name; none if it also gets values in other ways than by a plain assignment."""
+        """Return the expressions assigned to a local variable.
+
+        Returns an empty list if the variable is also bound by anything other than a plain assignment.
+        """
         stores = [
             node
             for node in self._nodes

@@ -1,8 +1,8 @@
-"""Whether the IO managers of assets can undo a version that was found wrong. The node is told before it decides.
+"""Determines whether each asset's IO manager can roll back an invalidated version.
 
-This is read from the definitions, once, so a step and the launcher of its run state the same. Resources that a run
-configures differently are not seen. If nothing is known about an asset, its versions can neither be taken back nor be
-made where nobody reads them.
+The node receives this information before it decides. It is read once from the definitions, so that a step and its run
+launcher report the same thing. Per-run resource configuration is ignored. If nothing is known about an asset's store,
+its versions can't be rolled back or written in isolation from readers.
 """
 
 from __future__ import annotations
@@ -17,24 +17,27 @@ from comity.dagster_bridge.introspection.internals import iter_executable_assets
 from comity.steps.storage.interfaces import Reversibility
 
 ReversibilityByAsset: TypeAlias = Mapping[str, Reversibility]
-"""Assets that a store of versions keeps, by key with /: whether the store can put back the version before."""
+"""The rollback capability of each asset in a versioned store, keyed by slash-separated asset key."""
 NO_VERSIONED_STORES: Final[ReversibilityByAsset] = MappingProxyType({})
 
 
 @runtime_checkable
 class VersionedIOManager(Protocol):
-    """An IO manager over a store of versions. It can also keep results where readers do not see them."""
+    """An IO manager that stores versions of assets, and can write results in isolation from readers."""
 
     @property
     def reversibility(self) -> Reversibility:
-        """Whether this IO manager can put back the version before one that was found wrong."""
+        """Whether this IO manager can restore the previous version after a version is invalidated."""
         ...
 
 
 def collect_reversibility(
     definitions: dg.Definitions, excluded: Collection[str] = ()
 ) -> ReversibilityByAsset:
-    """The assets that are kept in stores of versions, but for those whose data are kept `elsewhere`."""
+    """Return the rollback capability of each asset that has a versioned IO manager.
+
+    Assets in `excluded` are skipped, because their data is stored elsewhere.
+    """
     stores: dict[str, Reversibility] = {}
     shared_resources: Mapping[str, Any] = definitions.resources or {}
     for assets in iter_executable_assets(definitions):
@@ -43,7 +46,7 @@ def collect_reversibility(
         for name, key in assets.keys_by_output_name.items():
             output, path = outputs.get(name), "/".join(key.path)
             if output is None or output.dagster_type.is_nothing:
-                # Its function writes the data itself, to an unknown place.
+                # The asset's function writes the data directly, to an unknown location.
                 continue
             manager_key = assets.get_io_manager_key_for_asset_key(key)
             manager = asset_resources.get(manager_key, shared_resources.get(manager_key))

@@ -44,7 +44,7 @@ def tag_ops_with_preview(definitions: dg.Definitions, preview: str) -> None:
 def tag_run_with_preview(
     instance: dg.DagsterInstance, run: dg.DagsterRun, default: str | None = None
 ) -> None:
-    """Tag a run with the preview that it or its parent was created in, or else with `default`."""
+    """Tag a run with the preview that the run or its parent was created in, falling back to `default`."""
     if PREVIEW_TAG in run.tags:
         return
     name = next(_find_stored_previews(instance, run), default)
@@ -109,7 +109,10 @@ def install_preview_hooks() -> None:
 
 
 def _execute_in_preview(events: Iterator[Any], name: str) -> Generator[Any]:
-    """Set the variable for any `comity.step` or `comity exec` that the step calls. The worker may be reused later."""
+    """Set `COMITY_PREVIEW` while a step runs, for any `comity.step` or `comity exec` that the step calls.
+
+    The variable is removed afterward, because the worker may be reused.
+    """
     os.environ[PREVIEW_VARIABLE] = name
     try:
         yield from events

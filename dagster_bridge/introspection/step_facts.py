@@ -1,7 +1,7 @@
-"""Reads a running step's intent from Dagster: its assets, the run's configuration, and the runs that it re-executes.
+"""Reads the facts for a running step's intent from Dagster: its assets, run config, and re-executed runs.
 
-A graph-backed asset is one unit of work, however many ops it has. All of its ops state the same facts under the name of
-the outermost graph node, so Comity's node sees one intent.
+A graph-backed asset is one unit of work, however many ops it has. All of its ops report the same facts under the name
+of the outermost graph node, so Comity's node sees a single intent.
 """
 
 from __future__ import annotations
@@ -36,21 +36,26 @@ CONTINUES_TAG: Final = "comity/continues"
 """Tag on a run that replaces a partially refused run. The ID of the original run."""
 
 RESUMED_MAX: Final = 100
-"""Most earlier executions that are looked at: as many as an intent has attempts."""
+"""The maximum number of earlier executions to consider, which equals the maximum number of attempts per intent."""
 _ROOT_TAG: Final = "dagster/root_run_id"
-"""Dagster's own, on every re-execution."""
+"""The tag that Dagster sets on every re-execution."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepFacts:
-    """Facts of one unit of work in one run. Assets are named by id; the organization's own ids omit the member."""
+    """What Dagster knows about one unit of work (an op or a graph-backed asset) in one run.
+
+    Assets are identified by ID. The IDs of your organization's assets omit the member prefix.
+    """
 
     request: StepRequest
-    """The part of the intent that Dagster knows. The tag with its ticket proves nothing; the signed ticket does."""
+    """The part of the intent that Dagster provides. Its ticket comes from a run tag, which proves nothing: only the
+    ticket's signature does.
+    """
     ancestors: frozenset[str]
-    """Every asset that the outputs come from, however far up."""
+    """Every direct or indirect upstream asset of the outputs."""
     run_assets: tuple[str, ...]
-    """What the whole run is to make."""
+    """The assets that the whole run is going to materialize."""
 
     @property
     def output_assets(self) -> frozenset[str]:
@@ -64,10 +69,10 @@ class StepFacts:
 def collect_step_facts(
     context: StepExecutionContext, stores: ReversibilityByAsset, uncheckable: Collection[str]
 ) -> StepFacts:
-    """Read the facts of a step's unit of work.
+    """Collect the facts for a running step's intent from its Dagster context.
 
     Raises:
-        ConfigError: more partitions than one intent can hold, or a partner's asset without a name.
+        `ConfigError`: if there are more partitions than one intent allows, or a partner's asset has no name.
     """
     # Dagster skips `Gate.check_mappings` for the inner ops of a graph.
     check_step_mappings(context)
@@ -102,7 +107,7 @@ def collect_step_facts(
         resumes=list(resumes),
         configuration=hash_run_config(context.dagster_run),
         goes_on=list(_find_runs_that_started_graph(context, resumes)),
-        # dbt can leave models out.
+        # dbt can skip individual models.
         together=not any(DBT_ID in graph.get(key).metadata for key in keys),
     )
     return StepFacts(
@@ -113,7 +118,7 @@ def collect_step_facts(
 
 
 def check_step_mappings(context: StepExecutionContext) -> None:
-    """Apply `require_safe_mappings` to a running step."""
+    """Reject a running step whose partition mappings could select the wrong partitions of a partner's asset."""
     graph, keys = context.job_def.asset_layer.asset_graph, _list_output_keys(context)
     if any(is_partitioned_partner_asset(graph, parent) for parent in find_input_keys(graph, keys)):
         partitions = dg.OpExecutionContext(context).partition_keys if context.has_partitions else ()
@@ -121,7 +126,7 @@ def check_step_mappings(context: StepExecutionContext) -> None:
 
 
 def get_step_outputs_and_ancestors(context: StepExecutionContext) -> tuple[frozenset[str], frozenset[str]]:
-    """As `collect_output_and_upstream_ids`, for a step."""
+    """Return the IDs of the assets that a step materializes, and the IDs of all their upstream assets."""
     keys = _list_output_keys(context)
     return collect_output_and_upstream_ids(
         context.job_def.asset_layer.asset_graph, keys, _collect_input_keys(context, keys)
@@ -129,15 +134,18 @@ def get_step_outputs_and_ancestors(context: StepExecutionContext) -> tuple[froze
 
 
 def _find_runs_that_started_graph(context: StepExecutionContext, resumes: Iterable[str]) -> tuple[str, ...]:
-    """The runs in which the graph of a step was begun; empty if the step begins the graph anew."""
+    """Return the IDs of the runs in which earlier ops of this step's graph-backed asset may have started.
+
+    The result is empty if this step starts the graph from the beginning.
+    """
     if context.node_handle.parent is None:
         return ()
     run, unit = context.dagster_run, context.node_handle.root.name
     upstream_steps = {key for step_input in context.step.step_inputs for key in step_input.dependency_keys}
     upstream_in_graph = {key for key in upstream_steps if key.partition(".")[0] == unit}
     if run.step_keys_to_execute is not None and not upstream_in_graph.issubset(run.step_keys_to_execute):
-        # This run re-executes from the failed step, so the earlier steps ran in an earlier run. Only earlier runs
-        # with the same configuration count.
+        # This run re-executes from the failed step, so the preceding steps ran in an earlier run. Only earlier runs
+        # with the same configuration are included.
         earlier = filter(None, map(context.instance.get_run_by_id, resumes))
         same = (other.run_id for other in earlier if hash_run_config(other) == hash_run_config(run))
         return (run.run_id, *same)
@@ -145,9 +153,10 @@ def _find_runs_that_started_graph(context: StepExecutionContext, resumes: Iterab
 
 
 def get_replaced_run_id(run: dg.DagsterRun) -> str:
-    """The run that a run replaces; empty if it replaces none.
+    """Return the ID of the partially refused run that `run` replaces, or an empty string if it replaces none.
 
-    The tag alone does not prove it. Dagster copies the tags of a run to its re-executions, which are separate runs.
+    The `comity/continues` tag alone is not proof, because Dagster copies a run's tags to its re-executions, which are
+    separate runs.
     """
     first = run.tags.get(CONTINUES_TAG, "")
     if not first:
@@ -158,19 +167,20 @@ def get_replaced_run_id(run: dg.DagsterRun) -> str:
 
 
 def hash_run_config(run: dg.DagsterRun) -> str:
-    """The digest (hex) of a run's configuration as Dagster keeps it, whatever its key order; empty for none.
+    """Return the hex digest of a run's stored configuration, or an empty string if the run has no configuration.
 
-    It covers the configuration of the whole run. Replacing runs and re-executions get the same configuration.
+    The digest covers the whole run's configuration and doesn't depend on key order. Replacement runs and re-executions
+    get the same configuration.
     """
-    # The annotation of `serialize_value` lacks this type.
+    # The type annotation of `serialize_value` doesn't include this type.
     config: Any = run.run_config
     return sha256(dg.serialize_value(config).encode()).hex() if config else ""
 
 
 def list_reexecuted_runs(instance: dg.DagsterInstance, run: dg.DagsterRun) -> tuple[str, ...]:
-    """The earlier runs that a re-execution repeats, whoever asked for it: the runs of its group that have ended.
+    """Return the IDs of the finished runs in a re-execution's run group, regardless of who launched them.
 
-    Runs that may still be working are left out, because the work that they have begun belongs to them.
+    Runs that may still be in progress are excluded, because any work that they have started still belongs to them.
     """
     root, parent = run.root_run_id, run.parent_run_id
     if root is None or parent is None:
@@ -181,7 +191,7 @@ def list_reexecuted_runs(instance: dg.DagsterInstance, run: dg.DagsterRun) -> tu
 
 
 def list_output_partitions(context: StepExecutionContext, key: dg.AssetKey) -> tuple[str, ...]:
-    """The partitions of an asset that this step makes; one empty name where it has none."""
+    """Return the partition keys of an asset that this step materializes, or `("",)` if it is unpartitioned."""
     node = context.job_def.asset_layer.get(key)
     if node.partitions_def is None or not context.has_partitions:
         return ("",)
@@ -189,12 +199,18 @@ def list_output_partitions(context: StepExecutionContext, key: dg.AssetKey) -> t
 
 
 def get_check_partition(evaluation: dg.AssetCheckEvaluation) -> str:
-    """The partition that an evaluation names; empty if it names none. Earlier releases of Dagster lack the field."""
+    """Return the partition key of an asset check evaluation, or an empty string if it has none.
+
+    Older Dagster releases don't have the `partition` field.
+    """
     return str(getattr(evaluation, "partition", None) or "")
 
 
 def iter_op_input_keys(context: StepExecutionContext, *, loaded: bool = False) -> Iterator[dg.AssetKey]:
-    """The assets of others that this very op names as inputs; with `loaded`, those that Dagster loads."""
+    """Yield the asset keys that the current op declares as inputs, excluding assets from its own definition.
+
+    If `loaded` is true, yield only the inputs whose values Dagster loads.
+    """
     outputs = context.assets_def.keys if context.assets_def is not None else frozenset[dg.AssetKey]()
     for step_input in context.step.step_inputs:
         key = get_input_asset_key(context, step_input.name)
@@ -205,26 +221,26 @@ def iter_op_input_keys(context: StepExecutionContext, *, loaded: bool = False) -
 
 
 def get_input_asset_key(context: StepExecutionContext, input_name: str) -> dg.AssetKey | None:
-    """The asset that an input of this very op is; None for a value that is no asset."""
-    # An op outside of any asset may name one itself: dg.In(asset_key=...).
+    """Return the asset key of one of the current op's inputs, or `None` if the input is not an asset."""
+    # An op that belongs to no asset can specify an asset key directly, with dg.In(asset_key=...).
     explicit_key = context.op_def.input_def_named(input_name).hardcoded_asset_key
     layer = context.job_def.asset_layer
     return explicit_key or layer.get_asset_key_for_node_input(context.node_handle, input_name)
 
 
 def get_step_asset_id(context: StepExecutionContext, key: dg.AssetKey) -> str:
-    """The id of an asset of this step's job."""
+    """Return the Comity asset ID for an asset key in this step's job."""
     return get_asset_id_from_graph(context.job_def.asset_layer.asset_graph, key)
 
 
 def get_asset_metadata(context: StepExecutionContext, key: dg.AssetKey) -> Mapping[str, Any]:
-    """The metadata of an asset's definition; empty if this step's job does not know the asset."""
+    """Return an asset's definition metadata, or an empty mapping if the asset is not in this step's job."""
     layer = context.job_def.asset_layer
     return layer.get(key).metadata if layer.has(key) else {}
 
 
 def _list_output_keys(context: StepExecutionContext) -> tuple[dg.AssetKey, ...]:
-    """The asset keys that the unit materializes in this run, in the order of their names."""
+    """Return the sorted asset keys that the current op or its graph materializes in this run."""
     assets_def = context.assets_def
     if assets_def is None or not assets_def.is_materializable:
         return ()
@@ -232,11 +248,11 @@ def _list_output_keys(context: StepExecutionContext) -> tuple[dg.AssetKey, ...]:
 
 
 def _collect_input_keys(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> set[dg.AssetKey]:
-    """The asset keys that the unit reads: its inputs, and what its assets depend on."""
+    """Return the asset keys that the current op or its graph reads: its inputs and its assets' dependencies."""
     outputs = frozenset(keys)
     assets_def = context.assets_def
     input_keys = set(assets_def.keys_by_input_name.values()) if assets_def is not None else set[dg.AssetKey]()
-    # A subset of a multi-asset names the inputs of the whole, and is given those that have values.
+    # A subset of a multi-asset declares the inputs of the whole multi-asset, and receives those that have values.
     input_keys |= set(iter_op_input_keys(context, loaded=True))
     if assets_def is not None and not assets_def.is_materializable:
         input_keys |= set(assets_def.keys)

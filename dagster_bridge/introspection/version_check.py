@@ -1,7 +1,8 @@
-"""Checks that the installed Dagster is a supported version, and has the internal names that the bridge uses.
+"""Checks that the installed Dagster version is supported and has the internal APIs that Comity uses.
 
-Only modules of this package use them. A name that a module imports is checked by `importing`, and any other name by
-`check_dagster_compatibility`. Neither imports a module that the bridge does not use anyway.
+Only the modules in this package use those APIs. `explain_import_errors` checks the names that a module imports, and
+`check_dagster_compatibility` checks all other names. Neither function imports a module that the bridge wouldn't use
+anyway.
 """
 
 from __future__ import annotations
@@ -18,30 +19,30 @@ from typing import Final
 from comity.protocol.errors import ConfigError
 
 DAGSTER_VERSIONS: Final = ((1, 12), (1, 14))
-"""The first supported version, and the first version that is not supported: as in the extra `dagster`."""
+"""The first supported version and the first unsupported version. They match the range in the `dagster` extra."""
 
 LOAD_INPUT: Final = "_load_input_with_input_manager"
-"""The one function through which Dagster has any IO manager or input manager load an input of a step."""
+"""The only function through which Dagster calls an IO manager or input manager to load a step's input."""
 TYPE_CHECK_OUTPUT: Final = "_type_check_and_store_output"
-"""The one function that gets each output of a step with all its metadata, before the event log does."""
+"""The only function that receives each step output with all of its metadata before the event log does."""
 STORE_OUTPUT: Final = "_store_output"
-"""The one function through which Dagster stores an output of a step."""
+"""The only function through which Dagster stores a step's output."""
 LOG_MATERIALIZATION: Final = "_log_materialization_or_observation_events_for_asset"
-"""The function that then says so in the event log, also of outputs that have no value."""
+"""The function that reports a stored output in the event log, including an output that has no value."""
 CAPTURE_STEP_EXCEPTION: Final = "capture_step_exception"
-"""How a step's context is told why the step has failed for good, after its last retry."""
+"""The method through which a step's context receives the step's final error, after the last retry."""
 FETCH_INPUT_VERSIONS: Final = "fetch_external_input_asset_version_info"
 """The method in which Dagster first applies a step's partition mappings, before it loads any input."""
 CREATE_REPOSITORY: Final = "_create_repository_using_definitions_args"
 """The function that receives all assets of a code location, after any `Definitions.merge`."""
 LOG_EVENT: Final = "log_event"
-"""How a function reports an event through its context, whichever context that is."""
+"""The method through which an op's function reports an event, on any kind of context."""
 DBT_VERSION: Final = "_cli_version"
-"""How a resource of `dagster-dbt` keeps the version of dbt, for which it starts dbt."""
+"""The attribute in which a `dagster-dbt` resource caches the dbt version. The resource starts dbt to get this value."""
 METADATA_ACCUMULATOR: Final = "_metadata_accumulator"
-"""The attribute of a step's context with the metadata that its function adds to outputs and assets."""
+"""The attribute of a step's context that collects the metadata that the step's function adds to outputs and assets."""
 EXECUTE_IN_CHILD: Final = "_execute_command_in_child_process"
-"""The function in which Dagster's default executor runs a step, in the step's own process."""
+"""The function in which Dagster's default executor runs a step in the step's own process."""
 CREATE_EXECUTOR: Final = "create_executor"
 """The function that a run worker calls once, after it loads the definitions and before it starts any step."""
 EXECUTE_STEP: Final = "core_dagster_event_sequence_for_step"
@@ -109,7 +110,7 @@ _REQUIRED_NAMES: Final[Mapping[str, Mapping[str, int]]] = {
         "_ensure_resource_instances_in_cache": 2,
         "_resource_instance_cache": _INSTANCE_ATTRIBUTE,
     },
-    # Runs, launchers and the queue
+    # Runs, launchers, and the queue
     "dagster:DagsterEvent": {"job_enqueue": 1},
     "dagster:DagsterInstance": {
         "add_run_tags": 3,
@@ -146,22 +147,23 @@ _REQUIRED_NAMES: Final[Mapping[str, Mapping[str, int]]] = {
     "dagster._core.storage.dagster_run:DagsterRun": {"remote_job_origin": _EXISTS_ONLY},
     "dagster._serdes:ConfigurableClassData": {"rehydrate": 2},
 }
-"""By module or class: its names. A number is that of the arguments with which the bridge calls or replaces a function.
-A `_KEPT` name is an attribute that an object gets when it is made."""
+"""The Dagster names that the bridge relies on, keyed by module or class. A number is the argument count with which the
+bridge calls or replaces that function. `_INSTANCE_ATTRIBUTE` marks an attribute that is set in `__init__`.
+"""
 _REQUIRED_DBT_NAMES: Final[Mapping[str, Mapping[str, int]]] = {
     "dagster_dbt:DbtCliResource": {DBT_VERSION: _EXISTS_ONLY},
     "dagster_dbt.core.dbt_cli_invocation:DbtCliInvocation": {"run": _EXISTS_ONLY},
 }
-"""Names of `dagster-dbt`. They are checked if the project has imported it."""
+"""The `dagster-dbt` names that the bridge relies on. They are checked only if the project has imported that package."""
 
 
 @contextlib.contextmanager
 def explain_import_errors() -> Generator[None]:
-    """Say what to install if a module of the bridge cannot be imported because of Dagster.
+    """Turn a failed import from Dagster inside this context into an error that says what to install.
 
     Raises:
-        ModuleNotFoundError: Dagster is not installed.
-        ConfigError: the version is not supported, or lacks a name that the module imports.
+        ModuleNotFoundError: if Dagster is not installed.
+        `ConfigError`: if the Dagster version is unsupported or lacks an imported name.
     """
     if importlib.util.find_spec("dagster") is None:
         raise ModuleNotFoundError(
@@ -182,7 +184,7 @@ def explain_import_errors() -> Generator[None]:
 
 
 def check_dagster_compatibility() -> None:
-    """Raise `ConfigError` if this Dagster is not supported, or has changed names that the bridge needs."""
+    """Raise `ConfigError` if the installed Dagster is unsupported or lacks internal APIs that Comity needs."""
     _require_supported_version()
     checked = {**_REQUIRED_NAMES, **(_REQUIRED_DBT_NAMES if "dagster_dbt" in sys.modules else {})}
     missing = [

@@ -1,4 +1,4 @@
-"""IO managers for `resources=`, which keep tables in files or in DuckDB, and `pooled_asset`.
+"""Comity's Dagster IO managers, which store tables in files or in DuckDB, and `pooled_asset`.
 
-Begin with `governed_io_manager`.
+Start with `dagster_bridge/io_managers/governed_io_manager.py`.
 """

@@ -1,4 +1,4 @@
-"""`GovernedDuckDBIOManager` and its options. It keeps to the permit on write, and verifies lineage on read."""
+"""Defines `GovernedDuckDBIOManager`, which enforces the permit on write and verifies lineage on read."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""`GovernedFilesIOManager` and its options, such as `publish`. It keeps to the permit, and verifies lineage on read.
+"""Defines `GovernedFilesIOManager`, which enforces the permit on write and verifies lineage on read.
 
-It puts each file in place atomically, and writes the records that prove the file's lineage next to it.
+The IO manager writes each file atomically, and stores the records that prove the file's lineage next to it.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class GovernedFilesIOManager(GovernedIOManager):
     _written_kind: ClassVar[type] = WrittenFile
 
     def copy_approved(self, client: NodeClient, within_s: float) -> tuple[list[str], list[str]]:
-        """Copy the versions that people have approved one by one, as `comity.Files.copy_approved` does."""
+        """Copy the versions that people have individually approved to partners. See `comity.Files.copy_approved`."""
         return self._build_store().copy_approved(client, within_s)
 
     def _build_store(self) -> Files:

@@ -1,8 +1,9 @@
-"""Writes and loads for both of Comity's IO managers: several or missing partitions, `columns`, values besides tables.
+"""The write and load logic shared by Comity's file and DuckDB IO managers.
 
-On write, the IO manager removes what the permit withholds. The store then puts the version in place at once, with the
-records that prove its lineage. On read, the IO manager hashes the content, has the node verify it, and only then parses
-it. It parses exactly the content that was hashed.
+It handles multiple or missing partitions, column selection, and non-tabular values. On write, the IO manager removes
+what the permit withholds, and the store then commits the version atomically, along with the records that prove its
+lineage. On read, the IO manager hashes the content, has the node verify it, and only then parses it. It parses exactly
+the content that was hashed.
 """
 
 from __future__ import annotations
@@ -95,9 +96,9 @@ KEY_PROVIDER: Final = "comity/key_of"
 
 @dataclass(frozen=True, slots=True)
 class AssetReader:
-    """The reader of an asset: a step of a run or, without a gate, something outside of any run.
+    """The context in which an asset is read: a step in a run or, if `gate` is `None`, code outside of any run.
 
-    `stated` are the inputs that the node was told about when the step asked for its permit.
+    `declared_inputs` contains the inputs that the step listed when it requested its permit.
     """
 
     gate: Gate | None
@@ -106,11 +107,11 @@ class AssetReader:
     declared_inputs: frozenset[str] = frozenset()
 
     def should_verify(self, asset: InputAsset[Any]) -> bool:
-        """Whether the bytes are verified before use.
+        """Check whether an asset's content must be verified against its record before use.
 
-        A partner's bytes are always verified. For the stated inputs of a step, the node has said whether to verify.
+        A partner's asset is always verified. For a step's declared inputs, the node's decision says whether to verify.
         Other inputs that a function loads, and reads outside of a run, are verified unless the node's list of governed
-        assets rules the asset out.
+        assets shows that the asset is ungoverned.
         """
         if is_in_test_mode():
             return False
@@ -125,13 +126,16 @@ class AssetReader:
     def read_verified_version(
         self, asset: InputAsset[C], partition: str, key_of: KeyLookup | None = None
     ) -> StoredVersion[C]:
-        """The version of one partition that the node admits. Raises as `verified` and `opened`."""
+        """Return a partition's stored version after the node has verified it, decrypting the version if it is sealed.
+
+        Raises an error if verification or decryption fails.
+        """
         if self.step is not None:
             return self.step.read_input(asset, partition)
         return decrypt_version(read_verified_version(self.get_client, asset, partition), key_of)
 
     def get_client(self) -> NodeClient:
-        """Raises: ConfigError: no node is named."""
+        """Return a client for the reader's node, or raise `ConfigError` if no node is configured."""
         if self.step is not None:
             return self.step.client
         if self.gate is not None:
@@ -140,7 +144,7 @@ class AssetReader:
 
 
 class GovernedIOManager(dg.ConfigurableIOManager):
-    """Keeps tables in a store of versions. A subclass says which store."""
+    """The base class for IO managers that store tables in a versioned store. Each subclass provides the store."""
 
     home: str = Field(
         default="",
@@ -162,11 +166,11 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     )
 
     _written_kind: ClassVar[type]
-    """The type that a function returns if it has written its table itself."""
+    """The type that a function returns if it has written its table directly."""
 
     @property
     def reversibility(self) -> Reversibility:
-        """Whether this IO manager can put back the version before one that was found wrong (see `VersionedIOManager`)."""
+        """Whether this IO manager can restore the previous version after a version is invalidated."""
         return "versioned" if self.versions else "swap"
 
     @overload
@@ -174,7 +178,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     @overload
     def holds(self, value: object) -> bool: ...
     def holds(self, *given: Any, **named: Any) -> bool:
-        """Whether the values of a class, or one value, may be tables or tables by partition."""
+        """Check whether a value, or any value of a given type, may be a table or a dict of tables by partition."""
         holds: Callable[..., bool] = (
             self._may_be_tabular_value if len(given) + len(named) == 1 else self._may_be_tabular_type
         )
@@ -193,12 +197,16 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         return is_table or (requested_type.by_partition and bool(permitted.partition))
 
     def may_hold(self, kind: type, permitted: PermittedOutput) -> bool:
-        """The gate's call of `holds`. A subclass from before 0.3.0 can judge only values."""
+        """Check whether this IO manager's store may accept values of a type. The gate calls this instead of `holds`.
+
+        A subclass written before Comity 0.3.0 may override `holds` to accept only values, in which case the override is
+        skipped.
+        """
         takes_value = "value" in signature(self.holds).parameters
         return self._may_be_tabular_type(kind, permitted) if takes_value else self.holds(kind, permitted)
 
     def are_tables(self, value: object, partitions: Sequence[str]) -> bool:
-        """Whether a value is kept in the store: a table, or tables by partition (see `VerifyingIOManager`)."""
+        """Check whether a value belongs in this IO manager's store, because it is a table or a dict of tables."""
         from comity.steps.tables.arrow import is_table_source
 
         tables = _as_mapping(value)
@@ -207,15 +215,18 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         return len(partitions) > 1 or is_table_source(value) or isinstance(value, self._written_kind)
 
     def has_location_for(self, name: str) -> bool:
-        """Whether it reads a partner's asset from an exchange. Otherwise the gate fetches it from its writer."""
+        """Check whether this IO manager reads a partner's asset from an exchange.
+
+        If it doesn't, the gate fetches the asset from the partner's node.
+        """
         return self._build_store().has_location_for(name)
 
     def described(self, value: object) -> object:
-        """The tables of a returned value, also those that the function has written itself."""
+        """Return the tables in a function's return value, including tables that the function wrote directly."""
         return self._build_store().resolve_written_tables(value)
 
     def beside(self, instance: dg.DagsterInstance) -> dg.IOManager:
-        """The IO manager that keeps other values than tables (see `VerifyingIOManager`)."""
+        """Return the IO manager that stores non-tabular values on behalf of this IO manager."""
         manager: dg.IOManager = PickledValueStore(instance).manager
         return manager
 
@@ -226,10 +237,11 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     @overload
     def before_work(self, key: dg.AssetKey, outputs: Sequence[PermittedOutput], way: str) -> None: ...
     def before_work(self, *given: Any, **named: Any) -> None:
-        """Check that the permitted outputs of an asset can be written, in a step or on a way of working.
+        """Check that an asset's permitted outputs can be written, given either the step or its execution mode.
 
         Raises:
-            WriteRefused: the store has no place for an output, or this version cannot meet an obligation of its permit.
+            WriteRefused: if the store has no location for an output, or this version can't meet an obligation in the
+                permit.
         """
         has_way = "way" in named or any(isinstance(argument, str) for argument in given)
         check: Callable[..., None] = self._check_writable_in_mode if has_way else self._check_writable_in_step
@@ -238,7 +250,10 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     def prepare_step(
         self, course: StepLifecycle, key: dg.AssetKey, outputs: Sequence[PermittedOutput]
     ) -> None:
-        """The gate's call of `before_work`. A subclass from before 0.3.0 gets the arguments that it knows."""
+        """Check that an asset's permitted outputs can be written before the step runs, by calling `before_work`.
+
+        A subclass written before Comity 0.3.0 receives the older arguments that its override expects.
+        """
         if "way" in signature(self.before_work).parameters:
             self.before_work(key, outputs, get_output_folder(course.response))
             self._check_writable_in_step(course, key, outputs)
@@ -260,10 +275,10 @@ class GovernedIOManager(dg.ConfigurableIOManager):
 
     @raise_as_dagster_failures()
     def handle_output(self, context: dg.OutputContext, obj: object) -> None:
-        """Write an output within its permit.
+        """Apply the permit to an output and write the result.
 
         Raises:
-            GovernanceFailure: the permit does not allow it, or it cannot be brought within the permit.
+            GovernanceFailure: if the permit doesn't allow the output, or the output can't be made to comply with it.
         """
         if not context.has_asset_key:
             graph_step = _get_governed_step(context.step_context)
@@ -287,7 +302,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
                 raise WriteRefused(
                     text, [CodedReason("store_not_sealing", message=text)], permitted_step.response
                 )
-            # The gate holds the value to its permit, and records it.
+            # The gate applies the permit to this value and records it.
             pickled.write(context, obj)
             return
         try:
@@ -308,7 +323,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             with closing(output), mark_errors_after_append(permitted_step):
                 written = output.write()
             if not permitted_step.response.apart or permitted_step.unbound.previews == "allow":
-                # Otherwise, the pickled value is production's.
+                # Otherwise, the pickled value belongs to production.
                 pickled.delete(context)
         except UnwritableError as exc:
             response = permitted_step.response if permitted_step is not None else None
@@ -324,17 +339,17 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             permitted_step, context, name, written
         )
         if len(written) > 1:
-            # The records of all would be in the event of each.
+            # Set the record IDs per partition, because each partition's event would otherwise list all records.
             records = {version.slot.partition: build_record_id_metadata([version]) for version in written}
             add_partition_metadata(context.step_context, context.asset_key, records)
         context.add_output_metadata(metadata)  # pyright: ignore[reportUnknownMemberType]
 
     @raise_as_dagster_failures()
     def load_input(self, context: dg.InputContext) -> object:
-        """Verify an input, then parse it.
+        """Verify an input against its record, and then parse it.
 
         Raises:
-            GovernanceFailure: the step may not go on, or the input is not admitted. It is not parsed.
+            GovernanceFailure: if the step may not continue, or the input fails verification. The input is not parsed.
         """
         if not context.has_asset_key:
             value = self._build_intermediate_manager().load_input(context)
@@ -349,12 +364,12 @@ class GovernedIOManager(dg.ConfigurableIOManager):
                 raise build_input_missing_error(f"Cannot read {display_name}: {exc}", display_name) from exc
 
     def kept(self, context: dg.InputContext) -> MeasuredVersion:
-        """The version of one partition that is in its place, whether or not a record vouches for it.
+        """Return the digest, size, and columns of a partition's current version, whether or not it matches a record.
 
-        If it has a `seal`, its digest is only the word of the file.
+        If the result has a `seal`, its digest is only what the encrypted file claims.
 
         Raises:
-            FileError: there is none, or it cannot be read.
+            `FileError`: if the version doesn't exist or can't be read.
         """
         from comity.steps.tables.arrow import get_column_names
 
@@ -375,17 +390,17 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         )
 
     def _build_store(self) -> Store:
-        """The store that the options describe."""
+        """Build the table store that this IO manager's configuration describes."""
         raise NotImplementedError
 
     def _get_base_folder(self) -> Path:
-        """The organization's own folder that the store is in."""
+        """Return the organization's own directory that contains the store."""
         raise NotImplementedError
 
     def _on_version_verified(
         self, reader: AssetReader, asset: InputAsset[Any], partition: str, version: StoredVersion[Any]
     ) -> None:
-        """Called with each version that the node has admitted."""
+        """Handle a version that the node has just verified. This hook does nothing by default."""
 
     def _load_asset(self, context: dg.InputContext) -> object:
         step_context = _get_step_context(context)
@@ -394,7 +409,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         reader = self._build_reader(step_context, asset.name)
         partitions = list(list_context_partitions(context))
         if not partitions:
-            # A first partition that reads the one before it has no input. Dagster's own IO managers return None, too.
+            # A first partition that depends on its predecessor has no input. Dagster's own IO managers also return
+            # None.
             return None
         pickled: Mapping[str, object] = {}
         if not reader.should_verify(asset):
@@ -410,7 +426,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     def _find_versions(
         self, context: dg.InputContext, reader: AssetReader, asset: InputAsset[Any], partitions: Sequence[str]
     ) -> Iterator[tuple[str, StoredVersion[Any]]]:
-        """The version of each partition, verified if the asset is governed."""
+        """Yield the stored version of each partition, verified if the asset is governed."""
         options = context.definition_metadata or {}
         asset = asset.with_expected_reads(partitions) if isinstance(asset, StoredAsset) else asset
         for partition in partitions:
@@ -443,9 +459,10 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         return AssetReader(gate=None, step=None, home=self._resolve_node_location())
 
     def _require_governed_step(self, context: StepExecutionContext, name: str) -> GovernedStep | None:
-        """The gate's step, as `Gate.get_governed_step`. Without a gate, an asset that may be governed raises `WriteRefused`.
+        """Return the current op's governed step, or `None` if the asset may be used ungoverned, as in tests.
 
-        Returns None if the asset may be used ungoverned, as in a project's tests.
+        Raises:
+            WriteRefused: if the definitions were not passed to `govern` and the asset may be governed.
         """
         gate = get_op_gate(context.op_def)
         if isinstance(gate, Gate):
@@ -465,7 +482,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         return find_configured_node(self.home)
 
     def _build_intermediate_manager(self) -> dg.IOManager:
-        # It holds whole values, as no permit has restricted them yet.
+        # The directory is private because it contains whole values that no permit has restricted yet.
         folder = self._get_base_folder() / INTERMEDIATE_FOLDER
         create_private_folder(folder)
         return create_pickle_io_manager(folder)
@@ -485,7 +502,7 @@ def _find_preview(context: StepExecutionContext | None) -> str:
 
 
 def _find_ungoverned_version(asset: InputAsset[Any], partition: str, preview: str) -> StoredVersion[Any]:
-    """Return the preview's own version of an ungoverned table if there is one, and production's otherwise."""
+    """Return the preview's own version of an ungoverned table if it exists, and otherwise production's version."""
     if preview and isinstance(asset, StoredAsset):
         with suppress(FileMissingError):
             return asset.with_isolated_storage(preview).read_current(partition)
@@ -493,7 +510,7 @@ def _find_ungoverned_version(asset: InputAsset[Any], partition: str, preview: st
 
 
 def _resolve_input_asset(store: Store, context: dg.InputContext) -> InputAsset[Any]:
-    """The asset that an input names, by the metadata of its definition."""
+    """Return the store's handle for the asset that an input refers to, based on the asset's definition metadata."""
     upstream, key = context.upstream_output, context.asset_key
     metadata: Mapping[str, Any] = upstream.definition_metadata if upstream is not None else {}
     return store.get_input_asset(get_asset_id(key, metadata), key.path, partners=is_partner_asset(metadata))
@@ -506,12 +523,13 @@ def _as_mapping(value: object) -> Mapping[object, object]:
 def _split_by_partition(
     context: dg.OutputContext, name: str, obj: object, partitions: Sequence[str]
 ) -> Mapping[str, object]:
-    """Map each partition to the value to write.
+    """Map each partition key to the value to write for it.
 
-    For several partitions, a function returns such a mapping itself, or one table that `partition_expr` splits.
+    For multiple partitions, a function returns either such a mapping, or a single table that is split by
+    `partition_expr`.
 
     Raises:
-        UnwritableError: the table cannot be split.
+        `UnwritableError`: if the table can't be split.
     """
     from comity.steps.tables.arrow import is_table_source
     from comity.steps.tables.column_checks import split_into_partitions
@@ -538,7 +556,10 @@ def _split_by_partition(
 
 
 def _get_step_context(context: dg.InputContext) -> StepExecutionContext | None:
-    """The step that reads. If a step's function loads an asset itself, this is the current step."""
+    """Return the context of the step that is loading an input, or `None` outside of a run.
+
+    If a step's function loads an asset directly, this is the currently running step.
+    """
     try:
         return context.step_context
     except DagsterInvariantViolationError:

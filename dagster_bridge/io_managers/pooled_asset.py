@@ -1,4 +1,4 @@
-"""`pooled_asset`: the pooled answer to a question, as an asset in the store of one of Comity's IO managers."""
+"""Defines `pooled_asset`, which stores a pooled query's result as an asset using one of Comity's IO managers."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ _SUPPORTED_ASSET_OPTIONS: Final = (
 )  # fmt: skip
 
 
-def pooled_asset(  # every option has a default; nobody gives them by position
+def pooled_asset(  # every option is keyword-only and has a default
     name: str,
     sql: str,
     *,
@@ -110,10 +110,10 @@ def pooled_asset(  # every option has a default; nobody gives them by position
             except ConfigError as exc:
                 cause = CodedReason("config_wrong", message=str(exc))
                 raise StepRefused(f"Cannot run the pooled query for {name}: {exc}", [cause]) from exc
-        # Without a value, Dagster does not call the IO manager.
+        # Because the result has no value, Dagster doesn't call the IO manager.
         return dg.MaterializeResult[Any]()
 
-    # Dagster 1.12 takes no dot in the key of a dependency.
+    # Dagster 1.12 doesn't allow dots in a dependency's key.
     site_keys = (dg.AssetKey([re.sub(r"\W", "_", site), "answers"]) for site in members)
     metadata: Mapping[str, Any] = options.get("metadata") or {}
     options["deps"] = [*site_keys, *(options.get("deps") or ())]
@@ -128,7 +128,7 @@ def pooled_asset(  # every option has a default; nobody gives them by position
 
 
 def _materialize_pooled_result(request: PoolOptions, coalition: str, wait_max_s: float | None) -> None:
-    """Ask as the gate's options say, and store the result as the asset of the current step."""
+    """Run a pooled query with the options passed to `govern`, and store the result as the current step's asset."""
     context = get_current_step()
     if context is None or is_in_test_mode():
         raise ConfigError(
@@ -161,7 +161,7 @@ def _materialize_pooled_result(request: PoolOptions, coalition: str, wait_max_s:
         credential=options.credential,
         wait_max_s=options.wait_max_s if wait_max_s is None else wait_max_s,
         table=(AssetPartition(tuple(key.path), ""), manager._build_store()),  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-        # An earlier attempt may have begun its work with other answers.
+        # An earlier attempt may have started its work with different site responses.
         run=f"{context.run_id}-{attempt}" if attempt else context.run_id,
     )
     outcome = _query_sites(context, gate, request, coalition)
@@ -179,7 +179,11 @@ def _materialize_pooled_result(request: PoolOptions, coalition: str, wait_max_s:
 
 
 def _require_production_gate(context: StepExecutionContext) -> Gate:
-    """The gate of a step. Raises: ConfigError: it has none, or the step does not run as production's automation."""
+    """Return the step's gate, after checking that the step runs in production under an automation credential.
+
+    Raises:
+        `ConfigError`: if the step has no gate, or doesn't run as production automation.
+    """
     gate = get_op_gate(context.op_def)
     if not isinstance(gate, Gate):
         raise ConfigError("These definitions are not governed. Pass them to govern(defs).")

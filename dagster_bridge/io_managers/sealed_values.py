@@ -1,4 +1,4 @@
-"""Encrypts and decrypts the values between the ops of a graph with sealed data, under a key of their step."""
+"""Encrypts and decrypts the values passed between the ops of a graph that has sealed data, using the step's key."""
 
 from __future__ import annotations
 
@@ -18,13 +18,17 @@ from comity.steps.storage.disk.sealed_files import create_sealing_writer, parse_
 
 @dataclass(frozen=True, slots=True)
 class SealedValue:
-    """A pickled value as a sealed file."""
+    """A pickled value that has been encrypted in the sealed file format."""
 
     data: bytes = field(repr=False)
 
 
 def encrypt_intermediate_value(step: StepLifecycle, value: object) -> object:
-    """The value to store: sealed if the step has sealed data. Raises: StepError: the node gives no key."""
+    """Encrypt a value that is passed between ops if the step has sealed data, and otherwise return it unchanged.
+
+    Raises:
+        `StepError`: if the node doesn't provide a key.
+    """
     if not step.has_sealed_data:
         return value
     plain, sealed = pickle.dumps(value), io.BytesIO()
@@ -39,7 +43,11 @@ def encrypt_intermediate_value(step: StepLifecycle, value: object) -> object:
 
 
 def decrypt_intermediate_value(step: StepLifecycle | None, value: SealedValue) -> object:
-    """The value that an earlier op has stored. Raises: StepError: another step has sealed it, or it was changed."""
+    """Decrypt and unpickle a value that an earlier op in the same graph stored.
+
+    Raises:
+        `StepError`: if the value was sealed by a different step or has been modified.
+    """
     with translate_store_errors(ReadRefused, "Cannot read the output of an upstream op", None):
         file = parse_sealed_file(Path("the op output"), value.data)
         heading, key = step.get_intermediate_key() if step is not None and step.has_permit else (None, b"")
@@ -49,5 +57,5 @@ def decrypt_intermediate_value(step: StepLifecycle | None, value: SealedValue) -
                 " asset again."
             )
             raise ReadRefused(text, [CodedReason("input_sealed", message=text)])
-        # Only a process under this permit can have written these bytes.
+        # Unpickling is safe, because only a process under this permit can have written these bytes.
         return pickle.loads(file.decrypt(key).data)  # noqa: S301

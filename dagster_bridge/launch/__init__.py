@@ -1,4 +1,4 @@
-"""Before a run: the launcher, the queue, and narrowed runs.
+"""The launch gate, which decides on a Dagster run before it starts, and holds or splits the run if necessary.
 
-Begin with `launcher`.
+Start with `dagster_bridge/launch/launcher.py`.
 """

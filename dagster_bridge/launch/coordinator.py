@@ -1,10 +1,11 @@
-"""`GovernedRunCoordinator`: releases, cancels and times out held runs, and requeues or fails interrupted launches.
+"""Defines `GovernedRunCoordinator`, which manages held runs and recovers from interrupted launches.
 
-A held run stays in the queue, and uses no slot.
+The coordinator releases, cancels, and times out held runs, and requeues or fails runs whose launch was interrupted. A
+held run stays in the queue and doesn't use a concurrency slot.
 
-Dagster's daemon reads the queue's configuration in each of its rounds. At that moment, held runs are looked at, and
-runs are found whose launch was interrupted. The process of each run reads the configuration too, but looks at no runs.
-Several daemons may do all of this at any time.
+Dagster's daemon reads the queue's configuration on every iteration, and the coordinator uses that call to poll held
+runs and find interrupted launches. Each run's process also reads the configuration, but doesn't poll. Several daemons
+may do all of this concurrently.
 """
 
 from __future__ import annotations
@@ -57,20 +58,25 @@ from comity.protocol.errors import ConfigError
 log = logging.getLogger("comity.dagster_bridge")
 
 POLL_INTERVAL_S: Final = 1.0
-"""Shortest time between two looks at held runs, however often the queue is read."""
+"""The minimum time between two polls of the held runs, however often the queue is read."""
 RELAUNCH_DELAY_S_MIN: Final = 10
 RELAUNCH_DELAY_S_MAX: Final = 600
-"""Pauses before a held run is launched again, if the node does not know it (the node was down) or an input is missing.
-The pause grows with the time that the run waits. Once the input exists, the shortest pause is enough."""
+"""The limits on the delay before a held run is launched again, if the node has no record of the run (because the node
+was down) or an input is missing. The delay grows with the time that the run has waited. Once the input exists, the
+minimum delay applies.
+"""
 RECONCILE_INTERVAL_S: Final = 60.0
-"""How often the node is told about held runs whose end it missed: it was down, or somebody ended the runs by force."""
+"""How often to notify the node of held runs that finished without its knowledge, because the node was down or someone
+force-terminated the runs.
+"""
 EQUAL_RUNS_MAX: Final = 64
-"""Most runs with the same intents that are searched for a run that goes first. If there are more, a run may find out
-only at its steps that the permit is used."""
+"""The maximum number of runs with the same intents to search for a run that takes precedence. If there are more, a run
+may discover only when its steps start that the permit has been used.
+"""
 NEVER: Final = -1
 
 STARTING_MAX: Final = 256
-"""Most starting runs that one look checks for an interrupted launch."""
+"""The maximum number of starting runs that one poll checks for an interrupted launch."""
 
 
 class GovernedRunCoordinator(dg.QueuedRunCoordinator):
@@ -80,7 +86,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
     """
 
     holds_governed_runs: Final = True
-    """Tells the launcher that this queue releases held runs."""
+    """Signals to the launcher that this coordinator releases held runs."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -91,14 +97,17 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
 
     @property
     def dequeue_interval_seconds(self) -> int:
-        """Dagster's own setting. Dagster reads it only to make the queue's daemon, so this is the daemon's object."""
+        """Dagster's dequeue interval setting. Reading it marks this coordinator as the daemon's instance.
+
+        Dagster reads the setting only when it creates the queue's daemon.
+        """
         self._is_in_daemon = True
         return super().dequeue_interval_seconds
 
     def get_run_queue_config(self) -> RunQueueConfig:
-        """Dagster's own configuration, changed so that held runs stay in the queue.
+        """Return Dagster's run queue configuration, modified so that held runs stay in the queue.
 
-        In the daemon, this also looks at the held runs first.
+        In the daemon, this method also polls the held runs first.
         """
         now = time.monotonic()
         if self._is_in_daemon and now - self._polled_at >= POLL_INTERVAL_S:
@@ -109,10 +118,10 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         return with_queue_hold(super().get_run_queue_config(), HOLD_TAG, HELD)
 
     def poll_runs(self, now: float) -> None:
-        """Release decided runs, end runs that were held for too long, and requeue runs whose launch was interrupted.
+        """Release decided runs, fail runs that were held too long, and requeue runs whose launch was interrupted.
 
         Args:
-            now: seconds since 1970.
+            now: The current time, as a Unix timestamp.
         """
         launcher = self._get_governed_launcher()
         if launcher is None:
@@ -126,7 +135,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
                 self._recover_stalled_launch(launcher, run, now)
 
     def cancel_run(self, run_id: str) -> bool:
-        """Cancel a run. For a held run, the log says what it waited for, and the node is told that it has ended."""
+        """Cancel a run. For a held run, also log what it was waiting for, and notify the node that it has ended."""
         run, launcher = self._instance.get_run_by_id(run_id), self._get_governed_launcher()
         if run is None or run.status != dg.DagsterRunStatus.QUEUED or HOLD_TAG not in run.tags:
             return super().cancel_run(run_id)
@@ -152,7 +161,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         runs = list_oldest_runs(
             self._instance, [dg.DagsterRunStatus.QUEUED], {HOLD_TAG: HELD}, RUNS_PER_REQUEST_MAX, self._cursor
         )
-        # Each look takes one page, and starts again after the last page, so every held run is looked at.
+        # Each poll fetches one page, and wraps around after the last page, so that every held run is checked.
         self._cursor = runs[-1].run_id if len(runs) == RUNS_PER_REQUEST_MAX else None
         if not runs:
             return
@@ -166,7 +175,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
     ) -> None:
         held_since = parse_time_tag(run.tags, HELD_SINCE_TAG, now, NEVER)
         if held_since == NEVER:
-            # No launcher of Comity held this run. From now on it counts as held and asked for.
+            # Comity's launcher didn't put this run on hold. Treat it as held and requested as of now.
             held_since = int(now)
             tags = {HELD_SINCE_TAG: format_tag_time(held_since), ASKED_AT_TAG: format_tag_time(held_since)}
             self._instance.add_run_tags(run.run_id, tags)
@@ -184,8 +193,8 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         elif run_status is None:
             return
         elif run_status.ticket and run_status.ticket != read_ticket_from_tags(run.tags):
-            # Somebody has put their name to this run. Steps read the ticket from the tags, too. Dagster cannot remove a
-            # tag, so the other parts of a longer ticket become empty.
+            # Someone has signed a launch ticket for this run. Steps also read the ticket from the tags. Dagster can't
+            # remove a tag, so any leftover parts of a longer ticket are set to empty strings.
             cleared_tags = {key: "" for key in run.tags if is_ticket_tag(key)}
             self._update_run_tags(
                 run,
@@ -203,12 +212,15 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
             self._update_run_tags(run, build_hold_tags(_build_hold_decision(run, run_status), held_since))
 
     def _update_run_tags(self, run: dg.DagsterRun, tags: Mapping[str, str]) -> None:
-        """Write tags to a run if they change anything."""
+        """Write tags to a run, unless the run already has the same values."""
         if any(run.tags.get(key) != value for key, value in tags.items()):
             self._instance.add_run_tags(run.run_id, dict(tags))
 
     def _find_active_duplicate_run(self, run: dg.DagsterRun) -> str:
-        """The released run with the same intents that has not ended, if there is one: a permit is for one run."""
+        """Return the ID of an unfinished, released run that has the same intents, or an empty string if there is none.
+
+        That run takes precedence, because a permit is valid for only one run.
+        """
         intents = run.tags.get(INTENT)
         others = (
             list_oldest_runs(self._instance, ACTIVE_STATUSES, {INTENT: intents}, EQUAL_RUNS_MAX)
@@ -224,7 +236,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
     def _cancel_withdrawn_run(
         self, launcher: GovernedRunLauncher, run: dg.DagsterRun, run_status: HeldRunStatus
     ) -> None:
-        """End a run whose intent was withdrawn. If it were launched again, all members would be asked again."""
+        """Cancel a run whose intent was withdrawn, because relaunching it would ask all members to vote again."""
         decision = _build_hold_decision(run, run_status)
         message = "Comity: An intent that this run was waiting on has been withdrawn at the node."
         self._instance.add_run_tags(run.run_id, build_hold_ended_tags(run.tags))
@@ -244,7 +256,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
     # Interrupted launches
 
     def _recover_stalled_launch(self, launcher: GovernedRunLauncher, run: dg.DagsterRun, now: float) -> None:
-        """Requeue a run whose launch was interrupted, and end a run that was launched but will not begin."""
+        """Requeue a run whose launch was interrupted, or fail a run that was launched but will never start."""
         age = now - get_last_event_time(self._instance, run)
         if age <= LAUNCH_S_MAX:
             return
@@ -255,11 +267,11 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
                 requeue_run(self._instance, run)
         elif _is_run_worker_lost(launcher, run, age) and self._is_run_unchanged(run):
             message = "Comity: The run was launched, but its process never started."
-            # Dagster may start it again, as configured.
+            # Dagster may retry the run, depending on its configuration.
             self._instance.report_run_failed(run, message)
 
     def _is_run_unchanged(self, run: dg.DagsterRun) -> bool:
-        """Whether a run is unchanged since it was read. Meanwhile it may have been handed over or have begun."""
+        """Check that a run's status and tags are unchanged since it was read, as it may have been launched meanwhile."""
         current = self._instance.get_run_by_id(run.run_id)
         return current is not None and (current.status, current.tags) == (run.status, run.tags)
 
@@ -269,7 +281,10 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
 
 @contextlib.contextmanager
 def _log_and_suppress_errors(run: dg.DagsterRun) -> Generator[None]:
-    """Log an error about one run, and go on with the others. A launcher that is not ours may raise anything."""
+    """Log and suppress any error about one run, so that the other runs are still processed.
+
+    A third-party launcher may raise any exception.
+    """
     try:
         yield
     except Exception:
@@ -277,20 +292,20 @@ def _log_and_suppress_errors(run: dg.DagsterRun) -> Generator[None]:
 
 
 def _is_run_worker_lost(launcher: GovernedRunLauncher, run: dg.DagsterRun, age: float) -> bool:
-    """Whether a run that was handed to the inner launcher `age` seconds ago will never begin."""
+    """Check whether a run that was passed to the inner launcher `age` seconds ago will never start."""
     if launcher.supports_check_run_worker_health:
         status = launcher.check_run_worker_health(run).status
         if status in (WorkerStatus.RUNNING, WorkerStatus.FAILED):
             return status == WorkerStatus.FAILED
-    # Docker does not find a vanished worker, and Kubernetes and ECS call it unknown. The same holds for a worker whose
-    # image is still being pulled, and while their API is down. So its age decides.
+    # Docker doesn't find a vanished worker, and Kubernetes and ECS report it as unknown. They do the same while a
+    # worker's image is still being pulled or their API is down, so the run's age has to decide.
     return age > launcher.start_max_s
 
 
 def _fetch_run_statuses(
     launcher: GovernedRunLauncher, runs: Sequence[dg.DagsterRun]
 ) -> Mapping[str, HeldRunStatus]:
-    """The standing of each run at the node, by run id; empty if the node cannot be asked."""
+    """Fetch each run's status from the node, keyed by run ID. The result is empty if the request fails."""
     try:
         responses = launcher.get_client().get_run_statuses(RunStatusRequest([run.run_id for run in runs]))
     except (NodeError, ConfigError):
@@ -299,10 +314,11 @@ def _fetch_run_statuses(
 
 
 def _should_release_run(run: dg.DagsterRun, run_status: HeldRunStatus, held_since: int, now: float) -> bool:
-    """Whether a held run leaves the queue.
+    """Check whether a held run should be released from the queue and launched again.
 
-    A decided run leaves at once, and a `ready` run `RELAUNCH_DELAY_S_MIN` after it last asked. A run that is unknown, or
-    waits with a step that has no intent, leaves when `_is_relaunch_due`.
+    A decided run is released immediately, and a `ready` run is released `RELAUNCH_DELAY_S_MIN` seconds after its last
+    request. A run that is unknown to the node, or is waiting on a step that has no intent, is released when
+    `_is_relaunch_due` is true.
     """
     match run_status.standing:
         case "decided":
@@ -310,7 +326,7 @@ def _should_release_run(run: dg.DagsterRun, run_status: HeldRunStatus, held_sinc
         case "ready":
             return now - parse_time_tag(run.tags, ASKED_AT_TAG, now, held_since) >= RELAUNCH_DELAY_S_MIN
         case "waits":
-            # The maker of an input may not have told this node about it. The node is asked again at the launch.
+            # An input's writer may not have notified this node of the input. Launching the run queries the node again.
             return any(not step.intent for step in run_status.steps.values()) and _is_relaunch_due(
                 run, held_since, now
             )
@@ -319,13 +335,16 @@ def _should_release_run(run: dg.DagsterRun, run_status: HeldRunStatus, held_sinc
 
 
 def _is_relaunch_due(run: dg.DagsterRun, held_since: int, now: float) -> bool:
-    """Whether the pause since a run last asked is over: half of its time on hold, within the two limits."""
+    """Check whether a held run has waited long enough since its last request to be launched again.
+
+    The delay is half of the run's time on hold, limited to between `RELAUNCH_DELAY_S_MIN` and `RELAUNCH_DELAY_S_MAX`.
+    """
     delay = min(max(RELAUNCH_DELAY_S_MIN, (now - held_since) / 2), RELAUNCH_DELAY_S_MAX)
     return now - parse_time_tag(run.tags, ASKED_AT_TAG, now, held_since) >= delay
 
 
 def _build_hold_decision(run: dg.DagsterRun, run_status: HeldRunStatus | None) -> RunDecision:
-    """The decision about a held run: from the node's answer now, or from the tags that were written at the hold."""
+    """Build the decision for a held run from the node's current status, or else from the run's hold tags."""
     if run_status is not None and run_status.steps:
         return RunDecision(
             "hold", tuple(StepDecision(step, response) for step, response in sorted(run_status.steps.items()))

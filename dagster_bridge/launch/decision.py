@@ -1,6 +1,7 @@
-"""Turn a node's answer into a decision about a run: proceed, narrow, hold or refuse.
+"""Turns the node's response to a launch request into a decision on the run: proceed, narrow, hold, or refuse.
 
-This module uses nothing of Dagster's instance.
+Narrowing a run means replacing it with runs that contain only its permitted part. This module doesn't use the Dagster
+instance.
 """
 
 from __future__ import annotations
@@ -25,12 +26,15 @@ _DECISIVE_OUTCOMES: Final[Mapping[RunAction, tuple[str, ...]]] = {
     "hold": UNDECIDED_OUTCOMES,
     "refuse": ("refuse",),
 }
-"""By decision: the answers about units that lead to it."""
+"""For each action on a run, the step outcomes that lead to that action."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepDecision:
-    """The node's answer about one unit of work. `foreseen`: from a dry run here, before the unit's inputs exist."""
+    """The node's decision on one unit of work (an op or a graph-backed asset) in a run.
+
+    `is_predicted` is true if the decision comes from a dry run on this node, before the unit's inputs exist.
+    """
 
     unit: str
     response: StepResponse | ExplainResponse
@@ -41,21 +45,22 @@ class StepDecision:
 
     @property
     def intent(self) -> str:
-        """The intent that was filed; empty if none was filed."""
+        """The ID of the submitted intent, or an empty string if no intent was submitted."""
         return "" if isinstance(self.response, ExplainResponse) else self.response.intent
 
 
 @dataclass(frozen=True, slots=True)
 class RunDecision:
-    """The decision about a run.
+    """The launch gate's decision on a Dagster run: proceed, narrow it to its permitted part, hold it, or refuse it.
 
     Attributes:
-        slots: for a narrowed run, what may be made: assets by name with their partitions.
-        waiting: for a narrowed run, the slots that nobody refuses but that lack something, and all that reads them.
-        steps: the node's answer about each unit.
-        causes: reasons against the run as a whole, if no unit states them.
-        held_already: a held run that waits for the same, if this run is not to be held beside it.
-        facts: the facts of the run, if the node was asked about them.
+        slots: For a narrowed run, the asset partitions that may be materialized.
+        waiting: For a narrowed run, the asset partitions that aren't refused but have an unmet requirement, and
+            everything downstream of them.
+        steps: The node's decision on each unit of work.
+        causes: The causes that apply to the run as a whole, if no unit reports them.
+        held_already: The ID of a held run that is waiting for the same thing, if this run shouldn't be held as well.
+        facts: The run's facts, if they were submitted to the node.
     """
 
     action: RunAction
@@ -68,7 +73,7 @@ class RunDecision:
 
     @property
     def outcome(self) -> StepOutcome:
-        """The outcome in the words of a vote."""
+        """The run's decision expressed as a step outcome: `execute`, `restrict`, `defer`, or `refuse`."""
         outcomes = {step.response.outcome for step in self.steps if not step.is_predicted}
         if self.action == "proceed":
             return "restrict" if "restrict" in outcomes else "execute"
@@ -77,7 +82,7 @@ class RunDecision:
         return "defer" if self.action == "hold" else "refuse"
 
     def list_causes(self) -> list[CodedReason]:
-        """The causes of the run and of all units, each once. First come those that led to the decision."""
+        """Return the distinct causes for the run and its steps, starting with those that led to the decision."""
         decisive_outcomes = _DECISIVE_OUTCOMES[self.action]
         steps = sorted(self.steps, key=lambda reply: reply.response.outcome not in decisive_outcomes)
         return _deduplicate_reasons(
@@ -94,11 +99,11 @@ class RunDecision:
 
 
 PROCEED: Final = RunDecision("proceed")
-"""The decision about a run for which nobody is asked."""
+"""The decision for a run that proceeds without a request to the node."""
 
 
 def build_hold_decision(code: str, message: str) -> RunDecision:
-    """Hold a run because nobody could be asked."""
+    """Build a decision that holds a run because no decision could be requested from the node."""
     return RunDecision("hold", causes=(CodedReason(code, message=message),))
 
 
@@ -107,12 +112,12 @@ def build_refusal_decision(code: str, message: str) -> RunDecision:
 
 
 def decide_run(facts: LaunchFacts, response: LaunchResponse) -> RunDecision:
-    """Decide about a run from the node's answers about its units.
+    """Decide whether a run proceeds, is narrowed, is held, or is refused, based on the node's decision on each step.
 
-    The run waits as long as anything that can be asked for now is undecided. Refused outputs, and outputs that a dry
-    run foresees as refused, are left out with everything that would read them. A deferral that is only foreseen holds
-    nothing back, because results that are made meanwhile may lift it. If a step is permitted without some outputs, only
-    because something is missing for them, these outputs are asked for separately.
+    The run is held while any step that can be requested now is undecided. Outputs that are refused, or that a dry run
+    predicts will be refused, are excluded along with everything downstream of them. A deferral that is only predicted
+    doesn't hold the run, because results produced in the meantime may resolve it. If a step is permitted except for
+    outputs that only have an unmet requirement, those outputs are requested separately.
     """
     now = {unit.name: reply for unit, reply in zip(facts.ready_steps, response.steps, strict=True)}
     later = {unit.name: reply for unit, reply in zip(facts.dependent_steps, response.later, strict=True)}
@@ -156,7 +161,10 @@ def _get_permitted_partitions(unit: PlannedStep, response: StepResponse) -> froz
 def _predict_permitted_partitions(
     unit: PlannedStep, response: ExplainResponse | None, permitted: set[AssetPartitionKey]
 ) -> frozenset[AssetPartitionKey]:
-    """All outputs of a later unit if its inputs can be made and no refusal is foreseen; otherwise none."""
+    """Return all output partitions of a later step if its inputs are permitted and no refusal is predicted.
+
+    Otherwise, the result is empty. A later step is a step whose inputs are produced by the same run.
+    """
     is_refused = response is not None and response.outcome == "refuse"
     return unit.output_partitions if unit.in_run_inputs <= permitted and not is_refused else frozenset()
 

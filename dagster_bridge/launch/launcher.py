@@ -1,7 +1,8 @@
-"""`GovernedRunLauncher`: asks the node before a run, then holds, narrows or ends it, or calls the inner launcher.
+"""Defines `GovernedRunLauncher`, which requests the node's decision before it launches a Dagster run.
 
-Each step before the call of the inner launcher can be done twice. If a process ends in the middle, the coordinator puts
-the run back into the queue, and the launch begins again (`coordinator`).
+Depending on the decision, the launcher holds the run, narrows it to its permitted part, fails it, or calls the inner
+launcher. Everything before the call to the inner launcher is safe to repeat. If the process exits partway through, the
+coordinator requeues the run and the launch starts over (see `dagster_bridge/launch/coordinator.py`).
 """
 
 from __future__ import annotations
@@ -102,36 +103,44 @@ if TYPE_CHECKING:
     from comity.dagster_bridge.introspection.instance import Workspace
 
 DECISION_WAIT_S: Final = 4.0
-"""How long a launch waits for decisions. Members that are online have voted by then. If votes are missing, the run is
-held."""
+"""How long a launch waits for decisions. Members that are online will have voted by then. If votes are still missing,
+the run is held.
+"""
 REQUEST_TIMEOUT_S: Final = 10.0
-"""How much longer than `DECISION_WAIT_S` a node may take. The queue's daemon launches one run after the other."""
+"""How much longer than `DECISION_WAIT_S` the node may take to respond. The queue's daemon launches runs one at a time.
+"""
 LAUNCH_S_MAX: Final = 60.0
-"""Longest time from the queue to the inner launcher. After that, the launch counts as interrupted and can begin again.
-A slower launch then finds that the run is no longer its own."""
+"""The maximum time from dequeuing a run to calling the inner launcher. After this time, the launch is considered
+interrupted and can start over. A slower launch then finds that another launch has taken over the run.
+"""
 ACTIVE_RUNS_MAX: Final = 256
-"""Most other runs that are named to the node: the newest ones, far more than a queue lets run at once."""
+"""The maximum number of other active runs to report to the node, newest first. This is far more than a queue runs at
+once.
+"""
 
 DECIDING: Final = "deciding"
 HANDED_OFF: Final = "handed"
-"""Beginnings of the launch tag: the run is being decided (a random id of the launch follows), or it was handed to the
-inner launcher."""
+"""The prefixes of the launch tag's value: the run is being decided (followed by a random launch ID), or it has been
+passed to the inner launcher.
+"""
 
 NOT_SUBSETTABLE_HINT: Final = (
     "The step's function can only materialize all of its assets at once. To materialize just the permitted"
     " assets, set can_subset=True or use a separate function for each asset."
 )
-"""Advice if a part of a run is permitted, but cannot be made without the rest."""
+"""The advice to show if part of a run is permitted, but can't be materialized without the rest."""
 
 _AUTOMATED_RUN_TAGS: Final = (
     "dagster/schedule_name",
     "dagster/sensor_name",
     "dagster/from_automation_condition",
 )
-"""Tags of runs that nobody started by hand. They prove nothing: they only reduce requests, never add permissions."""
+"""The tags of runs that were not started manually. They prove nothing, so they are used only to reduce requests and
+never to grant permissions.
+"""
 
 _RETRY_TAG: Final = "dagster/retry_number"
-"""Dagster's own, on the re-executions that its daemon starts."""
+"""The tag that Dagster sets on the re-executions that its daemon starts."""
 
 _DEFAULT_INNER: Final[Mapping[str, Any]] = {"module": "dagster", "class": "DefaultRunLauncher", "config": {}}
 
@@ -177,7 +186,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         self.start_max_s = start_max_s
         super().__init__()  # type: ignore[no-untyped-call]
 
-    # How Dagster makes it
+    # Construction by Dagster
 
     @property
     def inst_data(self) -> ConfigurableClassData | None:
@@ -223,31 +232,35 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             **limits,
         )
 
-    # What is passed on
+    # Delegation to the inner launcher
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """The class of the inner launcher, for `isinstance`. `type` still gives this class.
+        """The inner launcher's class, so that `isinstance` matches it. `type()` still returns this class.
 
-        Executors of containers read their image, namespace or cluster from the instance's launcher, if it is an
-        instance of the launcher that they belong to.
+        Container executors read their image, namespace, or cluster from the Dagster instance's launcher, but only if
+        that launcher is an instance of their own launcher class.
         """
         return type(self._inner)
 
     def __getattr__(self, name: str) -> Any:
-        """An attribute that only the inner launcher has."""
+        """Look up an attribute that this class doesn't define on the inner launcher."""
         if name == "_inner":
-            # It is not set yet: looking for it here would never end.
+            # `_inner` isn't set yet, so looking it up here would recurse forever.
             raise AttributeError(name)
         return getattr(self._inner, name)
 
     @property
     def inner(self) -> RunLauncher[Any]:
-        """The launcher for permitted runs."""
+        """The wrapped launcher that starts permitted runs."""
         return self._inner
 
     def home(self) -> Path:
-        """The node directory. Raises: ConfigError: none is named; a worker has none."""
+        """Return the node directory.
+
+        Raises:
+            `ConfigError`: if no node directory is configured, as is the case on a worker.
+        """
         if not isinstance(node_location := find_configured_node(self._home), Path):
             raise ConfigError(
                 f"No node directory is configured. Set {HOME_VARIABLE} or the run launcher's `home` option."
@@ -277,7 +290,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
     def get_run_worker_debug_info(
         self,
         run: dg.DagsterRun,
-        include_container_logs: bool | None = True,  # noqa: FBT001, FBT002  as Dagster has it
+        include_container_logs: bool | None = True,  # noqa: FBT001, FBT002  matches Dagster's signature
     ) -> str | None:
         return self._inner.get_run_worker_debug_info(run, include_container_logs=include_container_logs)
 
@@ -286,24 +299,27 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         return self._inner.supports_resume_run
 
     def resume_run(self, context: ResumeRunContext) -> None:
-        """Resume a run whose process has ended. The run was permitted, and each of its steps asks when it begins."""
+        """Resume a run whose process has exited, without a new launch decision.
+
+        The run was already permitted, and each of its steps requests a decision when it starts.
+        """
         self._inner.resume_run(context)
 
-    # The gate
+    # The launch gate
 
     def get_client(self) -> NodeClient:
-        """The client of the node that is asked.
+        """Return a client for the node that decides on runs.
 
         Raises:
-            ConfigError: no node is named, or its token cannot be read.
+            `ConfigError`: if no node is configured, or its token can't be read.
         """
         return create_node_client(self.resolve_node_location(), REQUEST_TIMEOUT_S)
 
     def resolve_node_location(self) -> NodeLocation:
-        """The node's home or, for a worker, its access to the node.
+        """Return the node directory or, for a worker, its connection details for the node.
 
         Raises:
-            ConfigError: no node is named, or two are.
+            `ConfigError`: if no node is configured, or two nodes are configured.
         """
         node_location = find_configured_node(self._home)
         if node_location is None:
@@ -313,7 +329,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         return node_location
 
     def launch_run(self, context: LaunchRunContext) -> None:
-        """Ask the node for a run, and launch it, hold it, narrow it or end it."""
+        """Request the node's decision on a run, then launch it, hold it, fail it, or launch its permitted part."""
         run = context.dagster_run
         instance = self._instance
         launch_marker = f"{DECIDING} {secrets.token_hex(8)}"
@@ -322,14 +338,14 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         decision = self._decide_run(run, context.workspace)
         current = instance.get_run_by_id(run.run_id)
         if current is None or current.status != dg.DagsterRunStatus.STARTING:
-            # It was cancelled while the members voted.
+            # The run was canceled while the members were voting.
             if current is None or current.is_finished:
                 self.notify_run_ended(run.run_id)
             if current is not None and current.is_finished:
                 instance.add_run_tags(run.run_id, build_hold_ended_tags(current.tags))
             return
         if current.tags.get(LAUNCH_TAG) != launch_marker:
-            # This launch took so long that another process launches the run now.
+            # This launch took so long that another process has taken over the run.
             return
         match decision.action:
             case "proceed":
@@ -355,10 +371,10 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
                     run, graph, self._instance, gate.stores, set(gate.unseen), gate.pooled
                 )
         except ConflictingGatesError:
-            # Each step knows its own gate, so the steps ask.
+            # Each step knows its own gate, so the steps request their own decisions.
             return PROCEED
         except (ConfigError, dg.DagsterError) as exc:
-            # A partition does not exist, a partner's asset has no name, or the run is too large for one intent.
+            # A partition doesn't exist, a partner's asset has no name, or the run is too large for one intent.
             with contextlib.suppress(ConfigError):
                 if not may_be_governed(
                     self.resolve_node_location(), *collect_run_asset_ids(run, graph, self._instance)
@@ -405,7 +421,8 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         except (NotPermittedError, InvalidRequestError) as exc:
             return build_refusal_decision(exc.code, str(exc))
         except NodeError as exc:
-            # The decision is unknown: the run waits, and nothing is lost. A proxy without a node behind it answers 404.
+            # The decision is unknown, so hold the run, which loses nothing. A proxy with no node behind it responds
+            # with 404.
             return build_hold_decision(exc.code, str(exc))
         except ConfigError as exc:
             return build_hold_decision("config_wrong", str(exc))
@@ -419,7 +436,8 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             | build_restore_retry_tags(self._instance, run)
         )
         if REASON_TAG in run.tags or OUTCOME in run.tags:
-            # They are from a hold that is over, or Dagster copied them from the run that this one repeats.
+            # These tags are left over from an earlier hold, or Dagster copied them from the run that this run
+            # re-executes.
             tags |= build_decision_tags(decision) | {REASON_TAG: PERMITTED}
         if decision.steps:
             tags |= build_decision_tags(decision)
@@ -429,14 +447,14 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         self._inner.launch_run(LaunchRunContext(dagster_run=current or run, workspace=context.workspace))
 
     def _can_hold_runs(self) -> bool:
-        """Whether runs are held. Without Comity's queue, nothing would release them."""
+        """Check whether runs can be put on hold, which requires Comity's run coordinator to release them later."""
         return getattr(self._instance.run_coordinator, "holds_governed_runs", False) is True
 
     def notify_run_ended(self, run_id: str) -> None:
-        """Tell the node that a run will not go on. The node withdraws what only this run waited for.
+        """Notify the node that a run won't continue, so that it withdraws intents that only this run was awaiting.
 
-        If the node is down, it is told later: the coordinator compares the runs that the node remembers with the ended
-        ones.
+        If the node is down, it is notified later, when the coordinator checks the node's list of held runs for runs
+        that have finished.
         """
         with contextlib.suppress(NodeError, ConfigError):
             self.get_client().abandon_run(AbandonRunRequest(run_id))
@@ -454,8 +472,8 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             if other is not None and not other.is_finished:
                 self._cancel_as_duplicate(run, decision, other)
                 return
-            # The other run ended or was deleted, and the node was not told. At the next request the node remembers this
-            # run instead.
+            # The other run finished or was deleted without the node being notified. On the next request, the node
+            # tracks this run instead.
             self.notify_run_ended(decision.held_already)
         now = int(time.time())
         held_since = parse_time_tag(run.tags, HELD_SINCE_TAG, now, now)
@@ -465,7 +483,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         requeue_run(self._instance, run)
 
     def _cancel_as_duplicate(self, run: dg.DagsterRun, decision: RunDecision, other: dg.DagsterRun) -> None:
-        """End a run that nobody started by hand, because another held run already waits for the same."""
+        """Cancel an automatically started run because another held run is already waiting for the same decision."""
         reason = (
             f"Run {other.run_id} is already on hold for the same assets and will materialize them, so this"
             " run was canceled."
@@ -482,7 +500,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
 
     def _refuse_run(self, run: dg.DagsterRun, decision: RunDecision) -> None:
         if not any(step.intent for step in decision.steps):
-            # `comity why` knows the causes only from here.
+            # No intent was submitted, so this report is the only way for `comity why` to learn the causes.
             assets = decision.facts.output_assets if decision.facts is not None else ()
             codes = [cause.code for cause in decision.list_causes()]
             with contextlib.suppress(NodeError, ConfigError):
@@ -501,9 +519,9 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
     def _replace_with_partial_runs(
         self, run: dg.DagsterRun, workspace: Workspace, decision: RunDecision, facts: LaunchFacts
     ) -> None:
-        """End a run, and launch the permitted part of it in runs that are linked to it.
+        """Cancel a partially permitted run, and launch its permitted part as new runs that link back to it.
 
-        Outputs that only wait for something move to separate runs, which are held.
+        Outputs that are only waiting for a requirement are moved to separate runs, which are held.
         """
         parts = split_into_run_parts(facts, decision.slots)
         waiting = split_into_run_parts(facts, decision.waiting)
@@ -524,8 +542,8 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         )
         self._log_decision(run, decision, links)
         for run_id in created:
-            # Submit before this run is ended. If the process ends in between, the launch begins again and finds the new
-            # runs submitted.
+            # Submit the new runs before canceling this run. If the process exits in between, the launch starts over and
+            # finds them already submitted.
             new_run = self._instance.get_run_by_id(run_id)
             if new_run is not None and new_run.status == dg.DagsterRunStatus.NOT_STARTED:
                 self._instance.submit_run(run_id, workspace)
@@ -598,9 +616,9 @@ def _build_launch_request(
 
 
 def _is_automated_run(run: dg.DagsterRun) -> bool:
-    """Whether nobody started a run by hand.
+    """Check whether a run was started by a schedule, sensor, or automation condition instead of by a person.
 
-    Dagster copies a schedule's tags to a re-execution that a person starts, so the tags alone do not say it.
+    The tags alone aren't enough, because Dagster copies a schedule's tags to a re-execution that a person starts.
     """
     is_manual = run.parent_run_id is not None and _RETRY_TAG not in run.tags and not get_replaced_run_id(run)
     return not is_manual and any(run.tags.get(tag) for tag in _AUTOMATED_RUN_TAGS)

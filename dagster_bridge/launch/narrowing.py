@@ -1,8 +1,8 @@
-"""Splits a partly permitted run into new runs, and chooses their assets, partition ranges and tags.
+"""Splits a partially permitted run into replacement runs, and chooses their assets, partition ranges, and tags.
 
-The selection of an existing run cannot be changed. So a run that may be made only in part is ended, and a new run is
-created for each part. The new run names the run that it comes from. Its id follows from the id of the first run. So a
-retry after a crash finds the new run, and no other run can take its place.
+An existing run's selection can't be changed, so a partially permitted run is canceled, and a new run is created for
+each part. Each new run refers to the original run, and its ID is derived from the original run's ID. As a result, a
+retry after a crash finds the same new run, and no other run can take its place.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _SYSTEM_PREFIX: Final = ".dagster/"
 
 @dataclass(frozen=True, slots=True)
 class RunPart:
-    """The assets that one new run makes, and its range of partitions if the assets have partitions.
+    """The assets that one replacement run materializes, and its partition range if the assets are partitioned.
 
     For a single partition, `first` and `last` are equal.
     """
@@ -50,10 +50,10 @@ class RunPart:
 
 
 def split_into_run_parts(facts: LaunchFacts, slots: frozenset[AssetPartitionKey]) -> tuple[RunPart, ...]:
-    """Split slots into parts, each of which can be one run.
+    """Split a set of asset partitions into parts that can each be executed as one Dagster run.
 
-    Assets that Dagster makes only together stay together or are left out. Consecutive partitions with the same assets
-    are one part.
+    Assets that Dagster can only materialize together are either all included or all omitted. Consecutive partitions
+    that have the same assets form one part.
     """
     keys = {name: key for unit in facts.steps for name, key in unit.keys.items()}
     in_run = frozenset(keys.values())
@@ -85,7 +85,10 @@ def _group_partition_ranges(
 
 
 def _group_multidimensional_ranges(partitions: Iterable[str]) -> list[tuple[str, str]]:
-    """First and last partition of each range. With several dimensions, Dagster combines one range of each dimension."""
+    """Group multidimensional partition keys into ranges, and return the first and last key of each range.
+
+    Dagster interprets such a range as the cross product of one range in each dimension.
+    """
     ranges: list[tuple[str, str]] = []
     previous_keys: list[str] = []
     for _, group in groupby(partitions, key=lambda partition: partition.partition("|")[0]):
@@ -98,21 +101,21 @@ def _group_multidimensional_ranges(partitions: Iterable[str]) -> list[tuple[str,
 
 
 def get_original_run_id(run: dg.DagsterRun) -> str:
-    """The run that a run replaces; its own id if it replaces none."""
+    """Return the ID of the run that `run` replaces, or its own ID if it doesn't replace a run."""
     return get_replaced_run_id(run) or run.run_id
 
 
 def create_replacement_runs(
     instance: dg.DagsterInstance, run: dg.DagsterRun, workspace: Workspace, parts: Iterable[RunPart]
 ) -> list[str]:
-    """Create the runs that replace a run, or find the ones that were created before. They are not submitted yet.
+    """Create the runs that replace a partially permitted run, or find them if they already exist.
 
-    Returns the id of the run for each part. A node takes the first `CONTINUATIONS_MAX` for parts of the run that they
-    replace. The others ask as runs of their own.
+    Returns the run ID for each part, without submitting the runs. The node treats the first `CONTINUATIONS_MAX` runs as
+    parts of the original run. Any further runs request decisions as independent runs.
     """
     created: list[str] = []
     numbers = count()
-    # Parts with the same assets have the same job.
+    # Parts that have the same assets use the same job.
     plan_job = cache(partial(plan_subset_job, instance, run, workspace))
     for part in parts:
         while True:
@@ -136,7 +139,7 @@ def create_replacement_runs(
 
 
 def _build_replacement_tags(run: dg.DagsterRun, part: RunPart, graph: AssetGraph) -> dict[str, Any]:
-    """The tags of a replacing run: those of the run before it, without Comity's tags about that run."""
+    """Build a replacement run's tags from the original run's, omitting the Comity tags that describe the original."""
     tags = {
         key: value
         for key, value in run.tags.items()
@@ -147,7 +150,7 @@ def _build_replacement_tags(run: dg.DagsterRun, part: RunPart, graph: AssetGraph
         tags.pop(ASSET_PARTITION_RANGE_START_TAG, None)
         tags.pop(ASSET_PARTITION_RANGE_END_TAG, None)
         definition = find_partitions_definition(graph, part.keys)
-        # With several dimensions, a step reads its key in each dimension from a separate tag.
+        # With multidimensional partitions, a step reads its key for each dimension from a separate tag.
         tags |= definition.get_tags_for_partition_key(part.first) if definition is not None else {}
     elif part.first:
         tags[ASSET_PARTITION_RANGE_START_TAG] = part.first

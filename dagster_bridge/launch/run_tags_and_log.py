@@ -1,7 +1,7 @@
-"""Show a decision about a run in Dagster: as tags while the run waits, and as a table in its log when it is decided.
+"""Shows a run's decision in Dagster, as tags while the run is held and as tables in its log once it is decided.
 
-Dagster shows only the tags of a queued run, not its log. So the tags say what the run waits for. The log has
-everything: each member's vote on each step, and each cause with advice.
+For a queued run, Dagster shows only the tags and not the log, so the tags say what the run is waiting for. The log has
+the full details: each member's vote on each step, and each cause with advice.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ HOLD_TAG: Final = "comity/hold"
 """Run tag. `held` while the run is paused and waiting for a decision, and `released` afterward."""
 HELD: Final = "held"
 RELEASED: Final = "released"
-"""Dagster can overwrite a tag, but cannot remove it. So a run that no longer waits is tagged as released."""
+"""Dagster can overwrite a tag but can't remove it, so a run that is no longer waiting is tagged as released."""
 HELD_SINCE_TAG: Final = "comity/held_since"
 """Tag on a paused run. The time at which the run was first paused, in UTC."""
 ASKED_AT_TAG: Final = "comity/asked_at"
@@ -50,27 +50,28 @@ EQUAL_RUN_TAG: Final = "comity/equal_run"
 
 _Row: TypeAlias = tuple[str, ...]
 CLOCK_SKEW_S: Final = 60
-"""How far the clocks of two machines may differ, such as those of a daemon and a webserver."""
+"""The maximum clock difference to tolerate between two machines, such as those of a daemon and a webserver."""
 _TIME_FORMAT: Final = "%Y-%m-%dT%H:%M:%SZ"
 _DIGITS_MAX: Final = 12
 
 TAG_BYTES_MAX: Final = 1_024
-"""Longest value of a tag: more than a list of runs can show, and less than PostgreSQL refuses."""
+"""The maximum length of a tag's value. This is more than the run list can display, and below PostgreSQL's limit."""
 RUNS_LISTED_MAX: Final = 24
-"""Most runs that are named in a tag or a message. Their ids fit into a tag."""
+"""The maximum number of runs to list in a tag or message. This many IDs fit in one tag."""
 ROWS_MAX: Final = 512
-"""Most rows of a table in the log. If there are more, the last row says how many."""
+"""The maximum number of rows in a logged table. If there are more, the last row says how many were omitted."""
 
 
 def format_tag_time(seconds: int) -> str:
-    """A time as people read it in a tag: UTC, by RFC 3339."""
+    """Format a Unix timestamp for a run tag, as RFC 3339 in UTC."""
     return datetime.fromtimestamp(seconds, UTC).strftime(_TIME_FORMAT)
 
 
 def parse_time_tag(tags: Mapping[str, str], tag: str, now: float, default: int) -> int:
-    """Read a time from a tag, in seconds since 1970. Runs that earlier versions held have these seconds in the tag.
+    """Parse a time from a run tag, and return it as a Unix timestamp.
 
-    Anybody can write a tag. If the time is invalid or in the future, `otherwise` is returned.
+    Runs held by earlier Comity versions have a raw timestamp in the tag, which is also accepted. Anyone can write a
+    tag, so `default` is returned if the time is invalid or in the future.
     """
     text = tags.get(tag, "")
     if text.isascii() and text.isdigit() and len(text) <= _DIGITS_MAX:
@@ -84,7 +85,7 @@ def parse_time_tag(tags: Mapping[str, str], tag: str, now: float, default: int) 
 
 
 def build_hold_tags(decision: RunDecision, held_since: int) -> dict[str, str]:
-    """Tags of a run that waits. `since`: seconds since 1970."""
+    """Build the tags that show what a held run is waiting for. `held_since` is a Unix timestamp."""
     needs = [
         *_describe_declined_approvals(decision),
         *(reason.describe() for reason in decision.list_needs()),
@@ -104,7 +105,10 @@ def build_hold_tags(decision: RunDecision, held_since: int) -> dict[str, str]:
 
 
 def _describe_declined_approvals(decision: RunDecision) -> list[str]:
-    """List the declined approvals that a run waits for, with reason and advice. A queued run shows no log."""
+    """Describe the declined approvals that a run is waiting for, each with its reason and advice.
+
+    The descriptions go in a tag, because Dagster shows no log for a queued run.
+    """
     messages = [
         f"{cause.describe().removesuffix('.')} (change the request, or withdraw it with `comity intent"
         f" withdraw {step.intent}`)"
@@ -116,17 +120,20 @@ def _describe_declined_approvals(decision: RunDecision) -> list[str]:
 
 
 def build_released_tags() -> dict[str, str]:
-    """Tags of a run that leaves the hold. If it is held again, its waiting time still counts from the first hold."""
+    """Build the tags for a run that is being released from hold.
+
+    If the run is held again, its waiting time is still measured from the first hold.
+    """
     return {HOLD_TAG: RELEASED, NEEDS: NO_NEEDS}
 
 
 def build_hold_ended_tags(tags: Mapping[str, str]) -> dict[str, str]:
-    """Tags of a run that was held and will never be held again; empty if it was never held."""
+    """Build the tags for a run whose hold has ended permanently, or return an empty dict if it was never held."""
     return build_released_tags() | {HELD_SINCE_TAG: NOT_HELD} if HOLD_TAG in tags else {}
 
 
 def build_duplicate_run_tags(other: str, message: str) -> dict[str, str]:
-    """Tags of a run that leaves the work to another run with the same request."""
+    """Build the tags for a run that yields to another run with the same request."""
     return {
         OUTCOME: "defer",
         REASON_TAG: "equal_run",
@@ -136,13 +143,13 @@ def build_duplicate_run_tags(other: str, message: str) -> dict[str, str]:
 
 
 def format_run_ids(runs: Sequence[str]) -> str:
-    """The ids of runs, in one line."""
+    """Join run IDs into one comma-separated line, listing at most `RUNS_LISTED_MAX` of them."""
     more = [f"and {len(runs) - RUNS_LISTED_MAX} more"] if len(runs) > RUNS_LISTED_MAX else []
     return ", ".join([*runs[:RUNS_LISTED_MAX], *more])
 
 
 def build_decision_tags(decision: RunDecision) -> dict[str, str]:
-    """Tags of a run whose decision is known."""
+    """Build the tags that show a decided run's outcome and, if it is restricted or refused, the cause codes."""
     tags: dict[str, str] = {OUTCOME: decision.outcome}
     causes = decision.list_causes()
     if causes and decision.outcome in ("restrict", "refuse"):
@@ -151,7 +158,7 @@ def build_decision_tags(decision: RunDecision) -> dict[str, str]:
 
 
 def describe_run_decision(decision: RunDecision) -> str:
-    """The decision about a run, in one sentence."""
+    """Summarize the decision on a run in a short message for the run's log."""
     causes = "; ".join(reason.describe().removesuffix(".") for reason in decision.list_causes()[:8])
     needs = "; ".join(reason.describe().removesuffix(".") for reason in decision.list_needs()[:8])
     match decision.action:
@@ -167,7 +174,11 @@ def describe_run_decision(decision: RunDecision) -> str:
 
 
 def build_run_decision_metadata(decision: RunDecision) -> Metadata:
-    """Everything about a decision: votes, ways and causes as tables for people, and the terms as JSON for programs."""
+    """Build the log metadata that gives the full details of the decision on a run.
+
+    Votes, execution modes, and causes are shown as tables for people. Causes and needs are also included as JSON for
+    programs.
+    """
     metadata: Metadata = {
         OUTCOME: dg.MetadataValue.text(decision.outcome),
         CAUSES: dg.MetadataValue.json(serialize_reasons(decision.list_causes())),
@@ -195,7 +206,7 @@ def _iter_vote_rows(replies: Iterable[StepDecision]) -> Iterable[_Row]:
 
 
 def _iter_execution_mode_rows(replies: Iterable[StepDecision]) -> Iterable[_Row]:
-    """Yield a row for each way that was considered for each step, with the reason why the way was or was not taken."""
+    """Yield a row for each execution mode considered for each step, with the reason it was or wasn't chosen."""
     for reply in replies:
         for mode in reply.response.ways:
             explanation = (
@@ -222,7 +233,7 @@ def _iter_cause_rows(decision: RunDecision) -> Iterable[_Row]:
 
 
 def _build_table_metadata(columns: _Row, rows: list[_Row]) -> dg.MetadataValue[Any]:
-    """A table for the log. A row may lack its last cells."""
+    """Build a Dagster table metadata value for the log, padding short rows with empty cells."""
     more: list[_Row] = [(f"and {len(rows) - ROWS_MAX} more",)] if len(rows) > ROWS_MAX else []
     records = [
         dg.TableRecord(dict(zip_longest(columns, row, fillvalue=""))) for row in rows[:ROWS_MAX] + more

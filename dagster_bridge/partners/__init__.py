@@ -1,4 +1,4 @@
-"""Partners' assets in the asset graph, and the sensor on them.
+"""Adds partners' assets to the Dagster asset graph, and provides a sensor that watches them.
 
-Begin with `assets`.
+Start with `dagster_bridge/partners/assets.py`.
 """

@@ -1,4 +1,4 @@
-"""`partner_assets`: lists what partners publish as external assets with their provenance, and caches the list."""
+"""Defines `partner_assets`, which lists partners' assets as external assets with provenance and caches the list."""
 
 from __future__ import annotations
 
@@ -42,22 +42,28 @@ from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.formats import FORMATS
 
 CACHE_FILE: Final = "partner-assets.json"
-"""File in the node's home with the last answer, so that definitions load while the node is down. Data is always
-verified when it is read, whatever this file says."""
+"""The file in the node directory that caches the node's last response, so that definitions load while the node is down.
+Data is always verified when it is read, regardless of this file's contents.
+"""
 LISTING_FILE: Final = "partner-copies.json"
-"""File in the node's home with the last listing of each location, so that definitions load while one is down."""
+"""The file in the node directory that caches the last listing of each exchange location, so that definitions load while
+a location is down.
+"""
 CACHE_BYTES_MAX: Final = 16 * 1_048_576
 PARTITIONS_MAX: Final = 10_000
-"""Most partitions of one partner asset: as many as an intent can make. If there are more, the newest are shown."""
+"""The maximum number of partitions for one partner asset, which equals the limit for one intent. If there are more, the
+newest are listed.
+"""
 SUBMITTED_MAX: Final = 1_000
-"""Most published partitions that one call shows to the node. The next call goes on with the others."""
+"""The maximum number of published partitions that one call submits to the node. The next call continues with the rest.
+"""
 _NO_DIGEST: Final = "0" * 64
-"""Stands for the digest of the data, which is not read here: the node is shown only the records."""
+"""A placeholder for the data's digest. The data is not read here, and only the records are submitted to the node."""
 
 T = TypeVar("T")
 
 _PublishedCopies: TypeAlias = Mapping[AssetPartitionKey, tuple[Exchange, str]]
-"""By asset and partition, the location of a copy and its name there."""
+"""The exchange location and file name of each published copy, keyed by asset and partition."""
 
 log = logging.getLogger("comity.dagster_bridge")
 
@@ -111,9 +117,10 @@ def partner_assets(
     shared = parse_shared_locations(exchange, exchange_options) if exchange is not None else None
     client, node_location = resolve_client_and_node(home, client)
     if client.is_worker:
-        # It has no home with the last answer. A node that restarts must not end a run whose definitions are loaded.
+        # A worker has no node directory with a cached response. A node restart must not fail a run that is loading its
+        # definitions.
         client = RetryingClient(client, WORKER_WAIT_S)
-    # A wrong group name is the caller's error. It is raised before any partner's asset is looked at.
+    # An invalid group name is the caller's error, so raise it before processing any partner's asset.
     dg.AssetSpec("named", group_name=group_name)
     published = _list_exchange_if_reachable(shared, node_location) if shared is not None else None
     assets = _fetch_or_load_cached(client, node_location, published)
@@ -122,7 +129,7 @@ def partner_assets(
     else:
         visible = _select_published_or_outdated(assets, published)
     if shared is not None and published is None:
-        # The node may not know all partitions in the exchange.
+        # The node may not know about every partition in the exchange.
         visible = [row if row.shared else replace(row, is_truncated=True) for row in visible]
     ordered = sorted(visible, key=lambda row: (row.asset, row.partition))
     specs = (
@@ -150,7 +157,7 @@ def _fetch_or_load_cached(
 def _list_exchange_if_reachable(
     shared: SharedLocations, node_location: NodeLocation | None
 ) -> _PublishedCopies | None:
-    """List the exchange, or return None during an outage, so that the node's own listing is used instead."""
+    """List the exchange, or return `None` during an outage so that the node's own listing is used instead."""
     try:
         published = _list_published_copies(shared, node_location)
     except FileError as exc:
@@ -167,7 +174,7 @@ def _list_exchange_if_reachable(
 
 
 def _is_called_from_notebook() -> bool:
-    """Whether a cell of a notebook has called the function that asks."""
+    """Check whether this function's caller was itself called from a notebook cell."""
     here = inspect.currentframe()
     caller = here.f_back.f_back if here is not None and here.f_back is not None else None
     names = caller.f_globals if caller is not None else {}
@@ -177,13 +184,13 @@ def _is_called_from_notebook() -> bool:
 def fetch_latest_partner_versions(
     client: NodeClient, home: NodeLocation | None, exchange: SharedLocations | None = None
 ) -> list[PartnerAsset]:
-    """The newest version of each partition of partners' assets, as the node knows them now.
+    """Fetch the latest version of each partition of partners' assets that the node currently knows about.
 
-    With `exchange`, only the assets that are published there are listed.
+    If `exchange` is given, only the assets that are published there or shared directly are listed.
 
     Raises:
-        FileError: a location cannot be listed.
-        NodeError: the node gives no answer.
+        `FileError`: if an exchange location can't be listed.
+        `NodeError`: if the node doesn't respond.
     """
     published = _list_published_copies(exchange) if exchange is not None else None
     assets = [
@@ -195,7 +202,10 @@ def fetch_latest_partner_versions(
 def resolve_client_and_node(
     home: Path | str | None, client: NodeClient | None
 ) -> tuple[NodeClient, NodeLocation | None]:
-    """The client to ask, and its node's place if that is known. Raises `ConfigError` if no node is named."""
+    """Return the node client to use, and the node's location if it is known.
+
+    Raises `ConfigError` if no node is configured.
+    """
     node_location = find_configured_node(home)
     return create_node_client(node_location) if client is None else client, node_location
 
@@ -203,7 +213,7 @@ def resolve_client_and_node(
 def _sync_and_fetch_assets(
     client: NodeClient, home: NodeLocation | None, published: _PublishedCopies | None
 ) -> list[PartnerAsset]:
-    """The partner assets that the node knows, after it was shown the published assets that were new to it."""
+    """Submit the records of newly published assets to the node, and return all partner assets that it knows about."""
     assets = client.list_partner_assets(out_of_date=True, complete=True)
     if published is not None and _submit_new_sidecars(client, home, published, assets):
         assets = client.list_partner_assets(out_of_date=True, complete=True)
@@ -213,7 +223,7 @@ def _sync_and_fetch_assets(
 def _select_published_or_outdated(
     assets: Iterable[PartnerAsset], published: _PublishedCopies
 ) -> list[PartnerAsset]:
-    """Select the published and shared versions, and unreadable ones, whose copies may have been deleted."""
+    """Select the versions that are published or shared, plus unreadable versions whose copies may have been deleted."""
     rows = list(assets)
     names = {slot.asset for slot in published}
     truncated = {
@@ -236,11 +246,13 @@ def _select_published_or_outdated(
 
 
 def _list_published_copies(shared: SharedLocations, home: NodeLocation | None = None) -> _PublishedCopies:
-    """The asset partitions that have a sidecar in a location, with the location and the name there.
+    """List the asset partitions that have a sidecar (records file) in the exchange, with each location and name.
 
-    Names are not trusted. In a location that only one partner shares, only this partner's assets count.
+    File names are not trusted: in a location that is shared with only one partner, only that partner's assets are
+    included. If a location can't be listed, its cached listing in the node directory `home` is used.
 
-    If a store cannot be listed, its last listing in `home` is used. Without that listing, `FileError` is raised.
+    Raises:
+        `FileError`: if a location can't be listed and has no cached listing.
     """
     copies: dict[AssetPartitionKey, tuple[Exchange, str]] = {}
     for member, exchange in shared.locations.items():
@@ -271,10 +283,12 @@ def _submit_new_sidecars(
     published: _PublishedCopies,
     known: Iterable[PartnerAsset],
 ) -> bool:
-    """Show the node the sidecars of published slots that it does not know. Returns whether there were any.
+    """Send the node the sidecars (records files) of published partitions that it doesn't know about yet.
+
+    Returns whether there were any such partitions.
 
     Raises:
-        NodeUnreachableError: the node does not answer.
+        `NodeUnreachableError`: if the node doesn't respond.
     """
     member = _read_own_member_name(home)
     known_slots = {(row.asset, row.partition) for row in known if not row.problem}
@@ -316,13 +330,13 @@ def _try_build_asset_spec(
 ) -> dg.AssetSpec | None:
     try:
         return _build_asset_spec(asset, rows, group_name).with_io_manager_key(io_manager_key)
-    except Exception as exc:  # noqa: BLE001  # whatever Dagster minds must not stop everybody's definitions
+    except Exception as exc:  # noqa: BLE001  # one rejected asset must not break all definitions
         log.warning("Skipping partner asset %a, which Dagster rejected (%s).", asset, type(exc).__name__)
         return None
 
 
 def _list_valid_partition_keys(asset: str, rows: list[PartnerAsset]) -> list[str]:
-    """The partitions that Dagster accepts, sorted by name. If there are too many, the newest are kept."""
+    """Return the sorted partition keys that Dagster accepts, keeping only the newest if there are too many."""
     newest_first = sorted(rows, key=lambda row: (row.made_at, row.partition), reverse=True)
     accepted: list[str] = []
     for row in newest_first:
@@ -330,7 +344,7 @@ def _list_valid_partition_keys(asset: str, rows: list[PartnerAsset]) -> list[str
             continue
         try:
             dg.StaticPartitionsDefinition([row.partition])
-        except Exception as exc:  # noqa: BLE001  # see _spec_if_possible
+        except Exception as exc:  # noqa: BLE001  # see _try_build_asset_spec
             log.warning(
                 "Skipping partition %a of %a, which Dagster rejected (%s).",
                 row.partition,
@@ -349,11 +363,14 @@ def _list_valid_partition_keys(asset: str, rows: list[PartnerAsset]) -> list[str
 def _define_partitions(
     asset: str, rows: list[PartnerAsset]
 ) -> tuple[dg.PartitionsDefinition[Any] | None, str]:
-    """Return an asset's partitions definition, and the value of `PARTITIONING` if the definition is a guess."""
+    """Return a partner asset's partitions definition, and a note if the definition had to be guessed.
+
+    The note is the value for the `PARTITIONING` metadata key, and is otherwise empty.
+    """
     if rows[0].partitioning is not None:
         try:
             return build_partitions_definition(rows[0].partitioning), ""
-        except Exception as exc:  # noqa: BLE001  # see _spec_if_possible
+        except Exception as exc:  # noqa: BLE001  # see _try_build_asset_spec
             log.warning(
                 "Ignoring the partitioning of %a, which Dagster rejected (%s).", asset, type(exc).__name__
             )
@@ -403,7 +420,7 @@ def _build_asset_spec(asset: str, rows: list[PartnerAsset], group_name: str) -> 
     if newest.shared:
         metadata[SHARED_KEY] = True
     if newest.columns:
-        # A record names columns, not their types; Dagster would call them all strings.
+        # A record lists column names but not types, and Dagster would otherwise show every column as a string.
         columns = [dg.TableColumn(name=name, type="unknown") for name in newest.columns]
         metadata[COLUMN_SCHEMA] = dg.TableSchema(columns=columns)
     return dg.AssetSpec(
@@ -426,7 +443,7 @@ def _read_cache(home: NodeLocation | None, name: str, kind: type[T]) -> T | None
 
 
 def _write_cache(home: NodeLocation | None, name: str, value: object) -> None:
-    """Keep an answer if possible. It is no error if this user may not write to the home."""
+    """Write a cache file to the node directory if possible, ignoring errors such as missing write permission."""
     if not isinstance(home, Path):
         return
     temp_path = home / f".{secrets.token_hex(16)}.partial"

@@ -1,4 +1,4 @@
-"""`partner_sensor`: requests a run for each new version of the partners' assets that it watches."""
+"""Defines `partner_sensor`, which requests a run for each new version of the partner assets that it watches."""
 
 from __future__ import annotations
 
@@ -25,14 +25,19 @@ from comity.steps.storage.exchange.settings import Locations, parse_shared_locat
 from comity.steps.storage.interfaces import FileError
 
 INTERVAL_S: Final = 30
-"""The interval of Dagster's own sensors. Each look only asks the organization's own node."""
+"""The default interval between ticks, which matches Dagster's own sensors. A tick queries only your organization's
+node.
+"""
 REQUESTS_MAX: Final = 50
-"""Most runs that one look requests. The next look goes on with the others. Dagster allows one minute for a look, and
-keeps the requests with the cursor in a column that has 65,535 bytes in MySQL."""
+"""The maximum number of runs that one tick requests. The next tick continues with the rest. Dagster allows one minute
+per tick, and stores the requests with the cursor in a column that is limited to 65,535 bytes in MySQL.
+"""
 EVENTS_MAX: Final = 500
 """The most materializations that one tick reports. The next tick continues with the rest."""
 PARTITIONS_MAX: Final = 10_000
-"""Most partitions that are watched: as many as an intent can make. If there are more, the first by name are watched."""
+"""The maximum number of partitions to watch, which equals the limit for one intent. If there are more, the first
+partitions in name order are watched.
+"""
 VERSIONS_TAG: Final = "comity/partner_versions"
 """Tag on a run requested by `partner_sensor`. The versions that triggered the run. This tag is informational only,
 because the run verifies its own inputs."""
@@ -42,13 +47,13 @@ _NO_PARTNERS: Final = (
 )
 _ASSETS_LISTED_MAX: Final = 8
 _DIGEST_PREFIX_CHARS: Final = 8
-"""Digits of a digest in the cursor, which has one for each partition."""
+"""The number of hex digits of each partition's digest that are stored in the cursor."""
 
 _SeenVersions = dict[str, str]
-"""The beginning of a digest of the versions that were seen, by partition."""
+"""A prefix of the digest of the last seen versions, keyed by partition."""
 
 
-def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, and those of `partner_assets`
+def partner_sensor(  # noqa: PLR0913  # Dagster's sensor options plus those of `partner_assets`
     name: str,
     *,
     watch: Sequence[str],
@@ -86,7 +91,7 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
     Raises:
         ConfigError: `watch` is empty or includes something other than a partner's asset, or `exchange` is invalid.
     """
-    # A developer may not have the keys of the exchange.
+    # A developer may not have the credentials for the exchange.
     local = not home and client is None and should_use_local_node()
     shared = (
         parse_shared_locations(exchange, exchange_options) if exchange is not None and not local else None
@@ -99,7 +104,7 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
         try:
             rows = fetch_latest_partner_versions(*resolve_client_and_node(home, client), shared)
         except (NodeError, ConfigError) as exc:
-            # The next look after the node answers again requests the missed runs.
+            # Once the node responds again, the next tick requests the missed runs.
             return dg.SkipReason(f"Could not query the node: {exc}")
         except FileError as exc:
             return dg.SkipReason(str(exc))
@@ -140,7 +145,7 @@ def _validate_watched(name: str, watch: Sequence[str]) -> tuple[str, ...]:
 def _report_new_versions(
     context: dg.SensorEvaluationContext, rows: Iterable[PartnerAsset]
 ) -> dg.SensorResult | dg.SkipReason:
-    """Report the versions that no earlier tick has reported, under the project's keys for these assets."""
+    """Report each version that no earlier tick has seen as a materialization, under the project's key for the asset."""
     by_slot = {f"{row.asset}@{row.partition}": row for row in rows}
     seen = {slot: version for slot, version in _decode_cursor(context.cursor).items() if slot in by_slot}
     new = [slot for slot, row in by_slot.items() if seen.get(slot) != row.actuation[:_DIGEST_PREFIX_CHARS]]
@@ -177,7 +182,7 @@ def _request_runs(
     if repository is not None and job_name is not None and repository.has_job(job_name):
         job = repository.get_job(job_name)
         instance = None
-        # A context that a test has built may have no instance.
+        # A context built by a test may have no instance.
         with suppress(dg.DagsterInvariantViolationError):
             instance = context.instance
         with partition_loading_context(dynamic_partitions_store=instance):
@@ -212,7 +217,7 @@ def _request_runs(
 
 
 def _index_latest_versions(watched: Sequence[str], rows: Iterable[PartnerAsset]) -> dict[str, dict[str, str]]:
-    """The newest actuation by partition, of each watched asset."""
+    """Map each watched asset to the ID of the latest materialization record for each of its partitions."""
     newest: dict[str, dict[str, str]] = {asset: {} for asset in watched}
     for row in rows:
         if row.asset in newest:
@@ -221,7 +226,7 @@ def _index_latest_versions(watched: Sequence[str], rows: Iterable[PartnerAsset])
 
 
 def _find_complete_partitions(by_asset: Mapping[str, Mapping[str, str]]) -> dict[str, tuple[str, ...]]:
-    """The actuations of all watched assets, for each partition that all have."""
+    """Return the record IDs of all watched assets for each partition that exists in every one of those assets."""
     partitions = {partition for versions in by_asset.values() for partition in versions}
     if any(partitions):
         partitions.discard("")
@@ -241,7 +246,7 @@ def _build_run_request(
     partition: str, versions: Sequence[str], previous_digest: str, digest: str
 ) -> dg.RunRequest:
     short = ", ".join(version[:16] for version in versions[:_ASSETS_LISTED_MAX])
-    # The key includes the versions before. So if a version is taken back, the version before it counts as new again.
+    # The key includes the previous versions, so that after a rollback, the restored version is treated as new again.
     key = _hash_versions((partition, previous_digest, digest))
     return dg.RunRequest(
         run_key=key,
@@ -251,16 +256,19 @@ def _build_run_request(
 
 
 def _encode_cursor(seen: _SeenVersions) -> str:
-    """The versions that a look has seen, in 7 to 11 characters for each partition."""
+    """Encode the versions seen so far as a compact sensor cursor, using 7 to 11 characters per partition."""
     data = msgspec.json.encode((list(seen), "".join(seen.values())))
     return base64.b85encode(zlib.compress(data)).decode()
 
 
 def _decode_cursor(cursor: str | None) -> _SeenVersions:
-    """The versions that the last look has seen; empty if the cursor is invalid, for example if it was set by hand."""
+    """Decode the versions seen so far from a sensor cursor.
+
+    Returns an empty dict if the cursor is invalid, for example because it was set manually.
+    """
     try:
         if not cursor or cursor.startswith("{"):
-            # Earlier releases wrote whole digests, as JSON.
+            # Earlier releases stored full digests, as JSON.
             full_digests = msgspec.json.decode((cursor or "{}").encode(), type=dict[str, str])
             return {partition: digest[:_DIGEST_PREFIX_CHARS] for partition, digest in full_digests.items()}
         data = zlib.decompress(base64.b85decode(cursor))

@@ -18,7 +18,8 @@ def map_to_target_partitions(
     """Return the versions that each partition of a job would read, omitting partitions whose inputs are incomplete.
 
     Args:
-        versions: the newest version of each partition of `asset`. They are returned unchanged if no mapping applies.
+        versions: The latest version of each partition of `asset`. The mapping is returned unchanged if no partition
+            mapping applies.
     """
     graph = job.asset_layer.asset_graph
     readers = [
@@ -45,7 +46,7 @@ def _find_complete_partitions(
     upstream, downstream = graph.get(parent).partitions_def, graph.get(child).partitions_def
     mapping = graph.get_partition_mapping(child, parent)
     if downstream is None and isinstance(mapping, dg.AllPartitionMapping):
-        # The definitions may be older than the newest keys. The run loads them again.
+        # The loaded definitions may not include the newest partition keys, but the run reloads the definitions.
         expected = upstream.get_partition_keys() if upstream is not None else ()
         if _allows_missing_partitions(job, child, parent) or versions.keys() >= set(expected):
             yield "", list(versions)
@@ -77,7 +78,10 @@ def _find_complete_partitions(
 def _match_partitions_by_key(
     downstream: dg.PartitionsDefinition[Any] | None, versions: Mapping[str, str]
 ) -> Iterator[tuple[str, list[str]]]:
-    """Match partitions by key. Requesting a key that the target lacks would fail the whole tick."""
+    """Match upstream and target partitions by key, skipping keys that the target doesn't have.
+
+    Requesting a run for such a key would fail the whole sensor tick.
+    """
     if downstream is None:
         yield "", list(versions)
         return

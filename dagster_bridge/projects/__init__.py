@@ -1,4 +1,4 @@
-"""Loads a Dagster project from outside: for `comity init`, `comity dev`, adoption, and the queries of agents.
+"""Loads a Dagster project from outside Dagster, for `comity init`, `comity dev`, adoption, and agents' queries.
 
-Begin with `program`.
+Start with `dagster_bridge/projects/program.py`.
 """

@@ -1,4 +1,4 @@
-"""Reads a version for an agent's query through a Dagster project's IO manager, or from the asset's declared place."""
+"""Reads an asset version for an agent's query, through a Dagster project's IO manager or a declared location."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ from comity.steps.tables.data_frames import AS_STORED
 
 
 class ProjectSource:
-    """The assets of a project. It is loaded in its own folder and with its `.env`, as `dagster dev` does."""
+    """A Dagster project from which assets are read for an agent's query.
+
+    The project is loaded in its own directory and with its `.env` file, as in `dagster dev`.
+    """
 
     def __init__(self, file: Path, root: Path) -> None:
         os.chdir(root)
@@ -57,7 +60,7 @@ class ProjectSource:
         self._first_loads: dict[dg.AssetKey, tuple[dg.IOManager, dg.InputContext]] = {}
 
     def release(self) -> None:
-        """Close the instance and the resources."""
+        """Close the Dagster instance and the project's resources."""
         self._loader, self._first_loads = None, {}
         self._exit_stack.close()
 
@@ -102,11 +105,13 @@ class ProjectSource:
 
 _PARTITION_REQUEST_KEY: Final = "comity/wanted"
 _FIRST_LOADS_KEY: Final = "comity/first"
-"""Takes the IO manager and the context of an asset's first partition, from which the others are loaded."""
+"""The metadata key for a dict that collects the IO manager and context of each asset's first partition, which are
+reused to load the other partitions.
+"""
 
 
 def _load_if_verified(manager: dg.IOManager, context: dg.InputContext) -> object:
-    """An input if the node admits its content, and else None."""
+    """Load an input if the node accepts its content as a recorded version, and otherwise return `None`."""
 
     def measure_stored() -> tuple[MeasuredVersion, object]:
         if isinstance(manager, VerifyingIOManager):
@@ -129,13 +134,16 @@ def _load_if_verified(manager: dg.IOManager, context: dg.InputContext) -> object
         return None
     if value is not UNREAD:
         return value
-    # A file is verified before it is parsed. It must still be the same afterwards.
+    # A file is verified before it is parsed, so check that it is still unchanged afterward.
     value = manager.load_input(context)
     return value if measure_stored()[0] == content else None
 
 
 def _read_declared_location(location: DataLocation, requested: PartitionLookup) -> object | None:
-    """The table in the place that an asset declares: a file, or a function that returns a table or a file."""
+    """Read the table at an asset's declared location, or return `None` if the node doesn't accept its content.
+
+    The location is either a file, or a function that returns a table or a file path.
+    """
     data = (
         (location(requested.partition) if requested.partition else location())
         if callable(location)

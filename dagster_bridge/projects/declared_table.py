@@ -1,4 +1,4 @@
-"""Opens, hashes and checks a Dagster asset's `comity.Table` outside of any run, for `comity adopt` and for agents."""
+"""Opens, hashes, and checks a Dagster asset's `comity.Table` outside of a run, for `comity adopt` and agents."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 
 @dataclass(frozen=True, slots=True)
 class DeclaredTable:
-    """The table that is declared for a node of the asset graph."""
+    """The `comity.Table` that is declared for an asset, together with the asset's node in Dagster's asset graph."""
 
     definitions: dg.Definitions
     node: Any
@@ -32,14 +32,17 @@ class DeclaredTable:
 
     @contextlib.contextmanager
     def open_partition(self, partition: str = "") -> Generator[tuple[ConnectedTable, PartitionFilter]]:
-        """Connect to the table. Yields it, and the rows of one partition."""
+        """Connect to the table, and yield it with a filter that selects the rows of one partition."""
         with open_table(
             bind_connection_resource(self.table, self.definitions), "/".join(self.node.key.path)
         ) as target:
             yield target, get_partition_conditions(self.node, partition, self.table.partition_column)
 
     def contains_asset_data(self) -> bool:
-        """Whether the data are in the table. A pattern may also match assets that return data frames."""
+        """Check whether the asset's data is actually stored in the declared table.
+
+        It may not be, because a location pattern can also match assets that return DataFrames.
+        """
         producers = iter_asset_producers(self.node.assets_def) if self.node.is_materializable else ()
         write_kind = next(
             (
@@ -57,7 +60,7 @@ class DeclaredTable:
     def probe_partition(
         self, get_recorded_media_type: Callable[[str], str], partition: str
     ) -> MeasuredVersion:
-        """As much of the content of a partition as tells whether it exists, and whether its record is about it."""
+        """Measure just enough of a partition to tell whether it exists and whether it matches its record."""
         with self.open_partition(partition) as (target, partition_filter):
             if partition_filter and not target.has_partition_rows(partition_filter):
                 return replace(UNBOUND, bound_by="table")
@@ -67,7 +70,10 @@ class DeclaredTable:
             return replace(UNBOUND, bound_by="") if gets_digest else UNBOUND
 
     def check_and_measure(self, permitted: PermittedOutput) -> MeasuredVersion:
-        """The content of a partition, if it is within its permit. Raises as `inspect_table_after_step`."""
+        """Check that a partition complies with its permit, and return its digest, row count, and columns.
+
+        Raises the same errors as `inspect_table_after_step`.
+        """
         partition, subject = permitted.partition, get_subject_column(self.node.metadata)
         with self.open_partition(partition) as (target, partition_filter):
             table_names = (

@@ -1,4 +1,4 @@
-"""Imports a Dagster project from a file or module, with its `.env`, and finds its definitions."""
+"""Imports a Dagster project from a file or module, applies its `.env` file, and finds its definitions."""
 
 from __future__ import annotations
 
@@ -29,17 +29,19 @@ def load_project(
     directory: str = "",
     protected_prefixes: tuple[str, ...] = (),
 ) -> tuple[dg.Definitions, Path]:
-    """The definitions of a project and the directory with its code, loaded as `dagster dev` does. No node is asked.
+    """Load a Dagster project as `dagster dev` does, and return its definitions and code directory.
+
+    No node is contacted.
 
     Args:
-        file: the file with the definitions, absolute; empty for a module.
-        module: the module with the definitions; empty for a file.
-        search: folders that are put before the import path.
-        directory: the current directory of the project, whose `.env` is read.
-        kept: the beginnings of the variables that `.env` does not set.
+        file: The absolute path of the file that contains the definitions, or an empty string to use `module`.
+        module: The module that contains the definitions, or an empty string to use `file`.
+        search: The directories to prepend to the import path.
+        directory: The project's working directory, whose `.env` file is read.
+        protected_prefixes: The prefixes of the environment variables that `.env` may not set.
 
     Raises:
-        ProjectError: there are no definitions.
+        `ProjectError`: if no definitions are found.
     """
     if directory:
         os.chdir(directory)
@@ -50,12 +52,15 @@ def load_project(
         }
     with ungoverned_tests():
         definitions, root = import_definitions(file, module, search)
-    # Without a node, `partner_assets` has returned nothing.
+    # Without a node, `partner_assets` returned an empty list.
     return with_partner_samples(definitions, find_local_node_for_code(root)), root
 
 
 def import_definitions(file: str, module: str, search: Sequence[str]) -> tuple[dg.Definitions, Path]:
-    """Import a project's definitions. Parameters, result and errors are as in `loaded`."""
+    """Import a Dagster project's file or module, and return its definitions and code directory.
+
+    See `load_project` for the arguments and errors.
+    """
     sys.path[:0] = [folder for folder in search if folder not in sys.path]
     try:
         imported = _import_file(file) if file else importlib.import_module(module)
@@ -71,7 +76,7 @@ def import_definitions(file: str, module: str, search: Sequence[str]) -> tuple[d
 
 
 def _import_file(file: str) -> ModuleType:
-    """Import a file as a module: under its full name if it is in a package, otherwise by its path."""
+    """Import a file as a module, using its full dotted name if it is in a package, and otherwise its path."""
     path = Path(file)
     root, names = path.parent, [] if path.stem == "__init__" else [path.stem]
     while (root / "__init__.py").is_file():
@@ -85,7 +90,7 @@ def _import_file(file: str) -> ModuleType:
     if spec is None or spec.loader is None:
         raise ProjectError(f"Cannot import {file}.")
     module = importlib.util.module_from_spec(spec)
-    # Before it is executed: classes and pickles look their module up by its name.
+    # Register the module before executing it, because classes and pickles look up their module by name.
     sys.modules[path.stem] = module
     spec.loader.exec_module(module)
     return module
@@ -96,11 +101,14 @@ def _build_empty_definitions() -> dg.Definitions:
 
 
 _LAZY_DEFINITIONS_TYPE: Final[type] = type(dg.definitions(_build_empty_definitions))
-"""What `@dg.definitions` makes of a function. Dagster does not name it."""
+"""The type of a function decorated with `@dg.definitions`, which Dagster doesn't export."""
 
 
 def _find_module_definitions(module: ModuleType) -> dg.Definitions:
-    """The module's only Definitions, or else its assets and jobs. Several or none raise `ProjectError`."""
+    """Return a module's single `Definitions` object, or build the definitions from the module's assets and jobs.
+
+    Raises `ProjectError` if the module has several `Definitions` objects, or has no definitions, assets, or jobs.
+    """
     values = list({id(value): (name, value) for name, value in vars(module).items()}.values())
     lazy = [(name, value) for name, value in values if isinstance(value, _LAZY_DEFINITIONS_TYPE)]
     candidates = lazy or [(name, value) for name, value in values if isinstance(value, dg.Definitions)]
@@ -113,7 +121,7 @@ def _find_module_definitions(module: ModuleType) -> dg.Definitions:
         if not isinstance(definitions, dg.Definitions):
             raise ProjectError(f"{module.__name__}.{candidates[0][0]} does not return a Definitions object.")
         return definitions
-    # One of its types is unknown to Dagster itself.
+    # Dagster's annotation for this function includes an unknown type.
     load_assets = cast("LoadAssets", dg.load_assets_from_modules)  # pyright: ignore[reportUnknownMemberType]
     assets = load_assets([module])
     jobs = [value for _, value in values if isinstance(value, dg.JobDefinition)]

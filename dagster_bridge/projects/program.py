@@ -1,17 +1,18 @@
-"""The subprocess of `comity init` and `comity dev` that describes, governs and runs a project, and words its errors.
+"""The subprocess in which `comity init` and `comity dev` describe, govern, and run a Dagster project.
 
-It changes none of the project's files.
+It also formats the project's errors, and never modifies the project's files.
 
     python -m comity.dagster_bridge.projects.program REQUEST
 
-| the JSON object has | with the arguments of | the answer is |
-|---|---|---|
-| `project` | `loaded` | the tables of the project |
-| also `trial` | `load_governed_project` | the description of the governed project |
-| also `run` | `run_once` | that description; then, after a line on the standard input, the outcome of the run |
+`REQUEST` is a JSON object, and its keys select the action:
 
-Each answer is one line of JSON. The output of the project goes to the standard error. The program ends when its
-standard input ends.
+| Key | Contains the arguments of | Response |
+|---|---|---|
+| `project` | `comity.dagster_bridge.projects.loading.load_project` | The project's tables |
+| plus `trial` | `load_governed_project` | A description of the governed project |
+| plus `run` | `run_once` | That description and then, after a line on stdin, the outcome of the run |
+
+Each response is one line of JSON. The project's own output goes to stderr. The program exits when stdin is closed.
 """
 
 from __future__ import annotations
@@ -56,15 +57,17 @@ from comity.steps.project_stores.stored_content import DATA
 from comity.steps.storage.disk.asset_folder import SIDECAR_SUFFIX
 
 FRAMES_MAX: Final = 6
-"""Most frames of a traceback that are shown: the last ones, which are nearest to the error."""
+"""The maximum number of traceback frames to show. The last frames are shown, because they are closest to the error."""
 CAUSES_MAX: Final = 3
-"""Most causes of an error that are shown: the last ones of the chain, with which the failure began."""
+"""The maximum number of chained exceptions to show. The last exceptions in the chain are shown, because they started
+the failure.
+"""
 _MISSING_MANIFEST_ERROR: Final = "DagsterDbtManifestNotFoundError"
-"""The error is known by its name, because `dagster_dbt` need not be installed."""
+"""This error is recognized by its class name, because `dagster_dbt` may not be installed."""
 _PROTECTED_PREFIXES: Final = ("COMITY_", "DAGSTER_HOME")
-"""Variables of the trial, which a project does not change."""
+"""The prefixes of the trial run's environment variables, which a project's `.env` file can't override."""
 LISTED_MAX: Final = 1_000
-"""Assets, jobs and steps of one answer."""
+"""The maximum number of assets, jobs, or steps to list in one response."""
 _INPUT_BYTES: Final = 4_096
 
 
@@ -74,23 +77,24 @@ _INPUT_BYTES: Final = 4_096
 def load_governed_project(
     *, home: str, base: str, purpose: str, unbound: str = "refuse", outside: str = "", **project: Any
 ) -> dg.Definitions:
-    """The definitions of a project, governed. The generated code location of `comity dev` calls this function.
+    """Load a project's definitions and govern them for a `comity dev` trial run.
 
-    The project's own `io_manager` is replaced, so that results of a preview never reach the place of the real data.
+    The code location that `comity dev` generates calls this function. The project's own `io_manager` is replaced, so
+    that a preview's results never reach the location of the real data.
 
     Args:
-        base: folder for the results.
-        unbound: `allow` if steps may read and write past an IO manager that binds content (see `govern`).
-        outside: the domain for assets that the project reads and does not make.
-        project: the arguments of `loaded`.
+        base: The directory for the results.
+        unbound: `allow` if steps may read and write without an IO manager that verifies content (see `govern`).
+        outside: The domain under which to name the assets that the project reads but doesn't materialize.
+        project: The arguments for `comity.dagster_bridge.projects.loading.load_project`.
 
     Raises:
-        ConfigError: there are no definitions, or they cannot be governed.
+        `ConfigError`: if there are no definitions, or they can't be governed.
     """
     definitions, root = load_project(**project, protected_prefixes=_PROTECTED_PREFIXES)
     options = find_gate_options(definitions)
     locations: Mapping[str, object] = options.data if options is not None else {}
-    # The project may be governed already, by a node that is not asked here.
+    # The project may already be governed by another node, which must not be contacted here.
     for op in iter_ops(definitions):
         remove_gate(op)
     return govern(
@@ -107,9 +111,12 @@ def load_governed_project(
 
 
 def _build_trial_io_manager(base: str, home: str) -> object:
-    """The IO manager of a trial. It keeps any value, because nobody has chosen it for the project."""
+    """Build the IO manager that stores the results of a `comity dev` trial run.
+
+    It has to accept any value, because the project's author didn't choose this IO manager.
+    """
     if any(Path(base).rglob(f"*{SIDECAR_SUFFIX}")):
-        # An earlier release has kept tables in this folder.
+        # An earlier Comity release stored tables in this directory.
         return GovernedFilesIOManager(base=base, home=home)
     return dg.FilesystemIOManager(base_dir=base)
 
@@ -118,7 +125,7 @@ def _build_trial_io_manager(base: str, home: str) -> object:
 
 
 def _describe_tables(definitions: dg.Definitions, *, traces: bool) -> dict[str, Any]:
-    """The tables that a project makes, and the assets that it only reads."""
+    """Return the tables that a project materializes and the assets that it only reads, as a JSON-compatible dict."""
     with contextlib.ExitStack() as stack:
         instance = None
         if os.environ.get("DAGSTER_HOME") and not traces:
@@ -139,10 +146,10 @@ def _describe_tables(definitions: dg.Definitions, *, traces: bool) -> dict[str, 
 
 
 def describe_project(definitions: dg.Definitions) -> dict[str, Any]:
-    """A project's assets, what it only reads, and its jobs.
+    """Return a JSON-compatible description of a project's assets, external inputs, and jobs.
 
-    Each asset has the reason if its record names no content (`unbound`), and the part of the project that stores its
-    data in their real place (`stored_by`, empty if the trial keeps them).
+    For each asset, `unbound` gives the reason if its record will have no content hash. `stored_by` names the part of
+    the project that writes the data to its real location, and is empty if the trial run stores the data instead.
     """
     graph = definitions.resolve_asset_graph()
     assets = [
@@ -163,7 +170,10 @@ def describe_project(definitions: dg.Definitions) -> dict[str, Any]:
 
 
 def _describe_asset_storage(assets: dg.AssetsDefinition) -> Iterator[tuple[dg.AssetKey, str, str]]:
-    """Each asset of a definition, with the `unbound` and `stored_by` of `described`."""
+    """Yield each asset's key, the reason why it gets no content hash (if any), and what stores its data.
+
+    These are the `unbound` and `stored_by` values in the result of `describe_project`.
+    """
     for name, key in assets.keys_by_output_name.items():
         output = assets.node_def.output_def_named(name)
         writes_directly = output.dagster_type.is_nothing
@@ -179,9 +189,9 @@ def _describe_asset_storage(assets: dg.AssetsDefinition) -> Iterator[tuple[dg.As
 def run_once(
     definitions: dg.Definitions, job: str = "", select: str = "*", partition: str = ""
 ) -> dict[str, Any]:
-    """Run a job, or else the selected assets, in this process, and say what became of each asset.
+    """Run a job, or else the selected assets, in this process, and return the outcome for each asset.
 
-    Raises as `_select_job_to_run`.
+    Raises `ProjectError` if the job or assets don't exist or can't run.
     """
     with dg.DagsterInstance.get() as instance:
         selection = _select_job_to_run(definitions, job, select, partition, instance)
@@ -203,7 +213,10 @@ def run_once(
 def _select_job_to_run(
     definitions: dg.Definitions, job: str, select: str, partition: str, instance: dg.DagsterInstance
 ) -> SelectedJob:
-    """The job, or else the selected assets. Raises `ProjectError` if they do not exist or cannot run."""
+    """Return the named job, or a job for the selected assets if no job is named.
+
+    Raises `ProjectError` if the job or assets don't exist or can't run.
+    """
     if not job:
         return build_selected_job(definitions, select, partition, instance)
     job_names = sorted(defined.name for defined in definitions.resolve_all_job_defs())
@@ -221,7 +234,10 @@ def _select_job_to_run(
 
 
 def _collect_asset_outcomes(logs: Sequence[dg.EventLogEntry]) -> list[dict[str, Any]]:
-    """List each asset's outcome in order of time, with the cause of each failed step; assets not begun come last."""
+    """List each asset's outcome from a run's event log in chronological order, with the causes of failed steps.
+
+    Assets that never started are listed last.
+    """
     rows: list[dict[str, Any]] = []
     planned: dict[str, str] = {}
     reason = ""
@@ -241,7 +257,7 @@ def _collect_asset_outcomes(logs: Sequence[dg.EventLogEntry]) -> list[dict[str, 
                 )
             )
         elif event.is_job_failure and not any(row["step"] for row in rows):
-            # No step has begun, for instance because a resource cannot be made.
+            # No step started, for example because a resource couldn't be initialized.
             reason = _format_root_error(event.job_failure_data.error)
     reported = {name for row in rows for name in row["assets"]}
     skipped = [name for name in planned if name not in reported]
@@ -267,9 +283,9 @@ def _build_materialization_outcome(event: dg.DagsterEvent, at: float) -> dict[st
 
 
 def _format_root_error(error: Any) -> str:
-    """An error as its author wrote it, with the last line of the project that led to it."""
+    """Format the root cause of a Dagster error, followed by the last traceback frame in the project's code."""
     while error is not None and error.cause is not None:
-        # Dagster wraps the errors of a project.
+        # Dagster wraps a project's errors in its own.
         error = error.cause
     if error is None:
         return ""
@@ -293,11 +309,11 @@ def _build_failure_outcome(event: dg.DagsterEvent, planned: Mapping[str, str]) -
     )
 
 
-# As a program
+# Entry point
 
 
 def main(request: Mapping[str, Any]) -> None:
-    # The project gets neither the pipe for the answers nor the one from the parent process.
+    # Hide both the response pipe and the pipe from the parent process from the project's code.
     responses, parent, run_requested = os.fdopen(os.dup(1), "w"), os.dup(0), threading.Event()
     os.register_at_fork(after_in_child=responses.close)
     os.dup2(2, 1)
@@ -310,7 +326,10 @@ def main(request: Mapping[str, Any]) -> None:
 def _handle_request(
     run_requested: threading.Event, project: Any, trial: Any = None, run: Any = None, *, traces: bool = False
 ) -> Iterator[dict[str, Any]]:
-    """Do what the request asks for. This is the one place that turns any error of the project into an answer."""
+    """Perform the requested action and yield its responses.
+
+    This is the only place where errors raised by the project are converted to responses.
+    """
     try:
         if trial is None:
             yield _describe_tables(load_project(**project)[0], traces=traces)
@@ -319,7 +338,7 @@ def _handle_request(
         if run is None:
             yield describe_project(definitions)
             return
-        # Report a job or selection that cannot run before any node is asked.
+        # Report a job or selection that can't run before any node is contacted.
         with dg.DagsterInstance.get() as instance:
             selected = _select_job_to_run(
                 definitions, instance=instance, **run
@@ -329,7 +348,7 @@ def _handle_request(
         yield run_once(definitions, **run)
     except ConfigError as exc:
         yield {"problem": str(exc)}
-    except (Exception, SystemExit) as exc:  # noqa: BLE001  a project may raise anything, and its author is to see it
+    except (Exception, SystemExit) as exc:  # noqa: BLE001  a project may raise anything, and its author must see it
         yield {
             "problem": f"The project raised {type(exc).__name__}.",
             "traceback": format_project_traceback(exc),
@@ -337,17 +356,20 @@ def _handle_request(
 
 
 def _exit_when_stdin_closes(parent: int, run_requested: threading.Event) -> None:
-    """Exit at once when the parent process ends. A preview's run needs no clean end."""
+    """Set `run_requested` when the parent process writes to stdin, and exit immediately when stdin is closed.
+
+    A preview's run doesn't need a clean shutdown.
+    """
     while os.read(parent, _INPUT_BYTES):
         run_requested.set()
     os._exit(1)
 
 
 def format_project_traceback(exc: BaseException) -> list[str]:
-    """The last frames of a traceback that are in the project's own files, and the error itself.
+    """Format an exception as lines of text, showing only the last traceback frames in the project's own files.
 
-    If Dagster has wrapped an error of the project, the error of the project is shown. The errors that have caused it
-    follow, because the error of a component names only the component's file.
+    If Dagster wrapped an error from the project, the project's error is shown. The errors that caused it follow,
+    because a component's error mentions only the component's file.
     """
     chain = _list_error_chain(exc)
     while len(chain) > 1 and not _extract_project_frames(chain[0]):
@@ -364,7 +386,7 @@ def format_project_traceback(exc: BaseException) -> list[str]:
 
 
 def _list_error_chain(exc: BaseException) -> list[BaseException]:
-    """An error, its cause, the cause of that, and so on. `raise error from error` makes a circle, which ends here."""
+    """Return an exception followed by its chain of causes, stopping at a cycle such as `raise error from error`."""
     chain = [exc]
     while (cause := chain[-1].__cause__) is not None and not any(cause is error for error in chain):
         chain.append(cause)
@@ -383,7 +405,7 @@ def _extract_project_frames(exc: BaseException) -> list[traceback.FrameSummary]:
 
 
 def _is_project_file(file: str) -> bool:
-    """Whether a file is one of the project: neither installed, nor of Python, nor of Comity."""
+    """Check whether a file belongs to the project, and not to an installed package, Python, or Comity."""
     others = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
     others.append(str(Path(__file__).parents[2]) + os.sep)
     return not file.startswith(("<", *others))

@@ -1,4 +1,4 @@
-"""Parses asset selections for `comity adopt` and `comity dev --materialize`, and finds what one run must leave out."""
+"""Parses asset selections for `comity adopt` and `comity dev --materialize`, and finds the assets a run must skip."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ import dagster as dg
 from comity.protocol.errors import ConfigError
 
 SUGGESTIONS_MAX: Final = 3
-"""Near names that a message shows."""
+"""The maximum number of similar names to suggest in a message."""
 LISTED_MAX: Final = 10
-"""Assets that a message lists if no name is near."""
+"""The maximum number of assets to list in a message if no name is similar."""
 _SELECTION_TERM: Final = re.compile(r"(?P<up>\d*\+|\*)?(?P<name>.+?)(?P<down>\+\d*|\*)?")
-"""The name of an asset, with signs for its neighbours as in Dagster: `+NAME`, `1+NAME`, `NAME+`."""
+"""An asset name with Dagster's optional upstream and downstream operators, as in `+NAME`, `1+NAME`, or `NAME+`."""
 _COMMA: Final = re.compile(r',(?=(?:[^"]*"[^"]*")*[^"]*\Z)')
 """A comma outside of quotes."""
 _UNSET: Final = re.compile(r'environment variable "([^"]+)" which is not set')
@@ -26,12 +26,12 @@ _EXAMPLE: Final = re.compile(r"Example config for the missing entry: (.+)\Z")
 
 
 class ProjectError(ConfigError):
-    """The project could not be loaded, or does not have what was asked for. The text is for people."""
+    """A Dagster project couldn't be loaded, or doesn't contain what was requested. The message is shown to users."""
 
 
 @dataclass(frozen=True, slots=True)
 class SelectedJob:
-    """The job of one run. `left_out` has the reason for each selected asset or check that it cannot make."""
+    """The Dagster job for one run, with the reason for each selected asset or check that the run must skip."""
 
     job: dg.JobDefinition
     skipped: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -40,13 +40,13 @@ class SelectedJob:
 def build_selected_job(
     definitions: dg.Definitions, select: str, partition: str, instance: dg.DagsterInstance
 ) -> SelectedJob:
-    """The part of a project that a selection names, without what needs a configuration or another partition.
+    """Build a job for the selected assets, skipping those that require run configuration or a different partition.
 
     Args:
-        select: as Dagster takes it, or names of assets with commas between them.
+        select: A selection in Dagster's syntax, or a comma-separated list of asset names.
 
     Raises:
-        ProjectError: nothing is selected, or nothing of it can be made.
+        ProjectError: if nothing is selected, or none of the selected assets can be materialized.
     """
     graph = definitions.resolve_asset_graph()
     keys = _select_materializable_assets(graph, select)
@@ -96,7 +96,7 @@ def build_selected_job(
 
 
 def _iter_related_definitions(graph: Any, keys: set[dg.AssetKey]) -> Iterator[dg.AssetsDefinition]:
-    """The functions that make or check any of these assets."""
+    """Yield each `AssetsDefinition` that materializes or checks any of the assets in `keys`."""
     for function in graph.assets_defs:
         related_keys = function.keys or {check.asset_key for check in function.check_keys}
         if related_keys & keys:
@@ -104,7 +104,10 @@ def _iter_related_definitions(graph: Any, keys: set[dg.AssetKey]) -> Iterator[dg
 
 
 def _select_checks_to_run(function: dg.AssetsDefinition, keys: set[dg.AssetKey]) -> set[dg.AssetCheckKey]:
-    """The checks that a function makes in a run of these assets. Most functions make all of their checks, or none."""
+    """Return the asset checks that a definition executes in a run of the assets in `keys`.
+
+    Most definitions execute either all of their checks or none.
+    """
     checks = set(function.check_keys)
     matching_checks = {check for check in checks if check.asset_key in keys}
     if function.can_subset or matching_checks == checks:
@@ -113,22 +116,25 @@ def _select_checks_to_run(function: dg.AssetsDefinition, keys: set[dg.AssetKey])
 
 
 def _resolve_selection(selection: Any, graph: Any) -> set[dg.AssetKey]:
-    """The assets of a selection. Some types of it are unknown to Dagster itself."""
+    """Resolve an asset selection to a set of keys. The arguments are untyped because Dagster's types are incomplete."""
     return set(selection.resolve(graph))
 
 
 def _add_required_neighbors(graph: Any, keys: Iterable[dg.AssetKey]) -> set[dg.AssetKey]:
-    """Assets with those that the same functions make, if a function cannot make one alone."""
+    """Extend a set of asset keys with the other assets of any multi-asset that can't be subsetted."""
     return _resolve_selection(dg.AssetSelection.assets(*keys).required_multi_asset_neighbors(), graph)
 
 
-# Why an asset is left out
+# Reasons for skipping an asset
 
 
 def add_missing_dynamic_partition(
     partitions: Iterable[dg.PartitionsDefinition[Any] | None], partition: str, instance: dg.DagsterInstance
 ) -> None:
-    """Add a partition that none of these has to those that are dynamic: in a trial, no sensor has added any."""
+    """Add `partition` to each dynamic partitions definition if none of the definitions has that key yet.
+
+    This is necessary in a trial run, where no sensor has added any dynamic partitions.
+    """
     reasons = (
         explain_missing_partition(kind, partition, instance) for kind in partitions if kind is not None
     )
@@ -141,7 +147,7 @@ def add_missing_dynamic_partition(
 def explain_missing_partition(
     partitions: dg.PartitionsDefinition[Any] | None, partition: str, instance: dg.DagsterInstance
 ) -> str:
-    """The reason why a run cannot make an asset of these partitions; empty if it can."""
+    """Explain why `partition` is not valid for a partitions definition, or return an empty string if it is valid."""
     if partitions is None:
         return ""
     partition_keys = partitions.get_partition_keys(dynamic_partitions_store=instance)
@@ -156,7 +162,7 @@ def explain_missing_partition(
 
 
 def explain_missing_config(job: dg.JobDefinition) -> str:
-    """The reason why a job cannot run without a configuration; empty if it can."""
+    """Explain why a job can't run without run configuration, or return an empty string if it can."""
     try:
         dg.validate_run_config(job, {})
     except dg.DagsterInvalidConfigError as exc:
@@ -169,11 +175,14 @@ def explain_missing_config(job: dg.JobDefinition) -> str:
     return ""
 
 
-# The selection
+# Parsing selections
 
 
 def _select_materializable_assets(graph: Any, select: str) -> set[dg.AssetKey]:
-    """The selected assets that the project makes. Raises `ProjectError` if one of the selections has none."""
+    """Return the selected assets that the project can materialize.
+
+    Raises `ProjectError` if any of the comma-separated selections matches no such asset.
+    """
     selected: set[dg.AssetKey] = set()
     for text, keys in iter_asset_selections(graph, select):
         if not keys & graph.materializable_asset_keys:
@@ -186,10 +195,10 @@ def _select_materializable_assets(graph: Any, select: str) -> set[dg.AssetKey]:
 
 
 def iter_asset_selections(graph: Any, select: str) -> Iterator[tuple[str, set[dg.AssetKey]]]:
-    """Yield each selection of a text, which has commas between them, with the assets that it names.
+    """Split a comma-separated selection string, and yield each selection with the asset keys that it matches.
 
     Raises:
-        ProjectError: Dagster does not understand a selection, or it names no asset.
+        ProjectError: if Dagster can't parse a selection, or a selection matches no asset.
     """
     names = {key.to_user_string(): key for key in graph.get_all_asset_keys()}
     for text in [select] if select in names else map(str.strip, _COMMA.split(select)):
@@ -209,12 +218,12 @@ def iter_asset_selections(graph: Any, select: str) -> Iterator[tuple[str, set[dg
 
 
 def _parse_selection(text: str, names: Mapping[str, dg.AssetKey]) -> dg.AssetSelection:
-    """The selection that a text means: a name, perhaps with signs for its neighbours, or Dagster's own syntax."""
+    """Parse one selection: an asset name with optional upstream and downstream operators, or Dagster's syntax."""
     term = _SELECTION_TERM.fullmatch(text)
     key = names.get(term["name"].strip('"')) if term is not None else None
     if term is None or key is None:
         with warnings.catch_warnings():
-            # Dagster calls a part of its own syntax new.
+            # Dagster marks part of its own selection syntax as beta.
             warnings.simplefilter("ignore", dg.BetaWarning)
             return dg.AssetSelection.from_string(text)
     asset = dg.AssetSelection.assets(key)
@@ -232,7 +241,7 @@ def _parse_depth(operator: str) -> int | None:
 
 
 def _format_name_suggestions(graph: Any, text: str) -> str:
-    """The names that a selection may have meant, to append to a sentence."""
+    """Return a suffix for an error message that suggests similar asset names or lists the available assets."""
     names = sorted(key.to_user_string() for key in graph.materializable_asset_keys)
     groups = sorted({f"group:{graph.get(key).group_name}" for key in graph.materializable_asset_keys})
     similar = list(dict.fromkeys(_find_similar_names(text, names, groups)))[:SUGGESTIONS_MAX]

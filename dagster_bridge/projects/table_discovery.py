@@ -1,6 +1,6 @@
-"""Finds a project's tables, columns and stores in its Dagster definitions, code and dbt models, for `comity init`.
+"""Finds a project's tables, columns, and stores in its Dagster definitions, code, and dbt models.
 
-`comity init` proposes rules from the answer. Nothing is run, and no rows are read.
+`comity init` uses the result to propose policy rules. Nothing is executed, and no rows are read.
 """
 
 from __future__ import annotations
@@ -39,24 +39,28 @@ from comity.node.sql_tracing.selected_columns import find_selected_columns
 from comity.steps.project_stores.enforceable import NON_DATA_TYPES
 
 _COLUMN_METADATA_KEYS: Final = (COLUMN_SCHEMA, "dataframe_columns")
-"""Metadata with all columns of a table that was made. Dagster's IO managers for databases use the second name."""
+"""The metadata keys that list all columns of a materialized table. Dagster's database IO managers use the second key.
+"""
 _TABLE_CONSTRUCTORS: Final = frozenset({"DataFrame", "table"})
-"""Functions that make a table from a dict of its columns."""
+"""The names of functions that create a table from a dict of columns."""
 _COLUMN_PRESERVING_METHODS: Final = frozenset(
     {"copy", "drop_duplicates", "dropna", "fillna", "head", "query", "sample", "sort_values", "tail"}
 )
-"""Methods of a table that return a table with the same columns."""
+"""The table methods that return a table with the same columns."""
 _NAME_CHARS_MAX: Final = 64
 _NOT_COLUMNS: Final = re.compile(
     r"--[^\n]*|/\*.*?\*/|\{#.*?#\}|\b(?:ref|source|config)\s*\([^)]*\)", re.DOTALL
 )
-"""Comments in the SQL of a dbt model, and calls that name other things than columns."""
+"""Matches the comments in a dbt model's SQL, and the calls whose arguments are not column names."""
 
 
 def discover_tables(
     definitions: dg.Definitions, instance: dg.DagsterInstance | None = None
 ) -> list[ProjectAsset]:
-    """The tables that a project makes, sorted by name. `instance` knows the columns of earlier versions."""
+    """Return the tables that a Dagster project materializes, sorted by name.
+
+    If `instance` is given, the columns of earlier materializations are used as a fallback.
+    """
     graph, tables = definitions.resolve_asset_graph(), dict[str, ProjectAsset]()
     shared_resources: Mapping[str, Any] = definitions.resources or {}
     for assets in iter_executable_assets(definitions):
@@ -89,7 +93,10 @@ def discover_tables(
 
 
 def trace_columns(definitions: dg.Definitions, tables: Sequence[ProjectAsset]) -> list[ProjectAsset]:
-    """Add the columns that SQL selects, and their sources. This parses every dbt model, so `init` skips it."""
+    """Add to each table the columns that its SQL selects, and the source of each column.
+
+    This parses every dbt model, so `comity init` skips it.
+    """
     graph, by_name = definitions.resolve_asset_graph(), {table.asset: table for table in tables}
     by_model: dict[str, Sequence[str]] = {}
     for key in graph.toposorted_asset_keys:
@@ -116,24 +123,24 @@ def trace_columns(definitions: dg.Definitions, tables: Sequence[ProjectAsset]) -
 def _get_declared_columns(
     assets: dg.AssetsDefinition, output: str, metadata: Mapping[str, Any]
 ) -> tuple[Sequence[str], bool]:
-    """The columns that a definition declares, and whether these are all."""
+    """Return the columns that an asset's definition declares, and whether that list is complete."""
     columns = _extract_schema_columns(metadata.get(COLUMN_SCHEMA))
     if DBT_ID in metadata:
-        # dbt describes the columns that somebody wanted to explain. Only a contract names all.
+        # dbt lists only the columns that someone chose to document. Only a model contract lists all of them.
         node = get_dbt_node(metadata)
         if node.get("resource_type") == "seed" and (header := _read_seed_columns(node)):
             return header, True
         contract: Any = node.get("config", {}).get("contract") or {}
         return columns, bool(contract.get("enforced"))
     if not columns:
-        # A type for tables, such as that of dagster-pandera, has them, too.
+        # A Dagster type for tables, such as those from dagster-pandera, can also declare columns.
         dagster_type: Any = assets.node_def.output_def_named(output).dagster_type
         columns = _extract_schema_columns(*dagster_type.metadata.values())
     return columns, True
 
 
 def _read_seed_columns(seed: Mapping[str, Any]) -> list[str]:
-    """The columns of a seed of dbt, from the first line of its file; empty if it cannot be read."""
+    """Read a dbt seed's columns from the header line of its file, or return an empty list if it can't be read."""
     try:
         with Path(seed["root_path"], seed["original_file_path"]).open(
             encoding="utf-8-sig", newline=""
@@ -141,12 +148,12 @@ def _read_seed_columns(seed: Mapping[str, Any]) -> list[str]:
             names = next(csv.reader(file, delimiter=seed["config"].get("delimiter") or ","))
     except (OSError, KeyError, TypeError, ValueError, StopIteration, csv.Error):
         return []
-    # The database decides on the letter case of other names.
+    # If a name isn't lowercase, the database decides its case.
     return names if all(name == name.strip().lower() for name in names) else []
 
 
 def _extract_schema_columns(*metadata: object) -> list[str]:
-    """The columns of the first schema that has any."""
+    """Return the column names from the first of the metadata values that contains a nonempty table schema."""
     for entry in metadata:
         if columns := get_schema_columns({COLUMN_SCHEMA: entry}):
             return [column.name for column in columns]
@@ -154,7 +161,7 @@ def _extract_schema_columns(*metadata: object) -> list[str]:
 
 
 def _fetch_latest_columns(instance: dg.DagsterInstance | None, key: dg.AssetKey) -> list[str]:
-    """The columns of the newest version, if the IO manager has told them to Dagster."""
+    """Return the columns of an asset's latest materialization, if its IO manager reported them to Dagster."""
     event = instance.get_latest_materialization_event(key) if instance is not None else None
     newest = event.asset_materialization if event is not None else None
     return (
@@ -165,13 +172,13 @@ def _fetch_latest_columns(instance: dg.DagsterInstance | None, key: dg.AssetKey)
 
 
 def _extract_sql_identifiers(metadata: Mapping[str, Any]) -> set[str]:
-    """The words of a dbt model that may be columns."""
+    """Return the identifiers in a dbt model's SQL that could be column names."""
     code: str = get_dbt_node(metadata).get("raw_code") or ""
     return set(re.findall(r"[^\W\d]\w*", _NOT_COLUMNS.sub(" ", code)))
 
 
 def _is_non_tabular_output(assets: dg.AssetsDefinition, output: str, metadata: Mapping[str, Any]) -> bool:
-    """Whether dbt builds an asset without a query, or its type or its code shows that its value is not a table."""
+    """Check whether an asset's type or code shows that it returns no table, or dbt builds it without a query."""
     if DBT_ID in metadata:
         model = get_dbt_node(metadata)
         return bool(model.get("resource_type") == "seed" or model.get("language") == "python")
@@ -194,17 +201,17 @@ def _is_non_tabular_expression(value: ast.expr | None) -> bool:
 
 
 def _list_ast_nodes(assets: dg.AssetsDefinition) -> list[ast.AST]:
-    """The code of an asset's function; empty if it cannot be read."""
+    """Return all AST nodes in the body of an asset's function, or an empty list if its source can't be read."""
     op = assets.node_def
     function = parse_function(get_op_function(op)) if isinstance(op, dg.OpDefinition) else None
     if function is None:
         return []
-    # Without the decorators, which hold names of other things.
+    # Exclude the decorators, which contain names of things other than columns.
     return [node for statement in function.body for node in ast.walk(statement)]
 
 
 def _scan_code_for_columns(assets: dg.AssetsDefinition) -> tuple[list[str], set[str]]:
-    """The columns that a function certainly returns, and all short texts in its code."""
+    """Return the columns that an asset's function definitely returns, and all short string literals in its code."""
     nodes = _list_ast_nodes(assets)
     strings = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
     returned = [node.value for node in nodes if isinstance(node, ast.Return) and node.value is not None]
@@ -218,14 +225,17 @@ def _scan_code_for_columns(assets: dg.AssetsDefinition) -> tuple[list[str], set[
 
 
 def _infer_expression_columns(value: ast.expr, nodes: Collection[ast.AST]) -> list[str]:
-    """The columns of a table that the code writes out: `DataFrame({"a": ...})` or `table[["a", "b"]]`; else nothing."""
+    """Return the columns that an expression spells out, as in `DataFrame({"a": ...})` or `table[["a", "b"]]`.
+
+    Returns an empty list for any other expression.
+    """
     match value:
         case ast.Name(id=name):
             uses = [node for node in nodes if isinstance(node, ast.Name) and node.id == name]
             assigned = [
                 node.value for node in nodes if isinstance(node, ast.Assign) and node.targets[0] in uses
             ]
-            # With any other use, the table could have been changed.
+            # Any other use of the variable could have modified the table.
             return (
                 _infer_expression_columns(assigned[0], nodes)
                 if len(assigned) == 1 and len(uses) == len(assigned) + 1
@@ -250,7 +260,7 @@ def _infer_expression_columns(value: ast.expr, nodes: Collection[ast.AST]) -> li
 
 
 def _extract_string_literals(values: Sequence[ast.expr | None]) -> list[str]:
-    """The texts of a list; nothing if one of its entries is something else."""
+    """Return the values of a list of AST string literals, or an empty list if any node is not a string literal."""
     strings = [
         node.value for node in values if isinstance(node, ast.Constant) and isinstance(node.value, str)
     ]

@@ -1,6 +1,7 @@
-"""Checks a request against the conditions of its use in `table`, and clears or refuses it.
+"""Checks an access request against the conditions for its use, and grants or denies it.
 
-Only `clear` makes a `AccessGrant`, and each function that lets something leave demands one.
+`node/access_checks/condition_table.py` lists the conditions. Only `authorize_access` can create an `AccessGrant`, and
+every function that releases a key, a voucher, or a copy requires one.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _MISSING_RECORD_CODES: Final = ("lineage_missing", "start_missing", "epoch_unkno
 
 @final
 class _ConstructorToken:
-    """No other module has one."""
+    """A private token type that prevents other modules from constructing an `AccessGrant`."""
 
 
 _CONSTRUCTOR_TOKEN: Final = _ConstructorToken()
@@ -42,7 +43,10 @@ _CONSTRUCTOR_TOKEN: Final = _ConstructorToken()
 
 @final
 class AccessGrant(Generic[U_co]):
-    """These versions, for this use and this receiver, now. It holds for one call of the worker."""
+    """Proof that specific asset versions passed the access checks for a specific use and receiver.
+
+    A grant is valid only during the worker-thread call that created it.
+    """
 
     def __init__(self, request: AccessRequest[U_co], seal: _ConstructorToken) -> None:
         if seal is not _CONSTRUCTOR_TOKEN:
@@ -63,7 +67,10 @@ class AccessGrant(Generic[U_co]):
 
 
 class AccessDeniedError(RequestRefusedError):
-    """The refusal for the first unmet condition. `unmet` has all of them."""
+    """The error raised when an access check fails.
+
+    The code and message come from the first unmet condition, and `unmet` lists all of the unmet conditions.
+    """
 
     def __init__(self, unmet: Sequence[UnmetCondition]) -> None:
         first = unmet[0]
@@ -72,10 +79,11 @@ class AccessDeniedError(RequestRefusedError):
 
 
 def iter_unmet_conditions(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """The conditions that a request does not meet, in the order of the table.
+    """Yield the conditions that an access request fails, in the order of the table of conditions.
 
     Raises:
-        Refused: `governance_missing`, `not_permitted`: records that the answer needs have not arrived.
+        `RequestRefusedError`: with the code `governance_missing` or `not_permitted`, if records needed for the check
+            have not arrived.
     """
     for row in condition_table.CONDITION_TABLE:
         if request.use not in row.exempt:
@@ -83,14 +91,22 @@ def iter_unmet_conditions(request: AccessRequest[AccessKind]) -> Iterator[UnmetC
 
 
 def authorize_access(request: AccessRequest[U]) -> AccessGrant[U]:
-    """Raises: NotCleared: a condition is not met. Refused: as `iter_unmet_conditions`."""
+    """Check every condition that applies to an access request, and return a grant if all of them are met.
+
+    Raises:
+        AccessDeniedError: if a condition is not met.
+        `RequestRefusedError`: if records needed for the check have not arrived.
+    """
     if unmet := list(iter_unmet_conditions(request)):
         raise AccessDeniedError(unmet)
     return AccessGrant(request, _CONSTRUCTOR_TOKEN)
 
 
 def find_read_blockers(core: CoalitionCore, version: VersionRecord) -> list[CodedReason]:
-    """The causes for which no step may read a version, for people. A record that has not arrived yet is no cause."""
+    """Return the causes that prevent any step from reading an asset version, for display to users.
+
+    A record that simply has not arrived yet is not reported as a cause.
+    """
     try:
         causes = [
             unmet.cause for unmet in iter_unmet_conditions(AccessRequest("read", core, [(core, version)]))
@@ -105,7 +121,7 @@ def can_roll_back_to(core: CoalitionCore, earlier: VersionRecord) -> bool:
 
 
 def needs_new_decision(coalition_permit: CoalitionPermit) -> bool:
-    """Whether no work can begin under a permit any more, so that the members have to be asked again."""
+    """Check whether work can no longer start under a permit, so that the members must vote again."""
     return any(
         unmet.remedy is Remedy.NEW_DECISION
         for unmet in iter_unmet_conditions(
@@ -115,7 +131,10 @@ def needs_new_decision(coalition_permit: CoalitionPermit) -> bool:
 
 
 def find_start_blockers(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[str]:
-    """The codes for which an unused permit needs a new decision before its time. Missing records are no cause."""
+    """Return the cause codes that require a new decision for an intent's unused permit before the permit expires.
+
+    Missing records are not reported as a cause.
+    """
     permit = find_unused_permit(core, intent)
     if permit is None:
         return set()

@@ -1,22 +1,24 @@
-"""The conditions of each use. A condition applies to every use, unless its row exempts the use and says why.
+"""The table of access conditions for each use of data.
 
-| use | the node |
+A condition applies to every use, unless its row exempts the use and gives a reason.
+
+| Use | What the node does |
 |---|---|
-| `read` | admits the bytes of an input |
-| `check` | admits an own version or gives its key, without a permit: to an asset check, or to compare it in a look |
-| `copy` | lets a store copy a version for a partner, or sends an answer to its asker |
-| `own_key` | gives an own step the key of a sealed version |
-| `partner_key` | gives a partner's step such a key |
-| `fetch` | gives a partner's step bytes of a shared version |
-| `values` | gives a step a pseudonym key or a list |
-| `look` | shows an officer the rows of a result |
-| `extract` | answers an agent's query with rows, or gives a site's answer to the step that pools it |
-| `voucher` | vouches for a version that crosses into another coalition |
-| `rollback` | signs that an earlier version takes the place of an invalidated one |
-| `start` | lets work begin, and gives the key of a sealed output |
-| `finish` | records work that has begun, or repeats its start |
+| `read` | Accepts the contents of an input |
+| `check` | Accepts one of its own versions or provides its key without a permit, for an asset check or a comparison |
+| `copy` | Lets a store copy a version for a partner, or sends a pooled query response to its requester |
+| `own_key` | Gives one of its own steps the key to a sealed version |
+| `partner_key` | Gives a partner's step the key to a sealed version |
+| `fetch` | Gives a partner's step the contents of a shared version |
+| `values` | Gives a step a pseudonym key or a filter list |
+| `look` | Shows an approver the rows of a version that is held for approval |
+| `extract` | Returns rows for an agent's query, or gives a site's response to the step that pools it |
+| `voucher` | Endorses a version that is passed to another coalition |
+| `rollback` | Signs that an earlier version replaces an invalidated one |
+| `start` | Lets work start, and provides the key for a sealed output |
+| `finish` | Records work that has started, or repeats its start |
 
-A refusal names the first row that is not met.
+A refusal reports the first row whose condition is not met.
 """
 
 from __future__ import annotations
@@ -128,7 +130,7 @@ CONDITION_TABLE: Final = (
         "No file leaves the store.", *_list_uses_except("copy", "fetch"),
     )),
 
-    # A result: a version that needs an approval of its own
+    # A result: a version that must be approved individually
     ConditionRow(receiver_conditions.check_result_not_declined, Remedy.NEW_VERSION, {
         **_NO_RECEIVER, "look": "The officer may look again after a decline.",
     }),

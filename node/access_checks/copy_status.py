@@ -1,7 +1,9 @@
-"""Says why a copy is held back, and whether a result is waiting, approved, copied, declined or outdated.
+"""Explains why a copy for a partner is blocked, and computes the status of results that need approval.
 
-Stores, commands and the page show this answer of `table`.
-The records say all of it, so the state of a result is the same after a restart.
+A result is an asset version that must be approved individually before a partner receives it. Its status is waiting,
+approved, copied, declined, or outdated. The status comes from the conditions in
+`node/access_checks/condition_table.py`, and stores, commands, and the web UI display it. It depends only on records, so
+it is the same after a restart.
 """
 
 from __future__ import annotations
@@ -39,13 +41,13 @@ def build_copy_request(
 
 
 def _find_permanent_blocker(unmet: Sequence[UnmetCondition]) -> UnmetCondition | None:
-    """The condition for which a version will never be copied. A decline comes first."""
+    """Return the unmet condition that permanently prevents copying a version, or `None`. A decline takes priority."""
     blockers = (condition for condition in unmet if condition.remedy is Remedy.NEW_VERSION)
     return min(blockers, key=lambda condition: condition.cause.code != "copy_declined", default=None)
 
 
 def describe_unmet_condition(unmet: UnmetCondition) -> str:
-    """An unmet condition, in words about the version."""
+    """Describe an unmet access condition as a clause about the affected version, such as "it is no longer valid"."""
     if unmet.cause.code == OUT_OF_DATE:
         return OUT_OF_DATE_MESSAGE
     if unmet.remedy is not Remedy.NEW_VERSION or unmet.cause.code.startswith("copy_"):
@@ -60,7 +62,10 @@ def _get_blocked_state(blocker: UnmetCondition) -> Literal["declined", "outdated
 def list_copy_blockers(
     request: AccessRequest[Literal["copy"]], unmet: Sequence[UnmetCondition], *, has_copy: bool = False
 ) -> list[CodedReason]:
-    """The causes that people have to mend first. Nobody is asked to approve a version that will never leave."""
+    """Return the causes that users must fix first before a version can be copied to a partner.
+
+    If the version is permanently blocked, return only that cause, so that nobody is asked to approve the version.
+    """
     ((_, version),) = request.versions
     if (blocker := _find_permanent_blocker(unmet)) is not None:
         state, reason = _get_blocked_state(blocker), describe_unmet_condition(blocker)
@@ -78,12 +83,12 @@ def list_copy_blockers(
 
 @dataclass(frozen=True, slots=True)
 class CopyStatus:
-    """The copy of one version for one member, or for `EVERYBODY`.
+    """The approval status of copying one asset version to one member, or to all members (`ALL_MEMBERS`).
 
     Attributes:
-        lacks: the approvals and agreements that it lacks in the coalition that was asked.
-        causes: why it is not cleared, in any coalition.
-        reason: why it is declined or outdated.
+        missing_approvals: the approvals and consents that the copy still needs in the queried coalition.
+        causes: why the copy is not allowed, in any coalition.
+        reason: why the version is declined or outdated.
         last_approved: the newest version of the partition that was copied to this recipient.
     """
 
@@ -97,16 +102,16 @@ class CopyStatus:
 
 
 def iter_all_copy_statuses(core: CoalitionCore) -> Iterator[CopyStatus]:
-    """The results of all partitions of own assets."""
+    """Yield the copy status of the versions that need approval, across all of this organization's asset partitions."""
     for head in iter_heads_needing_approval(core):
         yield from iter_partition_copy_statuses(core, head)
 
 
 def iter_partition_copy_statuses(core: CoalitionCore, head: Head) -> Iterator[CopyStatus]:
-    """For each recipient: the results of a partition, the newest first, back to the one that was copied last.
+    """Yield the copy status of a partition's versions for each recipient, from the newest back to the last copied.
 
-    A result that can never leave is `declined` or `outdated`. It is `waiting` while any other condition of a copy is
-    unmet, and otherwise `approved`.
+    A version that can never be copied is `declined` or `outdated`. Otherwise, it is `waiting` while any condition for
+    the copy is unmet, and `approved` once all are met.
     """
     last_by_recipient: dict[str, VersionRecord | None] = {}
     for version in islice(iter_versions_from_head(core, head), PENDING_VERSIONS_MAX):
@@ -126,10 +131,11 @@ def iter_partition_copy_statuses(core: CoalitionCore, head: Head) -> Iterator[Co
 
 
 def list_version_copy_statuses(core: CoalitionCore, record: VersionRecord) -> list[CopyStatus]:
-    """The result for each recipient of an own version.
+    """Return the copy status of one of this organization's asset versions for each recipient.
 
     Raises:
-        Refused: `not_found`: the version is not a result of this organization.
+        `RequestRefusedError`: with the code `not_found`, if the version belongs to another organization or was never
+            held for approval.
     """
     recipients = (
         list_recipients_awaiting_approval(core.record_set, record)
@@ -179,7 +185,14 @@ def _build_uncopied_status(
 
 
 def build_view_request(core: CoalitionCore, version: VersionRecord) -> AccessRequest[Literal["look"]]:
-    """The request to look at a result, for a recipient that may still get it if one may. Raises as `list_version_copy_statuses`."""
+    """Build the access request for an approver to view the rows of a version that was held for approval.
+
+    If the version has several recipients, prefer a recipient that may still receive it.
+
+    Raises:
+        `RequestRefusedError`: with the code `not_found`, if the version belongs to another organization or was never
+            held for approval.
+    """
     requests = [
         AccessRequest("look", core, [(core, version)], receiver=result.recipient)
         for result in list_version_copy_statuses(core, version)
@@ -188,6 +201,6 @@ def build_view_request(core: CoalitionCore, version: VersionRecord) -> AccessReq
 
 
 def explain_view_denial(core: CoalitionCore, version: VersionRecord) -> str:
-    """The reason why nobody may see the rows of a result now; empty if an approver may."""
+    """Return why nobody may currently view the rows of a version held for approval, or `""` if an approver may."""
     unmet = next(iter_unmet_conditions(build_view_request(core, version)), None)
     return "" if unmet is None else describe_unmet_condition(unmet)

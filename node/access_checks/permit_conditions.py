@@ -1,4 +1,4 @@
-"""Checks that a permit is still in force: its expiry, epoch, owners' rules, quorum, revocations and lists.
+"""Checks that a permit is still valid: its expiry, epoch, owner policies, quorum, revocations, and filter lists.
 
 Spec: docs/spec/decision.md section 7.
 """
@@ -35,7 +35,10 @@ def check_permit_not_expired(request: AccessRequest[AccessKind]) -> Iterator[Unm
 
 
 def check_work_may_continue(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """The permit has not expired. Or work has begun under it and has no result yet, and its intent has not expired."""
+    """Yield an unmet condition for each expired permit in the request, with an exception for work in progress.
+
+    If work has started under a permit and has no result yet, it may continue until the intent expires.
+    """
     for coalition_permit in request.permits:
         expires = (
             coalition_permit.intent.body.expires
@@ -61,7 +64,7 @@ def check_permit_epoch_is_current(request: AccessRequest[AccessKind]) -> Iterato
 
 
 def check_owner_policies_unchanged(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """No owner of an input has published rules since the members were asked."""
+    """Yield an unmet condition for each input owner that has changed its policy since the vote was requested."""
     for core, intent, permit in request.permits:
         for owner in list_owners_with_new_rules(core.record_set, intent, permit):
             yield _build_expired_permit_condition(
@@ -70,7 +73,10 @@ def check_owner_policies_unchanged(request: AccessRequest[AccessKind]) -> Iterat
 
 
 def check_permit_certificate(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """The votes carry the permit, and all records that it rests on are held. A reader could leave out a revoked one."""
+    """Yield an unmet condition if a permit's votes don't support it, or if records that it relies on are missing.
+
+    All of those records must be present, because the requesting partner could otherwise omit one that was revoked.
+    """
     for core, intent, permit in request.permits:
         record_set = core.record_set
         votes = {vote.id: vote for vote in record_set.get_all(permit.body.votes, Vote)}
@@ -86,7 +92,10 @@ def check_permit_certificate(request: AccessRequest[AccessKind]) -> Iterator[Unm
 
 
 def check_no_adverse_records(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """No later record speaks against the permit, its inputs, its approvals, its credentials or their delegations."""
+    """Yield an unmet condition if a later record, such as a revocation, invalidates a permit in the request.
+
+    The record may concern the permit itself, its inputs, its approvals, its credentials, or their delegations.
+    """
     for core, intent, permit in request.permits:
         if is_permit_invalidated(core.record_set, intent, permit):
             text = "a record received after the decision, such as a revocation, invalidates the permit"
@@ -94,7 +103,7 @@ def check_no_adverse_records(request: AccessRequest[AccessKind]) -> Iterator[Unm
 
 
 def check_permit_still_has_quorum(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """The permit has its quorum without the members that are shown to have voted twice."""
+    """Yield an unmet condition if a permit loses its quorum once members proven to have voted twice are excluded."""
     for core, _, permit in request.permits:
         record_set = core.record_set
         epoch, votes = record_set.epochs.get(permit.body.epoch), record_set.get_all(permit.body.votes, Vote)
@@ -116,7 +125,10 @@ def check_permit_still_has_quorum(request: AccessRequest[AccessKind]) -> Iterato
 
 
 def check_no_export_under_restored_rules(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """No export or external effect begins under the rules of a coalition of one, while a restore is unconfirmed."""
+    """Yield an unmet condition for each export or external effect that must wait until a restore is confirmed.
+
+    This applies only to permits from a single-member coalition, whose rules the restore may have reverted.
+    """
     if request.core.restore_state.find_unconfirmed_restore() is None:
         return
     groups = ((core, group) for core, intent, _ in request.permits for group in intent.body.classes)
@@ -138,7 +150,7 @@ def check_no_export_under_restored_rules(request: AccessRequest[AccessKind]) -> 
 
 
 def check_permit_filter_lists_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """No list that the permit names is from before an unconfirmed restore, or from before audit mode."""
+    """Yield an unmet condition if a permit's row filter list predates an unconfirmed restore or audit mode."""
     for core, intent, permit in request.permits:
         obligations = (obligation for claim in permit.body.claims for obligation in claim.obligations)
         try:

@@ -1,4 +1,4 @@
-"""Checks that a partner may get a version: membership, releases, approvals, declines and the owners' consent.
+"""Checks that a partner may receive a version: membership, releases, approvals, declines, and owner consent.
 
 Spec: docs/spec/policy.md section 8.
 """
@@ -50,9 +50,10 @@ from comity.protocol.pooling.records import is_site_response_asset
 
 
 def check_receiver_is_member(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """One coalition of a version has both the writer and the receiver, and none has dismissed the writer unnoticed.
+    """Yield an unmet condition unless exactly one of a version's coalitions has both its writer and the receiver.
 
-    Exactly one coalition must have both: several are refused like none.
+    Having several such coalitions is refused, just like having none. The check also fails if any of the version's
+    coalitions has removed the writer, and the writer has not yet left it.
     """
     for core, version in request.versions:
         asset, shared = version.body.asset, list_shareable_records(core, version, request.receiver)
@@ -82,7 +83,7 @@ def check_receiver_is_member(request: AccessRequest[AccessKind]) -> Iterator[Unm
 
 
 def check_asset_is_shared(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """The operator shares the asset with the receiver, in the coalition of the request."""
+    """Yield an unmet condition for each asset that is not shared with the receiver in the request's coalition."""
     core = request.core
     for asset in sorted({version.body.asset for _, version in request.versions}):
         share = core.shares.get(asset)
@@ -92,7 +93,10 @@ def check_asset_is_shared(request: AccessRequest[AccessKind]) -> Iterator[UnmetC
 
 
 def check_share_confirmed_after_restore(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """No restore waits for a confirmation. Only this node knew whether a share was stopped."""
+    """Yield an unmet condition if the node was restored from a backup and the restore is not confirmed yet.
+
+    Only this node knew whether an asset had stopped being shared, so the restore may have reinstated a share.
+    """
     if request.core.restore_state.find_unconfirmed_restore() is not None:
         yield UnmetCondition.from_refusal(
             build_unconfirmed_restore_error(request.core, "a share may have been stopped since then")
@@ -115,7 +119,10 @@ def _iter_unmet_release_conditions(
 def _get_coalition_name_for_hint(
     request: AccessRequest[AccessKind], core: CoalitionCore, version: VersionRecord
 ) -> str:
-    """The coalition's name for a command, unless only the receiver's coalition has releases."""
+    """Return the coalition name to include in a suggested command.
+
+    Return an empty string if only the receiver's coalition has release rules, which makes the name unnecessary.
+    """
     shared = [holder for holder, _ in list_shareable_records(core, version, request.receiver)]
     others = (holder for holder, _ in list_records_across_coalitions(core, version) if holder not in shared)
     needs_name = any(bundle.policy.releases for holder in others for bundle in holder.policies)
@@ -129,7 +136,7 @@ def check_release_covers_version(request: AccessRequest[AccessKind]) -> Iterator
 
 
 def check_asset_is_approved(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """The approvals that cover all versions of an asset are in force."""
+    """Yield an unmet condition for each missing approval of the kind that covers all versions of an asset."""
 
     def select_asset_approvals(unmet_needs: ReleaseNeeds) -> ReleaseNeeds:
         return ReleaseNeeds(
@@ -143,7 +150,10 @@ def check_asset_is_approved(request: AccessRequest[AccessKind]) -> Iterator[Unme
 
 
 def check_owner_consent(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Require the other owners' consent if a policy has releases, or if an owner's share excludes the receiver."""
+    """Yield an unmet condition for each other owner whose consent to a copy is required but missing.
+
+    Consent is required if a policy has release rules, or if an owner's share excludes the receiver.
+    """
     yield from _iter_unmet_release_conditions(
         request, lambda unmet_needs: ReleaseNeeds(owners=unmet_needs.owners)
     )
@@ -165,11 +175,11 @@ def _check_recipient_lists(
 
 
 def check_cross_coalition_consent(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """The owners behind a crossing into the receiver's coalition still agree to it."""
+    """Yield an unmet condition for each owner that withdrew consent to moving its data into the receiver's coalition."""
     for version in request.versions:
         for core, counterpart in list_shareable_records(*version, request.receiver):
             for owner in find_owners_without_consent(core, counterpart, request.receiver):
-                # The owner may be a member of another coalition only, so a partner is not told.
+                # The owner may belong only to another coalition, so don't disclose this cause to a partner.
                 yield UnmetCondition(
                     explain_missing_transfer_consent(counterpart.body, request.receiver, owner),
                     None,
@@ -178,7 +188,11 @@ def check_cross_coalition_consent(request: AccessRequest[AccessKind]) -> Iterato
 
 
 def check_query_response_receiver(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """An answer goes to its asker, while its question and its offer stand, and no rule or list has changed."""
+    """Yield an unmet condition if a site's response to a pooled query may not be sent to the receiver.
+
+    The receiver must be the member that submitted the query, the query and its offer must still be valid, and no rule
+    or filter list may have changed.
+    """
     for core, response in request.versions:
         if not is_site_response_asset(response.body.asset):
             continue
@@ -205,7 +219,7 @@ def _explain_withheld_response(core: CoalitionCore, response: VersionRecord, rec
     return "this node does not have the query and offer that it was based on"
 
 
-# Results
+# Results: versions that must be approved individually
 
 
 def _select_version_approvals(unmet_needs: ReleaseNeeds) -> ReleaseNeeds:
@@ -218,7 +232,11 @@ def check_result_is_approved(request: AccessRequest[AccessKind]) -> Iterator[Unm
 
 
 def check_result_not_declined(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """A decline counts only from a person of the writer, in a class that approves each version. It never expires."""
+    """Yield an unmet condition for each valid decline of a result (a version that needs its own approval).
+
+    A decline counts only if it comes from a person in the writer's organization, in an authority class that approves
+    individual versions. A decline never expires.
+    """
     if not request.results:
         return
     for core, result, reader, unmet_needs in request.missing_releases:
@@ -235,7 +253,11 @@ def check_result_not_declined(request: AccessRequest[AccessKind]) -> Iterator[Un
 
 
 def check_result_is_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Nothing has changed that the officer could not have known: rules, lists, inputs, a newer copy or a restore."""
+    """Yield an unmet condition if a result (a version that needs its own approval) has become outdated.
+
+    A result is outdated by changes that its approver could not have known about: changes to rules, filter lists, or
+    inputs, a newer copy, or a restore.
+    """
     for core, result in request.results:
         reason = explain_superseded_result(core, result, request.receiver) or explain_outdated_result(
             core, result, request.receiver
@@ -245,7 +267,10 @@ def check_result_is_current(request: AccessRequest[AccessKind]) -> Iterator[Unme
 
 
 def check_result_was_copied(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """The receiver got the result, under approvals that stood then and were not taken back."""
+    """Yield an unmet condition unless each result (a version that needs its own approval) was copied to the receiver.
+
+    The approvals must have been valid at the time of the copy, and must not have been withdrawn since.
+    """
     for core, result in request.results:
         if not _list_copy_times(core, result, request.receiver):
             text = f"this version was not copied to {request.receiver}"

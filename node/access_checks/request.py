@@ -1,4 +1,4 @@
-"""A request for clearance, and a condition that it does not meet."""
+"""Defines the request for an access check, and the unmet conditions that the check can report."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ AccessKind: TypeAlias = Literal[
 ]  # fmt: skip
 U_co = TypeVar("U_co", bound=AccessKind, covariant=True)
 CoalitionVersion: TypeAlias = tuple[CoalitionCore, VersionRecord]
-"""The record of a version, with its coalition."""
+"""An asset version's record, paired with the core of the coalition that it belongs to."""
 
 
 class CoalitionPermit(NamedTuple):
@@ -40,7 +40,7 @@ class CoalitionPermit(NamedTuple):
 
 
 def list_step_permits(core: CoalitionCore, intent: bytes) -> list[CoalitionPermit]:
-    """The permits of an own step, in all of its coalitions."""
+    """Return the current permits for one of this organization's steps, from every coalition that decides the step."""
     tracked_intents = (
         (holder, holder.requester.get_tracked_intent(own))
         for holder, own in list_linked_intents(core, intent)
@@ -53,7 +53,7 @@ def list_step_permits(core: CoalitionCore, intent: bytes) -> list[CoalitionPermi
 
 
 class Remedy(enum.Enum):
-    """How an unmet condition can come to be met."""
+    """The kind of action that can resolve an unmet access condition."""
 
     OPERATOR = enum.auto()
     AGREEMENT = enum.auto()
@@ -63,12 +63,12 @@ class Remedy(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class UnmetCondition:
-    """A condition that a request does not meet.
+    """A condition that an access request fails.
 
     Attributes:
-        core: the coalition whose records are the cause; None if the cause lies with the node.
-        asset: the asset of the version, if the condition is about one.
-        remedy: the table adds it.
+        core: the coalition whose records cause the failure, or `None` if the cause lies with the node.
+        asset: the asset of the affected version, if the condition is about a version.
+        remedy: how to resolve the failure. It is filled in from the table of conditions.
     """
 
     cause: CodedReason
@@ -85,7 +85,7 @@ class UnmetCondition:
 
 
 class MissingReleases(NamedTuple):
-    """The releases and agreements that one record of a version lacks for one reader."""
+    """The releases and consents that a version still needs, in one coalition, before one partner may receive it."""
 
     core: CoalitionCore
     version: VersionRecord
@@ -95,12 +95,14 @@ class MissingReleases(NamedTuple):
 
 @dataclass(frozen=True)
 class AccessRequest(Generic[U_co]):
-    """One use of some versions, under some permits. It remembers the facts that several conditions read.
+    """A request to use asset versions in a specific way, such as reading or copying them, under the given permits.
+
+    The request caches derived values that several access conditions read.
 
     Attributes:
-        core: the coalition in which the use is asked for.
-        receiver: the partner that gets the data, or `EVERYBODY`.
-        in_clear: the file that would be copied is not sealed.
+        core: the coalition in which the use is requested.
+        receiver: the partner that receives the data, or `ALL_MEMBERS`.
+        is_unencrypted: whether the file that would be copied is not sealed.
     """
 
     use: U_co
@@ -112,7 +114,7 @@ class AccessRequest(Generic[U_co]):
 
     @cached_property
     def records(self) -> list[CoalitionVersion]:
-        """The records of the versions in all of their coalitions."""
+        """The records of the requested versions, from every coalition that has a record of them."""
         counterparts = (
             counterpart
             for version in self.versions
@@ -122,12 +124,12 @@ class AccessRequest(Generic[U_co]):
 
     @cached_property
     def findings(self) -> list[tuple[CoalitionVersion, Finding]]:
-        """The reports that count against the records."""
+        """The problems reported against the requested versions, such as invalidations, each with the affected record."""
         return [(record, finding) for record in self.records for finding in list_adverse_findings(*record)]
 
     @cached_property
     def results(self) -> list[CoalitionVersion]:
-        """The versions that reach the receiver only with an approval of their own."""
+        """The requested versions that must be approved individually before the receiver may have them."""
         return [
             version for version in self.versions if is_subject_to_version_approval(*version, self.receiver)
         ]
@@ -141,7 +143,7 @@ class AccessRequest(Generic[U_co]):
         for core, counterpart in list_records_across_coalitions(*version):
             by_reader = find_release_blockers(core, counterpart, self.receiver)
             if is_one_approval:
-                # One approval of a version serves all readers of a shared location.
+                # One approval of a version covers all readers of a shared location.
                 by_reader = {self.receiver: merge_release_blockers(by_reader.values())}
             yield from (
                 MissingReleases(core, counterpart, reader, needs) for reader, needs in by_reader.items()

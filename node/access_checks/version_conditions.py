@@ -1,4 +1,7 @@
-"""Checks that the node may sign, and that a version is usable: lineage, invalidation, newer rules, restores, seal."""
+"""Checks that the node may sign, and that an asset version is usable.
+
+The checks on a version cover its lineage, invalidation, newer rules, restores, and encryption.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ _CHECK_FAILED: Final = "observation_failed"
 
 
 def check_node_may_sign(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """The node's disk was not set back."""
+    """Yield an unmet condition if the node must not sign because its disk was reverted to an earlier state."""
     try:
         request.core.require_can_sign()
     except RequestRefusedError as refusal:
@@ -33,7 +36,7 @@ def check_node_may_sign(request: AccessRequest[AccessKind]) -> Iterator[UnmetCon
 
 
 def check_coalitions_available(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """No coalition that may have a record of a version is damaged or out."""
+    """Yield an unmet condition if a coalition that may have a record of a requested version is damaged or unavailable."""
     try:
         request.core.coalitions.require_coalitions_available(
             version.body.asset for _, version in request.versions
@@ -43,7 +46,7 @@ def check_coalitions_available(request: AccessRequest[AccessKind]) -> Iterator[U
 
 
 def check_lineage_is_valid(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """A version was promoted under a permit that a stranger can verify."""
+    """Yield an unmet condition for each version that was not committed under a permit that an outsider can verify."""
     for (core, version), finding in iter_permit_problems(request.versions):
         yield UnmetCondition(convert_cause_to_reason(finding.cause), core, version.body.asset)
 
@@ -57,7 +60,7 @@ def _iter_conditions_from_findings(
 
 
 def check_not_out_of_date(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """No withdrawal has reached a version."""
+    """Yield an unmet condition for each version that is out of date because a person has withdrawn consent."""
     return _iter_conditions_from_findings(request, lambda code: code == OUT_OF_DATE)
 
 
@@ -70,14 +73,20 @@ def check_no_failed_asset_checks(request: AccessRequest[AccessKind]) -> Iterator
 
 
 def check_current_rules_not_stricter(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Today's policies and owners' rules would not drop, replace or filter more of a version, or refuse it."""
+    """Yield an unmet condition for each version that the current policies or owners' rules would restrict further.
+
+    This is the case if they would drop, replace, or filter more of the version's data, or refuse it entirely.
+    """
     for core, version in request.records:
         if reason := explain_stricter_rules(core, version):
             yield UnmetCondition(CodedReason("copy_outdated", message=reason), core, version.body.asset)
 
 
 def check_no_coalition_skipped(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """A coalition that governs an asset has a record of the version, or has no reason to hold it back."""
+    """Yield an unmet condition for each coalition that governs a version's asset but never decided on the version.
+
+    The condition is met if that coalition would have no reason to block the version.
+    """
     for core, version in request.versions:
         deciding = {holder.coalition for holder, _ in list_records_across_coalitions(core, version)}
         for other in core.coalitions.list_active_cores():
@@ -88,10 +97,11 @@ def check_no_coalition_skipped(request: AccessRequest[AccessKind]) -> Iterator[U
 
 
 def _explain_required_decision(other: CoalitionCore, core: CoalitionCore, version: VersionRecord) -> str:
-    """Why a version of one coalition needs the decision of another one, which has no record of it.
+    """Explain why a version needs a decision from the coalition `other`, which has no record of the version.
 
-    Empty unless `other` governs the asset. Then a restore may have lost its record, or it has releases, or its rules
-    would refuse, drop, mask or filter anything. A missing intent also counts against the version.
+    A decision is needed only if `other` governs the asset, and one of the following is true: a restore may have lost
+    its record of the version, it has release rules, its rules would refuse, drop, mask, or filter anything, or the
+    version's intent is missing. Return an empty string if no decision is needed.
     """
     if not is_asset_governed(other, version.body.asset):
         return ""
@@ -112,7 +122,7 @@ def _explain_required_decision(other: CoalitionCore, core: CoalitionCore, versio
 
 
 def check_applied_filter_lists_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """No list that has filtered a version is from before an unconfirmed restore, or from before audit mode."""
+    """Yield an unmet condition if a version was filtered by a list that predates an unconfirmed restore or audit mode."""
     for core, version in request.versions:
         try:
             require_current_lists_for_copy(
@@ -125,7 +135,10 @@ def check_applied_filter_lists_current(request: AccessRequest[AccessKind]) -> It
 
 
 def check_restore_is_confirmed(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """No restore waits for a confirmation, or partners have kept the rules of all coalitions that govern a version."""
+    """Yield an unmet condition for each version governed by a single-member coalition while a restore is unconfirmed.
+
+    A coalition with several members is not affected, because the partners still have its rules.
+    """
     if request.core.restore_state.find_unconfirmed_restore() is None:
         return
     for core, version in request.records:
@@ -138,7 +151,7 @@ def check_restore_is_confirmed(request: AccessRequest[AccessKind]) -> Iterator[U
 
 def check_sealed_if_required(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     for core, version in request.versions:
-        # The node keeps a version's file as it was written. A store may have sealed its own file since.
+        # The node serves a version's file as it was first written, whereas a store may have sealed its own file since.
         is_unencrypted = not version.body.seal if request.use == "fetch" else request.is_unencrypted
         if not is_unencrypted:
             continue

@@ -1,1 +1,1 @@
-"""Agents that ask in SQL: their delegations, the tables that they may read, and the runners of their queries."""
+"""SQL access for AI agents: their delegated credentials, the tables that they may read, and the query runners."""

@@ -1,4 +1,7 @@
-"""Queues and throttles agents' calls for the thread that votes, and lets only one call wait for each request."""
+"""Queues and throttles agents' calls to the worker thread, which is also the thread that votes.
+
+It also ensures that only one call at a time waits for each agent request.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +13,17 @@ from typing import Final
 import trio
 
 THREAD_TIME_SHARE: Final = 0.1
-"""The part of the thread's time for the uncounted calls of one agent, once it has used `BURST_S`."""
+"""The fraction of the worker thread's time that one agent gets for calls that don't count toward its request limit,
+after it has used up `BURST_S`.
+"""
 BURST_S: Final = 5.0
-"""The time in the thread that an agent's uncounted calls get without a pause. It is enough to list 200 tables."""
+"""The worker thread time that an agent's uncounted calls can use before they are throttled. It is enough to list 200
+tables.
+"""
 
 
 class AgentCallQueue:
-    """Queues the calls of all agents for the thread that votes."""
+    """The queue through which all agents' calls reach the node's worker thread, which is also the thread that votes."""
 
     def __init__(self) -> None:
         self._thread_lock = trio.Lock()
@@ -26,7 +33,11 @@ class AgentCallQueue:
 
     @asynccontextmanager
     async def acquire_worker_thread(self, agent: str, *, is_counted: bool) -> AsyncGenerator[None]:
-        """A turn in the thread. Agents queue here, so a vote waits for one of their turns at most."""
+        """Wait for this agent's turn to use the worker thread, and keep the turn for the duration of the block.
+
+        Because agents queue here, a vote waits for at most one agent call. Unless `is_counted` is true, the agent's
+        share of the thread's time is also throttled.
+        """
         if is_counted:
             async with self._thread_lock:
                 yield
@@ -45,7 +56,10 @@ class AgentCallQueue:
 
     @asynccontextmanager
     async def register_sole_waiter(self, request: str) -> AsyncGenerator[None]:
-        """Be the one call that waits for a request. It cancels an earlier call, and a later one cancels it."""
+        """Make the current call the only one that waits for the agent request `request`, for the duration of the block.
+
+        This cancels any earlier waiting call, and a later call will cancel this block.
+        """
         while (earlier := self._waiters.get(request)) is not None:
             earlier[0].cancel()
             await earlier[1].wait()

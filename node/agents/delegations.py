@@ -1,4 +1,7 @@
-"""Verifies the tickets of an agent's call; enforces suspension, daily requests and rows. Functions of the core."""
+"""Verifies the tickets on an agent's call, and enforces suspensions and the limits on daily requests and rows.
+
+Call these functions on the worker thread.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +30,14 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import VerifiedRecord, has_body_type
 
 TICKET_CLOCK_SKEW_S: Final = 300
-"""How far the time of a call's ticket may be from the node's: as far as the clocks of members."""
+"""The maximum difference between a ticket's timestamp and the node's clock. It is the same skew that is allowed between
+members' clocks.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Agent:
-    """The agent that makes a call, with its credential in each coalition for which it has signed."""
+    """An AI agent that is making a call, with its credential in each coalition for which it signed a ticket."""
 
     credentials: dict[CoalitionCore, VerifiedRecord[Credential]]
 
@@ -62,13 +67,13 @@ class Agent:
         return self.covers(build_extract_id(self.first_credential.member, asset))
 
     def can_access_asset(self, core: CoalitionCore, asset: str) -> bool:
-        """Whether its credential in one coalition lets it read or make an asset."""
+        """Check whether the agent's credential in the given coalition lets it read or write `asset`."""
         patterns = self.credentials[core].body.assets if core in self.credentials else ()
         names = asset, build_extract_id(self.first_credential.member, asset)
         return any(matches_pattern(pattern, name) for pattern in patterns for name in names)
 
     def list_credential_chain(self) -> list[Credential]:
-        """Its credentials, and all above them."""
+        """Return the agent's credentials and every credential from which they were delegated."""
         return [
             link.body
             for core, own_credential in self.credentials.items()
@@ -79,7 +84,10 @@ class Agent:
         return min((ROWS_MAX, *(link.rows_max for link in self.list_credential_chain() if link.rows_max)))
 
     def count_remaining_requests(self) -> int | None:
-        """The requests that it may still make today. Those of a delegate count for its delegators, too."""
+        """Return how many more requests the agent may make today, or `None` if there is no limit.
+
+        An agent's requests also count toward the limits of everyone above it in the delegation chain.
+        """
         today, requests = get_start_of_day(self.core), get_agent_requests(self.core)
         limited_links = (link for link in self.list_credential_chain() if link.requests_max)
         remaining = (
@@ -88,7 +96,12 @@ class Agent:
         return min(remaining, default=None)
 
     def require_active_credentials(self) -> None:
-        """Raises: Refused: `agent_suspended`, `credential_ended`, `restore_unconfirmed`, `store_set_back`."""
+        """Refuse the call unless all of the agent's credentials are active and the node is able to sign.
+
+        Raises:
+            `RequestRefusedError`: with the code `agent_suspended`, `credential_ended`, `restore_unconfirmed`, or
+                `store_set_back`.
+        """
         for core, credential in self.credentials.items():
             state = compute_credential_state(core, credential, {}, core.clock.now())["state"]
             if state == "suspended":
@@ -116,10 +129,10 @@ class Agent:
             require_confirmed_credential(core, credential.id)
 
     def count_request(self, request: AgentRequest) -> None:
-        """Count a request against the limits of the chain.
+        """Count a request toward the daily limits of the agent and everyone above it in the delegation chain.
 
         Raises:
-            Refused: `requests_used`.
+            `RequestRefusedError`: with the code `requests_used` if a limit has been reached.
         """
         if self.count_remaining_requests() == 0:
             hint = f"Try again after {format_utc_timestamp(get_start_of_day(self.core) + DAY_S)}."
@@ -131,10 +144,10 @@ class Agent:
 
 
 def authenticate_agent_call(core: CoalitionCore, agent_call: ToolCallRequest) -> Agent:
-    """The agent whose key has signed this call, just now and for the first time.
+    """Return the agent that signed this call, after checking that its tickets are recent and have not been used.
 
     Raises:
-        Refused: `ticket_unverified`, `ticket_used`.
+        `RequestRefusedError`: with the code `ticket_unverified` or `ticket_used`.
     """
     try:
         agent, tickets = verify_agent_tickets(core, agent_call.tickets)
@@ -156,10 +169,11 @@ def authenticate_agent_call(core: CoalitionCore, agent_call: ToolCallRequest) ->
 
 
 def verify_agent_tickets(core: CoalitionCore, text: str) -> tuple[Agent, list[VerifiedRecord[LaunchTicket]]]:
-    """The agent that has signed some tickets, and the tickets.
+    """Decode and verify base64-encoded launch tickets, and return the agent that signed them and the tickets.
 
     Raises:
-        ValueError, DecodeError, VerificationError: they are not the tickets of one agent of this organization.
+        `ValueError`, `DecodeError`, `VerificationError`: if they are not valid tickets from a single agent of this
+            organization.
     """
     cores = {other.coalition: other for other in core.coalitions}
     credentials: dict[CoalitionCore, VerifiedRecord[Credential]] = {}

@@ -1,6 +1,6 @@
-"""Gets the permits for a call of an agent, and decides whether an earlier permit may serve another query.
+"""Obtains the permits for an agent's call, and decides whether an earlier permit can be reused for another query.
 
-It may only while a new request would be decided in the same way.
+A permit can be reused only as long as a new request would get the same decision.
 """
 
 from __future__ import annotations
@@ -45,18 +45,21 @@ from comity.protocol.errors import ComityError
 from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
 
 VOTE_TIMEOUT_S: Final = 10.0
-"""How long a first answer waits for the votes of the members."""
+"""How long the first response to a call waits for the members' votes."""
 POLL_INTERVAL_S: Final = 0.1
-"""Time between two polls of an intent that sends no notice of a change, such as that of a further coalition."""
+"""The interval for polling an intent whose changes trigger no notification, such as an intent in another coalition."""
 REUSABLE_PERMITS_MAX: Final = 64
-"""The newest permits of an agent that are tried for a query, before a new one is asked for."""
+"""The number of an agent's most recent permits to consider reusing for a query before requesting a new permit."""
 STATEMENT_ERROR_CODES: Final = ("sql_wrong", "not_a_query", "query_timeout", "query_memory", "answer_large")
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class PermittedCall:
-    """One request of an agent, with the permits that it works under. `comity.node.api.agent_tools` adds the tools."""
+    """One request from an agent, together with the permits under which it runs.
+
+    A subclass in `comity.node.api.agent_tools` adds the tools that agents call.
+    """
 
     service: CoalitionService
     calls: AgentCallQueue
@@ -65,17 +68,20 @@ class PermittedCall:
     request: AgentRequest
     is_counted: bool
     outdated: list[str] = field(default_factory=list[str])
-    """Intents of earlier requests that this call has found to serve no further query."""
+    """The intents of earlier requests that this call has found to be no longer reusable."""
 
     async def _call_on_worker_thread(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call a function in the thread that votes. A cancelled call ends here, unless it has made its version."""
+        """Call `function` on the worker thread after waiting in the agent call queue.
+
+        Cancellation takes effect here, unless the agent's call has already materialized a version.
+        """
         with trio.CancelScope(shield=bool(self.request.version)):
             async with self.calls.acquire_worker_thread(self.agent.subject, is_counted=self.is_counted):
                 return await self.service.call(function, *arguments)
         raise AssertionError("unreachable code: nothing cancels this scope")
 
     def _get_filter_list_versions(self, tables: list[QueryTable], asset: str) -> object:
-        """The newest versions of the lists that can apply to the extract of some tables, and to a result."""
+        """Return the latest versions of the filter lists that can apply to an extract of `tables` or to `asset`."""
         step = catalogue.build_base_step(self.request, [], None)
         steps = [catalogue.build_extract_step(step, tables, self.agent.first_credential.member)]
         steps += [catalogue.build_result_step(step, asset, None)] if asset else []
@@ -85,7 +91,10 @@ class PermittedCall:
         ]
 
     def _matches_existing_intent(self, step: StepRequest, intent: str) -> bool:
-        """Whether a step would be drafted as an intent was: with the same inputs and lists, way and coalitions."""
+        """Check whether submitting `step` now would produce the same intent as `intent`.
+
+        The inputs, filter lists, execution mode, and coalitions must all be the same.
+        """
         core, defaults, intent_id = self.service.core, self.defaults(), bytes.fromhex(intent)
         try:
             parts = coalition_drafts.draft_step_intents(core, add_filter_list_inputs(core, step), defaults)
@@ -101,10 +110,12 @@ class PermittedCall:
         return bool(parts) and submitted_keys == {part.core: part.chosen.draft.dedup for part in parts}
 
     async def _require_unchanged_decision(self, permitted: PermittedStep, *, may_have_waited: bool) -> None:
-        """Check that a decision permits the same as before. After a wait, its inputs must also be the newest.
+        """Check that a decision still permits the same outputs as before.
+
+        If `may_have_waited` is true, also check that the decision's inputs are still the latest versions.
 
         Raises:
-            OutdatedError: it does not.
+            `StaleDecisionError`: if either check fails.
         """
         earlier_response = permitted.answer
         if earlier_response.intent and (
@@ -121,7 +132,10 @@ class PermittedCall:
     async def _obtain_extract_decision(
         self, tables: list[QueryTable], context: StepMeasurement | None, deadline: float | None
     ) -> tuple[PermittedStep, list[QueryTable]]:
-        """The decision on an extract that has these tables, and all of its tables. An earlier permit may serve."""
+        """Get a decision on an extract that includes `tables`, reusing an earlier permit if possible.
+
+        Return the decision and all of the extract's tables, which for a reused permit may be more than were requested.
+        """
         request, member = self.request, self.agent.first_credential.member
         if not tables:
             return PermittedStep(
@@ -144,10 +158,11 @@ class PermittedCall:
         return PermittedStep(step, await self._submit_and_await_votes(step, deadline)), tables
 
     def _find_reusable_requests(self) -> list[AgentRequest]:
-        """The earlier requests whose extracts have this request's versions, the smallest first.
+        """Return the earlier requests whose extracts contain this request's table versions, smallest extract first.
 
-        They need the same credential and purpose, and the same statement if either has reviews. A larger extract
-        that has failed is skipped. Requests with other versions of these tables are noted as `outdated`.
+        An earlier request must have the same credential and purpose, and also the same SQL statement if either
+        statement has reviews. Larger extracts that have failed are skipped. Requests that used other versions of these
+        tables are added to `outdated`.
         """
         request, now = self.request, self.service.core.clock.now()
         candidates = [
@@ -178,16 +193,19 @@ class PermittedCall:
         return sorted(covering, key=lambda candidate: len(candidate.versions))
 
     def _has_code_statements(self, request: AgentRequest) -> bool:
-        """Whether somebody has signed as reviewer or author of a statement. Its permit then serves no other text."""
+        """Check whether anyone has signed a request's SQL statement as its reviewer or author.
+
+        If so, the request's permit cannot be reused for a different statement.
+        """
         source = compute_sql_source_digest(request.statement) if request.statement is not None else b""
         return any(core.record_set.list_by_subject(source) for core in self.service.core.coalitions)
 
     def _find_reusable_decision(
         self, earlier: AgentRequest, tables: list[QueryTable], context: StepMeasurement | None
     ) -> tuple[PermittedStep, list[QueryTable]] | None:
-        """The decision on an earlier request and its tables, if a new request for them would be the same."""
+        """Return an earlier request's decision and tables if a new request for them would be identical, or else `None`."""
         tables_by_asset, intent = {table.asset: table for table in tables}, earlier.intents[0]
-        # A restored node continues no intent from before.
+        # After a restore, the node refuses to continue intents from before the restore.
         with suppress(RequestRefusedError):
             extract_tables = [
                 tables_by_asset.get(name) or catalogue.require_queryable_table(self.agent, name)
@@ -212,7 +230,10 @@ class PermittedCall:
         return await self._await_votes(await self._call_on_worker_thread(submit_and_save_request), deadline)
 
     async def _await_votes(self, response: StepResponse, deadline: float | None) -> StepResponse:
-        """The answer when the members have voted. With `ends`, it also waits for what is missing, until that time."""
+        """Wait for the members to vote on a step's intent, and return the updated response.
+
+        If `deadline` is given, also wait until then for outstanding requirements, such as approvals.
+        """
         if not response.intent:
             return response
         intent, vote_deadline = bytes.fromhex(response.intent), trio.current_time() + VOTE_TIMEOUT_S
@@ -231,7 +252,7 @@ class PermittedCall:
 
 
 def _find_latest_filter_lists(core: CoalitionCore, step: StepRequest, realm: str) -> list[VersionSlot | None]:
-    """The newest version of each list that rules can apply to the outputs of a step."""
+    """Return the latest version of each filter list that the rules can apply to a step's outputs."""
     names = (
         resolve_asset_id(core, entry.asset)
         for entry in add_filter_list_inputs(core, replace(step, inputs=[])).inputs
@@ -241,7 +262,7 @@ def _find_latest_filter_lists(core: CoalitionCore, step: StepRequest, realm: str
 
 
 def _refresh_step_response(core: CoalitionCore, intent: bytes) -> StepResponse:
-    """The answer to an intent. If its permit has lapsed, or would not be given now, the members are asked again."""
+    """Return an intent's current status, and request a new vote if its permit has expired or would not be granted now."""
     response, is_stale = decisions.resolve_step_decision(core, intent), False
     if response.outcome not in PERMITTED_OUTCOMES:
         return response
@@ -259,7 +280,10 @@ def _refresh_step_response(core: CoalitionCore, intent: bytes) -> StepResponse:
 
 
 def _would_vote_differently(core: CoalitionCore, tracked: TrackedIntent) -> bool:
-    """Whether new records or the time have changed this node's own vote. Approvals end, and rules may read the hour."""
+    """Check whether this node would now vote differently on an intent, because of new records or the passage of time.
+
+    For example, approvals expire, and rules can depend on the time of day.
+    """
     own_vote = tracked.votes.get(core.identity.member)
     if own_vote is None:
         return False
@@ -273,11 +297,11 @@ def _would_vote_differently(core: CoalitionCore, tracked: TrackedIntent) -> bool
 
 
 def authorize_extract_access(core: CoalitionCore, extract: StepResponse) -> AccessGrant[Literal["extract"]]:
-    """Clear the rows of an extract for its agent.
+    """Run the access check that allows an agent to receive an extract's rows, and return the grant.
 
     Raises:
-        OutdatedError: the members have to decide again.
-        NotCleared: they need not, and a condition is not met.
+        `StaleDecisionError`: if the members must vote again.
+        `AccessDeniedError`: if a condition is not met and a new vote is not the remedy.
     """
     permits = list_step_permits(core, bytes.fromhex(extract.intent)) if extract.intent else []
     if extract.intent and not permits:
@@ -298,4 +322,4 @@ def authorize_extract_access(core: CoalitionCore, extract: StepResponse) -> Acce
 
 
 class StaleDecisionError(ComityError):
-    """A new request would be answered in another way by now."""
+    """An earlier decision no longer applies, because a new request would now be decided differently."""

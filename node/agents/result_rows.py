@@ -1,7 +1,9 @@
-"""Shows an approver the rows of a waiting result (`comity release show`), and opens files of pooled figures.
+"""Shows an approver the rows of a pending result (`comity release show`), and reads files of pooled aggregates.
 
-The node checks the person's request, a runner reads the rows, and the request is recorded.
-The rows only pass through the node's memory. Spec: docs/spec/policy.md section 8.3.
+The node checks the approver's request, a runner process reads the rows, and the request is recorded. The rows only pass
+through the node's memory.
+
+Spec: docs/spec/policy.md section 8.3.
 """
 
 from __future__ import annotations
@@ -65,9 +67,13 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import has_body_type
 
 REQUEST_AGE_S_MAX: Final = 60
-"""Seconds between the time of a request and the node's clock. The page signs with the node's time."""
+"""The maximum difference in seconds between a request's timestamp and the node's clock. The web UI signs requests with
+the node's time.
+"""
 OBSERVATIONS_MAX: Final = 200
-"""Own observations on one version after which looks end. Many more could push an approval out of a query's answer."""
+"""The number of this organization's observation records on one version at which further previews are refused. Many more
+records could push an approval out of a query's results.
+"""
 SETUP_HINT: Final = (
     'the operator must add a `[results]` section with `data = ["DATA DIRECTORY"]` to node.toml and'
     " restart the node"
@@ -77,10 +83,13 @@ SETUP_HINT: Final = (
 async def preview_result(
     service: CoalitionService, runners: RunnerManager, preview_request: ResultPreviewRequest
 ) -> list[ResultPreviewSection]:
-    """Show the rows of a result to the person who has signed a request. The request is on disk before they leave.
+    """Return a preview of a result's rows for the approver who signed the request.
+
+    The request is recorded on disk before any rows are returned.
 
     Raises:
-        Refused: `look_refused`, `not_found`, `agents_off`, `busy`, `data_unreadable`, `runner_failed`.
+        `RequestRefusedError`: with the code `look_refused`, `not_found`, `agents_off`, `busy`, `data_unreadable`, or
+            `runner_failed`.
     """
     core, now = service.core, service.core.clock.now()
     try:
@@ -92,7 +101,7 @@ async def preview_result(
     ) or await _build_table_preview(service, runners, record, now)
 
     def record_preview_request() -> None:
-        # A credential or a consent may have been withdrawn while the runner was reading.
+        # Check again, because a credential or consent may have been withdrawn while the runner was reading.
         _authorize_preview(core, record, now)
         if not core.publish([record], (), durable=True).admitted:
             raise RequestRefusedError("look_refused", "The preview request could not be recorded.", 409)
@@ -140,7 +149,10 @@ async def _build_table_preview(
 def _build_site_response_preview(
     core: CoalitionCore, home: NodeDirectory, record: SignedRecord, now: int
 ) -> list[ResultPreviewSection]:
-    """All figures of an answer to a pooled query; empty for another result. The node has the file itself."""
+    """Return a preview of all aggregates in a site's response to a pooled query, or an empty list for other results.
+
+    No runner process is needed, because the node stores the response file itself.
+    """
     grant = _authorize_preview(core, record, now)
     if not is_site_response_asset(grant.request.versions[0][1].body.asset):
         return []
@@ -148,7 +160,7 @@ def _build_site_response_preview(
     aggregates = read_aggregate_table(grant, home, ShareRelease(NO_SALT, to=person.body.subject, role="look"))
     rows: list[list[str | None]] = [[cell.text for cell in row] for row in aggregates.rows]
     notes = ["This is everything that would be sent to the requester.", *aggregates.notes]
-    # The bins of a Table 1 are rows, and would make each group's column wider than a screen.
+    # Show a Table 1's bins separately, because they would make each group's column wider than a screen.
     bins = [[cell.text for cell in row] for row in aggregates.rows if aggregates.is_bins_row(row)]
     rows = [row for row in rows if row not in bins]
     parts = [
@@ -174,10 +186,12 @@ def _build_site_response_preview(
 def read_aggregate_table(
     grant: AccessGrant[Literal["look", "check"]], home: NodeDirectory, key_release: ShareRelease
 ) -> DisplayTable:
-    """The figures of an own answer, or own pooled figures. The key of a sealed file is on record as `giving`.
+    """Read the aggregates in this organization's response to a pooled query, or in a result that it pooled.
+
+    If the file is sealed, the use of its key is recorded as `key_release`.
 
     Raises:
-        Refused: `data_unreadable`.
+        `RequestRefusedError`: with the code `data_unreadable` if the file is missing or corrupt.
     """
     for core, version in list_records_across_coalitions(*grant.request.versions[0]):
         stored_aggregates, question = (
@@ -215,7 +229,10 @@ def read_aggregate_table(
 
 
 def _authorize_preview(core: CoalitionCore, record: SignedRecord, now: int) -> AccessGrant[Literal["look"]]:
-    """Clear the version that a request names. An approver must have signed it just now, for this content, once."""
+    """Validate a signed request to preview a version's rows, and return the access grant.
+
+    The request must be signed by an approver, be recent, match the version's content, and not have been used before.
+    """
     header = record.header
     try:
         signed = verify_record(record, core.record_set.directory)
@@ -306,7 +323,7 @@ def _build_preview_job(
                 else {}
             )
         except AccessDeniedError:
-            # Only its record is compared, and not its rows.
+            # Compare only the previous version's record, not its rows.
             old = msgspec.structs.replace(
                 _describe_stored_version(previous_version.body, home), media_type=""
             )
@@ -316,7 +333,7 @@ def _build_preview_job(
 
 
 def _match_column_names(version: VersionContent, *names: object) -> list[str]:
-    """Those of some columns that a version has, as it spells them."""
+    """Return those of `names` that are columns of `version`, ignoring case, in the version's own spelling."""
     folded_names = (str(name).casefold() for name in names if name)
     return [column for name in folded_names for column in version.columns if column.casefold() == name]
 

@@ -1,4 +1,7 @@
-"""Starts, limits and stops the runners: a process for each working delegation, for looks, and for pooled queries."""
+"""Starts, limits, and stops runners, which are the subprocesses that read table data for the node.
+
+There is one runner for each active agent credential, one for previews of results, and one for pooled queries.
+"""
 
 from __future__ import annotations
 
@@ -32,22 +35,25 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
 
 RUNNERS_MAX: Final = 8
-"""Agents that work at one time. Each takes some 200 MB, and a query the memory of the settings."""
+"""The maximum number of runners at one time. Each uses about 200 MB, plus the configured memory limit while it runs a
+query.
+"""
 JOB_TIMEOUT_S: Final = 3_600.0
-"""The time for one job beside its query. The extract of a large table takes minutes."""
+"""The time allowed for one job, in addition to its query timeout. Building an extract of a large table takes minutes.
+"""
 CANCEL_TIMEOUT_S: Final = 2.0
-"""The time in which a runner has to give up a cancelled job. Otherwise it is ended, and its extracts are lost."""
+"""How long a runner has to abandon a canceled job. After that, the runner is stopped and its extracts are lost."""
 SANDBOX_MECHANISMS: Final = ("limits", "landlock", "seccomp")
 QUERY_RUNNER_MODULE: Final = "comity.steps.agent_queries.runner"
 POOL_RUNNER_NAME: Final = "pool"
-"""The name of the runner that answers the questions of pooled queries."""
+"""The name of the runner that responds to pooled queries."""
 POOL_RUNNER_MODULE: Final = "comity.steps.pooling.runner"
 
 log = structlog.get_logger("comity.node.agents")
 
 
 def _delete_extract_folders(extracts: Path, name: str = "") -> None:
-    """Delete the extracts of one runner, or of all if `name` is empty, on disk and in memory."""
+    """Delete the extracts of the runner `name`, or of all runners if `name` is empty, both on disk and in memory."""
     shutil.rmtree(extracts / name, ignore_errors=True)
     with suppress(ConfigError, OSError):
         shutil.rmtree(get_sealed_extracts_folder(extracts, create=False) / name, ignore_errors=True)
@@ -68,7 +74,10 @@ class _Runner:
         _delete_extract_folders(folder.parent, folder.name)
 
     def run_job(self, job: Job) -> JobResult:
-        """Have the program do a job, in a thread of trio. The program is told if the task is cancelled."""
+        """Send a job to the runner process and block until its result arrives. Call this in a Trio worker thread.
+
+        If the calling task is canceled, the process is told to abandon the job.
+        """
         stops_at: float | None = None
 
         def should_stop_waiting() -> bool:
@@ -93,10 +102,13 @@ class _Runner:
 
 
 class RunnerManager:
-    """The runners by the id of a credential, the one that was used last at the end. Looks at results share a runner.
+    """The manager of the subprocesses (runners) that execute agent queries, result previews, and pooled queries.
+
+    Runners are keyed by credential ID and ordered from least to most recently used. All result previews share one
+    runner.
 
     Attributes:
-        has_data: whether the settings name a place with results that officers can look at.
+        has_data: Whether the settings specify a location with results that approvers can preview.
     """
 
     def __init__(self, home: NodeDirectory, config: Config) -> None:
@@ -107,20 +119,22 @@ class RunnerManager:
         self.has_data = bool(config.results_data or config.agents_data or config.agents_results)
 
     async def run(self) -> None:
-        """Delete the extracts of an earlier process, and end all runners when this is cancelled."""
+        """Delete extracts left behind by an earlier process, then wait until canceled and stop all runners."""
         _delete_extract_folders(self._folder)
         try:
             await trio.sleep_forever()
         finally:
             for runner in self._runners.values():
-                # A thread may still read its answer.
+                # A thread may still be reading a busy runner's response.
                 runner.program.kill() if runner.lock.locked() else runner.close()
 
     async def run_job(self, credential: str, job: Job) -> JobResult:
-        """Have the runner of a credential do a job, after those that it has. A made version is always returned.
+        """Run a job on the credential's runner process, after any jobs that are already queued, and return the result.
+
+        If the job materialized a version, the result is returned even if the caller was canceled.
 
         Raises:
-            Refused: `agents_off`, `busy`.
+            `RequestRefusedError`: with the code `agents_off` or `busy`.
         """
         runner = self._runners.pop(credential, None) or self._create_runner(credential)
         self._runners[credential] = runner
@@ -159,12 +173,12 @@ class RunnerManager:
         return credential in self._runners and self._runners[credential].lock.locked()
 
     def stop_idle_runner(self, credential: str) -> None:
-        """End the runner of a credential and delete its extracts, unless it is at work."""
+        """Stop the credential's runner process and delete its extracts, unless it is running a job."""
         if credential in self._runners and not self.is_busy(credential):
             self._runners.pop(credential).close()
 
     def delete_extracts(self) -> None:
-        """End all runners. One that is at work ends after its job."""
+        """Stop all runner processes, which deletes their extracts. A busy runner is stopped after its current job."""
         for credential, runner in list(self._runners.items()):
             runner.is_stale = True
             self.stop_idle_runner(credential)
@@ -196,10 +210,10 @@ class RunnerManager:
             str(self._home), str(folder), data, self._resolve_path(config.agents_results), *limits
         )
         python = self._resolve_path(python) or sys.executable
-        # A project reads its settings from the environment, and has to find this node.
+        # The user's project reads its settings from environment variables, and must connect to this node.
         environment = {name: value for name, value in os.environ.items() if name not in WORKER_VARIABLES}
         if is_pool:
-            # Further threads would spin on the cores that the node votes with.
+            # Additional threads would spin on the CPU cores that the node needs for voting.
             environment.setdefault("OPENBLAS_NUM_THREADS", "1")
         program = POOL_RUNNER_MODULE if is_pool else QUERY_RUNNER_MODULE
         command = [python, "-P", "-m", program, msgspec.json.encode(settings).decode()]

@@ -1,6 +1,6 @@
-"""Resolves the table names in an agent's SQL, refuses unusable tables, and builds the steps of `query` and `make`.
+"""Resolves the table names in an agent's SQL, rejects unusable tables, and builds the steps for `query` and `make`.
 
-Functions of the core.
+Call these functions on the worker thread.
 """
 
 from __future__ import annotations
@@ -65,21 +65,21 @@ from comity.protocol.serialization.name_escaping import AssetName, escape_column
 from comity.protocol.serialization.verified import VerifiedRecord
 
 TABLES_MAX: Final = 64
-"""Tables of one statement."""
+"""The maximum number of tables in one SQL statement."""
 DESCRIBED_BYTES_MAX: Final = 64 * 1_048_576
-"""The largest version that `assets` reads for the types of its columns."""
+"""The size of the largest version that the `assets` tool reads to determine column types."""
 PARQUET: Final = "application/vnd.apache.parquet"
 
 
 @dataclass(frozen=True, slots=True)
 class QueryTable:
-    """An asset with the newest version of each of its partitions."""
+    """An asset that an agent can refer to in SQL, with the latest version of each of its partitions."""
 
     asset: str
     versions: dict[str, InputVersion]
 
     def list_records(self) -> list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
-        """One record of each version, with the core that holds it."""
+        """Return one materialization record for each partition, paired with the coalition core that stores it."""
         return [next(iter(version.records.items())) for version in self.versions.values()]
 
     def get_latest_record(self) -> tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]:
@@ -108,7 +108,7 @@ class QueryTable:
         return {name: sorted({label[0] for label in labels[escape_column_name(name)]}) for name in columns}
 
     def to_runner_table(self) -> ExtractTableSpec:
-        """The table as the runner needs it."""
+        """Convert the table to the description that the query runner process needs in order to open it."""
         is_own = self.get_latest_record()[1].member == self.get_latest_record()[0].identity.member
         by_version: list[tuple[Obligation, ...]] = []
         for core, version in self.list_records():
@@ -128,7 +128,11 @@ class QueryTable:
         )
 
     def build_type_lookup(self, permitted: PermittedOutput, realm: str) -> TableToDescribe | None:
-        """The table as the runner needs it to find types. Replaced columns are left out: their types change."""
+        """Build the request with which the query runner looks up this table's column types.
+
+        Columns whose values an obligation replaces are omitted, because their types change. Return `None` if the
+        version is too large or an obligation replaces a whole class of columns.
+        """
         version = self.get_latest_record()[1]
         replacement_options = [term.parameters for term in permitted.obligations if term.code in REPLACEMENTS]
         if version.body.content.size > DESCRIBED_BYTES_MAX:
@@ -146,7 +150,7 @@ class QueryTable:
 
 
 def list_agent_partitions(agent: Agent, asset: str) -> list[str]:
-    """The partitions of an asset that have a version in the realm of an agent, in any coalition."""
+    """Return the partitions of an asset that have a version in the agent's environment, in any coalition."""
     return _list_partitions(agent.core, asset, agent.realm)
 
 
@@ -156,7 +160,7 @@ def _list_partitions(core: CoalitionCore, asset: str, realm: str) -> list[str]:
 
 
 def find_agent_table(agent: Agent, asset: str) -> QueryTable | None:
-    """The newest versions of an asset in the realm of an agent; None if there are none."""
+    """Return an asset's latest versions in the agent's environment, or `None` if it has no versions there."""
     return find_latest_table(agent.core, asset, agent.realm)
 
 
@@ -166,17 +170,18 @@ def find_latest_table(core: CoalitionCore, asset: str, realm: str) -> QueryTable
         key: version for key in keys if (version := find_latest_input_version(cores, asset, key, realm))
     }
     if "" in versions and len(versions) > 1:
-        # The asset has got partitions, or lost them. The newest version says which.
+        # The asset has switched between partitioned and unpartitioned. Its latest version shows which it is now.
         is_unpartitioned = not QueryTable(asset, versions).get_latest_record()[1].body.partition
         versions = {key: version for key, version in versions.items() if is_unpartitioned == (not key)}
     return QueryTable(asset, versions) if versions else None
 
 
 def require_queryable_table(agent: Agent, asset: str) -> QueryTable:
-    """A table that an agent may ask for.
+    """Return the latest versions of an asset, after checking that the agent may query it.
 
     Raises:
-        Refused: `table_unknown`, also if its delegation does not cover the asset; `table_unusable`.
+        `RequestRefusedError`: with the code `table_unknown` if the asset does not exist or the agent's credential does
+            not cover it, or `table_unusable` if it cannot be queried.
     """
     name, keys = (
         format_local_asset_name(agent.core, asset),
@@ -214,7 +219,11 @@ def require_queryable_table(agent: Agent, asset: str) -> QueryTable:
 
 
 def require_extractable_table(core: CoalitionCore, table: QueryTable) -> None:
-    """Raises: Refused: `table_unusable`: no extract can be made of the table."""
+    """Check that an extract can be created from the table, so that an agent can query it.
+
+    Raises:
+        `RequestRefusedError`: with the code `table_unusable` if no extract can be created.
+    """
     asset, name = table.asset, format_local_asset_name(core, table.asset)
     contents = [version.body.content for _, version in table.list_records()]
     problems = {
@@ -238,7 +247,7 @@ def require_extractable_table(core: CoalitionCore, table: QueryTable) -> None:
 
 
 def list_readable_assets(agent: Agent) -> list[str]:
-    """The assets with versions whose extracts the delegation of an agent covers."""
+    """Return the assets that have at least one version and that the agent's credential allows it to query."""
     names = {
         name.rpartition("\0")[2]
         for core in agent.core.coalitions
@@ -250,7 +259,10 @@ def list_readable_assets(agent: Agent) -> list[str]:
 
 
 def resolve_sql_table_names(agent: Agent, names: Sequence[list[str]]) -> Iterator[tuple[list[str], str]]:
-    """Each name in SQL with its asset: `raw.orders` and `"raw/orders"` are both the asset raw/orders."""
+    """Yield each table name from a SQL statement together with the asset that it refers to.
+
+    For example, `raw.orders` and `"raw/orders"` both refer to the asset `raw/orders`.
+    """
     assets_by_lowercase = cache(lambda: {name.lower(): name for name in list_readable_assets(agent)})
     for parts in names:
         default = 0
@@ -274,7 +286,11 @@ def format_sql_table_name(core: CoalitionCore, asset: str) -> str:
 
 
 def build_salted_statement(home: NodeDirectory, text: str) -> SqlStatement:
-    """A text with its salt. The salt follows from the text and a secret, so a review holds for each later request."""
+    """Return a SQL statement together with the salt that is used to hash it.
+
+    The salt is derived from the text and a secret, so a review of the statement also applies to later requests with the
+    same text.
+    """
     ensure_data_secret(home)
     return SqlStatement(hmac.digest(derive_data_key(home, "statement"), text.encode(), "sha256"), text)
 
@@ -282,7 +298,7 @@ def build_salted_statement(home: NodeDirectory, text: str) -> SqlStatement:
 def build_base_step(
     request: AgentRequest, tables: Sequence[QueryTable], context: StepMeasurement | None
 ) -> StepRequest:
-    """A step of a request that reads some tables, without outputs. Its code is the statement."""
+    """Build a step for an agent's request that reads `tables` and has no outputs yet. Its code is the SQL statement."""
     files = build_sql_file_list(request.statement) if request.statement is not None else {}
     return StepRequest(
         orchestrator=ORCHESTRATOR,
@@ -307,10 +323,11 @@ def _replace_step_outputs(step: StepRequest, outputs: list[OutputSpec]) -> StepR
 
 
 def build_extract_step(step: StepRequest, tables: Sequence[QueryTable], member: str) -> StepRequest:
-    """The step that asks for the extract of some tables.
+    """Return a copy of `step` whose outputs are the extracts of `tables`.
 
-    Each extract is made from all tables, so that rules see which data come together. Tables of further coalitions are
-    left out of that: otherwise those coalitions would decide on the extract, and learn its name.
+    Each extract lists all of the tables as inputs, so that rules can see which data is combined. Tables from other
+    coalitions are excluded from that list, because those coalitions would otherwise vote on the extract and learn its
+    name.
     """
     cores = {table.asset: table.get_coalition_cores() for table in tables}
     outputs = [
@@ -328,17 +345,21 @@ def build_extract_step(step: StepRequest, tables: Sequence[QueryTable], member: 
 def build_result_step(
     step: StepRequest, asset: str, notes: Sequence[ColumnAnnotationSpec] | None
 ) -> StepRequest:
-    """The step that makes an asset of a result. `notes` has each column with its sources, if they are known."""
+    """Return a copy of `step` that materializes a query's result as `asset`.
+
+    `notes` lists each result column with its source columns, or is `None` if they are unknown.
+    """
     columns = [note.name for note in notes] if notes is not None else None
     output = OutputSpec(asset, "", columns, PARQUET, reversible=True, column_notes=list(notes or ()))
     return _replace_step_outputs(replace(step, step="make"), [output])
 
 
 def resolve_writable_asset(agent: Agent, name: str) -> str:
-    """The id of an asset that an agent wants to make.
+    """Return the full ID of the asset that an agent wants to materialize, after checking that it may write the asset.
 
     Raises:
-        Refused: `asset_wrong`: it is no name, is outside of the delegation, or another program makes the asset.
+        `RequestRefusedError`: with the code `asset_wrong` if the name is invalid, the agent's credential does not cover
+            it, or another program materializes the asset.
     """
     core = agent.core
     asset = resolve_asset_id(core, name)

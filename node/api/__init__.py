@@ -1,4 +1,4 @@
-"""The local HTTP API: routes, access, and the server on the Unix socket.
+"""The node's local HTTP API: its routes, access control, and the server on the Unix socket.
 
-`app` puts the routes together; each `*_routes` module has those of one role or subject.
+Each `*_routes` module defines the routes for one role or topic, and `node/api/app.py` combines them.
 """

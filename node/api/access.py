@@ -1,7 +1,7 @@
-"""Checks the token and role of each request to the local API, and limits open requests and their bodies.
+"""Authenticates each request to the local API, and limits concurrent requests and request body size.
 
-This ASGI layer is in front of the application. It answers a request without a known token before it reads any of the
-body. `comity node init` makes a token file for each role.
+This ASGI middleware wraps the application. It rejects a request without a valid token before reading any of the body.
+`comity node init` creates a token file for each role.
 """
 
 from __future__ import annotations
@@ -26,14 +26,19 @@ Send: TypeAlias = Callable[[Message], Awaitable[None]]
 App: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 BODY_BYTES_MAX: Final = 4 * 1_048_576
-"""The size of one request body: a step with ten thousand partitions, or the largest record in base64."""
+"""The maximum size of a request body, which is enough for a step with 10,000 partitions or the largest record in
+base64.
+"""
 DRAINED_BYTES_MAX: Final = 8 * BODY_BYTES_MAX
-"""Bytes of an oversized request body to read and discard. A client that is still sending would otherwise miss the
-error response."""
+"""The number of bytes of an oversized request body to read and discard. A client that is still sending would otherwise
+miss the error response.
+"""
 REQUESTS_MAX: Final = 512
-"""The number of requests at one time. Most of them wait for a decision. Further requests get `busy` (503)."""
+"""The maximum number of concurrent requests, most of which are waiting for a decision. Additional requests fail with
+`busy` (503).
+"""
 BODY_TIMEOUT_S: Final = 30.0
-"""The timeout for the whole body of a request."""
+"""The timeout for receiving a request's entire body."""
 
 _SCHEME: Final = b"Bearer "
 _INVALID_TOKEN_PROBLEM: Final = ErrorResponse(
@@ -47,21 +52,22 @@ log = structlog.get_logger("comity.node.api")
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """The caller of a request, by its token: a role, and the worker if the token is a worker's."""
+    """The identity behind an API request's token: a role and, for a worker token, the worker."""
 
     role: str
     worker: WorkerToken | None = None
 
     @property
     def name(self) -> str:
-        """The name in metrics."""
+        """The label that identifies this caller in metrics."""
         return self.role if self.worker is None else f"worker/{self.worker.name}"
 
 
 class AccessControlMiddleware:
-    """Pass a request with its role to the application, or answer it with a problem.
+    """ASGI middleware that passes each authenticated request to the application with its role, or sends an error.
 
-    `tokens` are by role. `count` gets the caller's name and the status of every request.
+    `tokens` maps each role to its token. `count_request` is called with the caller's name and the HTTP status of every
+    request.
     """
 
     def __init__(
@@ -100,7 +106,7 @@ class AccessControlMiddleware:
             await self._check_limits_and_dispatch(caller, scope, receive, capture_status_and_send)
         finally:
             self._count_request(logged_caller.name, response_status)
-            # The path has ids and asset names. Bodies and tokens are never logged.
+            # The path contains IDs and asset names. Bodies and tokens are never logged.
             log.info(
                 "request",
                 method=scope["method"],
@@ -112,7 +118,7 @@ class AccessControlMiddleware:
             )
 
     async def _reject_websocket(self, scope: Scope, send: Send) -> None:
-        """Refuse a WebSocket. Without a token the client does not even learn that there is none."""
+        """Reject a WebSocket connection. A client without a valid token gets 401 and learns nothing about the API."""
         caller = self.authenticate_token(_extract_bearer_token(scope))
         if isinstance(caller, ErrorResponse):
             status, problem = 401, caller
@@ -147,7 +153,10 @@ class AccessControlMiddleware:
             self._active_requests -= 1
 
     def authenticate_token(self, bearer: bytes) -> Caller | ErrorResponse:
-        """The caller with a token, or the reason why there is none. Every token is compared in constant time."""
+        """Return the caller that a bearer token identifies, or the error to send if the token is invalid.
+
+        The bearer token is compared with every known token in constant time.
+        """
         caller: Caller | ErrorResponse = _INVALID_TOKEN_PROBLEM
         for role, token in self._tokens.items():
             if hmac.compare_digest(bearer, token):
@@ -164,7 +173,7 @@ def _extract_bearer_token(scope: Scope) -> bytes:
 
 
 class BodyReplayReceiver:
-    """The body that was already read, and then the further messages of the connection, such as its end."""
+    """An ASGI `receive` callable that returns an already read request body, then later messages such as a disconnect."""
 
     def __init__(self, body: bytes, receive: Receive) -> None:
         self._body: bytes | None = body
@@ -178,9 +187,9 @@ class BodyReplayReceiver:
 
 
 async def read_body(receive: Receive, bytes_max: int, timeout_s: float, drained_max: int = 0) -> bytes | None:
-    """The whole body of a request. None if it is too long or too slow, or if the client has gone.
+    """Read a request's entire body, or return `None` if it is too large or too slow, or the client disconnects.
 
-    A body that is too long is read up to `drained_max` bytes, and discarded.
+    An oversized body is read and discarded, up to `drained_max` bytes.
     """
     chunks: list[bytes] = []
     size = 0
@@ -203,7 +212,7 @@ async def read_body(receive: Receive, bytes_max: int, timeout_s: float, drained_
 async def send_problem_response(
     send: Send, status: int, problem: ErrorResponse, message_type: str = "http.response"
 ) -> None:
-    """Answer a request with a problem, without the application."""
+    """Send `problem` as a JSON error response directly over ASGI, without calling the application."""
     body = msgspec.json.encode(problem)
     headers = [(b"content-type", b"application/json"), (b"content-length", str(len(body)).encode())]
     await send({"type": f"{message_type}.start", "status": status, "headers": headers})

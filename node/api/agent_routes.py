@@ -1,4 +1,4 @@
-"""The routes for the tool calls of `comity mcp`, and for `comity agent list` and `show`."""
+"""The API routes for the tool calls that `comity mcp` makes, and for `comity agent list` and `comity agent show`."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def call_agent_tool(at: NodeContextParam, form: ToolCallRequest, request: 
         nursery.start_soon(cancel_on_disconnect)
         try:
             result = await call_tool(at, form)
-        except Exception as exc:  # noqa: BLE001  # the nursery would wrap it in a group, which no handler knows
+        except Exception as exc:  # noqa: BLE001  # re-raised below, because no handler matches an exception group
             result = exc
         nursery.cancel_scope.cancel()
     if isinstance(result, Exception):

@@ -1,4 +1,7 @@
-"""Runs an agent's tools (assets, explain, query, make, wait, why, lineage), and stores each call with its outcome."""
+"""Runs the tools that AI agents call, and stores each call with its outcome.
+
+The tools are `assets`, `explain`, `query`, `make`, `wait`, `why`, and `lineage`.
+"""
 
 from __future__ import annotations
 
@@ -62,13 +65,18 @@ from comity.protocol.limits import INPUTS_MAX
 from comity.protocol.serialization.identifiers import get_member_id
 
 EXPLAIN_PARTITIONS_MAX: Final = 16
-"""`explain` asks partners for newer versions of at most so many partitions. A query asks for all."""
+"""The maximum number of partitions for which `explain` checks partners for newer versions. A query checks all
+partitions.
+"""
 TYPE_BYTES: Final = 10
-"""The usual length of the type of a column."""
+"""The typical length of a column's type name, used to estimate the size of a response."""
 ATTEMPTS_MAX: Final = 3
-"""How often one call begins, if a list or a decision changes while it is at work."""
+"""The maximum number of attempts for one call. A call starts over if a filter list or a decision changes while it is
+running.
+"""
 ARGUMENTS_BYTES_MAX: Final = 524_288
-"""Wrong arguments are kept up to this size, which holds the longest statement."""
+"""A call's arguments are stored, even if they are invalid, up to this size. It is enough for the longest SQL statement.
+"""
 _DECLINED_HINT: Final = (
     "An approver declined this request. Submit a different request, or wait for another approver."
 )
@@ -81,10 +89,13 @@ class _JobError(RequestRefusedError):
 
 
 async def call_tool(at: RequestContext, tool_request: ToolCallRequest) -> ToolResponse:
-    """Answer one call. If the agent is known, an error is an answer of the tool's own type.
+    """Run one tool call for an agent and return the tool's response.
+
+    Once the agent has been authenticated, errors are returned in the tool's own response type instead of being raised.
 
     Raises:
-        Refused: as `authenticate_agent_call`; `form_invalid` if there is no such tool.
+        `RequestRefusedError`: with the code `form_invalid` if the tool does not exist, or with a code from
+            `authenticate_agent_call` if authentication fails.
     """
     if tool_request.tool not in forms.TOOLS:
         raise RequestRefusedError(
@@ -135,7 +146,7 @@ def _parse_arguments(tool: str, arguments: dict[str, Any]) -> Any:
 
 @dataclass(frozen=True, kw_only=True)
 class _ToolCall(PermittedCall):
-    """One request of an agent. Each tool is a method."""
+    """One tool call from an agent. Each tool is implemented by the method of the same name."""
 
     at: RequestContext
     tickets: str
@@ -148,7 +159,7 @@ class _ToolCall(PermittedCall):
             raise
 
     async def run_and_save_outcome(self, tool: Callable[[], Any]) -> ToolResponse:
-        """Run a tool if the agent's credential is in force, before and after. Store the request's outcome."""
+        """Run a tool and store the request's outcome, checking before and after that the agent's credential is active."""
         request = self.request
         request.detail = ""
         try:
@@ -156,7 +167,8 @@ class _ToolCall(PermittedCall):
             try:
                 response: ToolResponse = await tool()
             finally:
-                # Also an error may quote data. A version that was recorded in time stands.
+                # Check after errors too, because an error can quote data. A version that was recorded in time remains
+                # valid.
                 if not request.version:
                     await self._require_active_credential()
         except RequestRefusedError as exc:
@@ -171,7 +183,7 @@ class _ToolCall(PermittedCall):
                 outcome="error", code=exc.code, message=exc.message, hint=exc.hint, detail=detail
             )
         except trio.Cancelled:
-            # A deferred request goes on waiting, for the next call of `wait`.
+            # A deferred request stays pending, so that the next `wait` call can resume it.
             if request.outcome != "defer":
                 await self._save_outcome(ToolResponse(outcome="error", code="cancelled"))
             raise
@@ -200,7 +212,7 @@ class _ToolCall(PermittedCall):
         purposes = self.agent.first_credential.body.purposes
         self.request.purpose = purpose or (purposes[0] if len(purposes) == 1 else "")
 
-    # Looking
+    # Inspection tools
 
     async def assets(self, tool_arguments: forms.AssetsArguments) -> ToolResponse:
         agent, member = self.agent, self.agent.first_credential.member
@@ -248,7 +260,11 @@ class _ToolCall(PermittedCall):
         )
 
     def _build_catalog_entry(self, asset: str) -> tuple[list[forms.AgentTable], list[TableToDescribe]]:
-        """A table as it is listed, unless it would be refused. Its types are read only if it would be permitted."""
+        """Build a table's entry for the `assets` tool, and the request to look up its column types.
+
+        There is no entry if access to the table would be refused. Column types are looked up only if access would be
+        permitted.
+        """
         try:
             table = catalogue.require_queryable_table(self.agent, asset)
             explanation, agent_tables = self._explain_tables([table], None)
@@ -261,7 +277,7 @@ class _ToolCall(PermittedCall):
         return [entry for entry in agent_tables if entry.outcome != "refuse"], list(filter(None, described))
 
     async def _read_column_types(self, tables: list[TableToDescribe]) -> dict[str, dict[str, str]]:
-        """The types of columns by asset, if the runner is free and can read them."""
+        """Return the column types of each table by asset, or an empty dict if the runner is busy or cannot read them."""
         if tables and not self.at.dependencies.runners.is_busy(self.request.credential):
             with suppress(RequestRefusedError):
                 return (await self._run_job(DescribeJob(tables))).types
@@ -379,7 +395,7 @@ class _ToolCall(PermittedCall):
             hint=_DECLINED_HINT if step_response.declined_approvals else hint,
         )
 
-    # Working
+    # Tools that run SQL
 
     async def query(self, tool_arguments: forms.QueryArguments | forms.MakeArguments) -> ToolResponse:
         request = self.request
@@ -398,7 +414,8 @@ class _ToolCall(PermittedCall):
     make = query
 
     async def wait(self, tool_arguments: forms.WaitArguments) -> ToolResponse:
-        # Check the request's agent first: `waiting` cancels an earlier call, which must not be another agent's.
+        # Check ownership first, because becoming the sole waiter cancels the earlier call, which must not be another
+        # agent's.
         await self._require_own_request(tool_arguments.request)
         deadline = trio.current_time() + tool_arguments.seconds
         async with self.at.dependencies.runners.call_queue.register_sole_waiter(tool_arguments.request):
@@ -428,14 +445,14 @@ class _ToolCall(PermittedCall):
         )
 
     async def resume_deferred_request(self, deadline: float) -> ToolResponse:
-        """Go on with a deferred request."""
+        """Continue a deferred `query` or `make` request, waiting until `deadline` for it to be permitted."""
         tool_arguments = _parse_arguments(self.request.tool, self.request.arguments)
         return await self.run_and_save_outcome(partial(self._execute_with_retries, tool_arguments, deadline))
 
     async def _parse_and_find_tables(
         self, sql: str
     ) -> tuple[JobResult, list[tuple[list[str], str]], list[QueryTable]]:
-        """A statement with the assets behind its names, and their newest versions."""
+        """Parse a SQL statement, and return the parse result, the asset for each table name, and the latest versions."""
         agent = self.agent
         parsed = await self._run_job(ParseJob(sql))
         if len(parsed.names) > TABLES_MAX:
@@ -472,7 +489,10 @@ class _ToolCall(PermittedCall):
     async def _execute_with_retries(
         self, tool_arguments: forms.QueryArguments | forms.MakeArguments, deadline: float | None
     ) -> ToolResponse:
-        """Go on with a query or a make as far as it is permitted. It waits for a deferral until `ends`."""
+        """Run a `query` or `make` call as far as it is permitted, starting over if a decision or filter list changes.
+
+        If the call is deferred, wait until `deadline` for it to be permitted.
+        """
         asset = ""
         if isinstance(tool_arguments, forms.MakeArguments):
             asset = await self._call_on_worker_thread(
@@ -498,9 +518,11 @@ class _ToolCall(PermittedCall):
     async def _execute_statement(
         self, tool_arguments: forms.QueryArguments | forms.MakeArguments, asset: str, deadline: float | None
     ) -> ToolResponse:
-        """Have the extract permitted, and run the statement. For `make`, have the result permitted, too.
+        """Get a permit for the extract and run the SQL statement. For `make`, also get a permit to write the result.
 
-        Raises `StaleDecisionError` if a list or a decision has changed meanwhile, so that `_work` tries again.
+        Raises:
+            `StaleDecisionError`: if a filter list or a decision changed in the meantime, so that
+                `_execute_with_retries` tries again.
         """
         request = self.request
         parsed, names, tables = await self._parse_and_find_tables(tool_arguments.sql)
@@ -536,14 +558,14 @@ class _ToolCall(PermittedCall):
         try:
             job_result = await self._run_job(job, hint)
         except _JobError as exc:
-            # An error of the database may quote data.
+            # A database error can quote data, so it needs the same access checks as rows.
             if exc.job_result.detail:
                 await require_unchanged_decisions(extract, may_have_waited=False)
                 await self._call_on_worker_thread(authorize_extract_access, self.at.core, extract.answer)
             if exc.code in ("permit_expired", "adverse_held"):
                 raise StaleDecisionError from exc
             if len(extract_tables) > len(tables) and exc.code not in STATEMENT_ERROR_CODES:
-                # A table that this statement does not name may be at fault.
+                # The error may come from a table that is in the reused extract but not in this statement.
                 self.outdated.append(extract.answer.intent)
                 raise StaleDecisionError from exc
             raise

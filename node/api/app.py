@@ -1,8 +1,9 @@
-"""Assembles the local API from its routes, and turns errors into HTTP statuses.
+"""Assembles the local API from its routes, and maps exceptions to HTTP status codes.
 
-The API uses HTTP on a Unix socket, and TLS for workers if the settings say so.
-There are four roles: `bridge` runs steps, `agent` calls tools, `reader` only reads, and `operator` submits signed
-records. No role can change a decision. Every error is a `ErrorResponse` with a stable code.
+The API is served over HTTP on a Unix socket and, if the settings enable it, over TLS for workers.
+
+There are four roles: `bridge` runs steps, `agent` calls tools, `reader` is read-only, and `operator` submits signed
+records. No role can change a decision. Every error response is an `ErrorResponse` with a stable code.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ def build_api_document() -> dict[str, Any]:
 
 
 def create_app(context: RequestContext) -> AccessControlMiddleware:
-    """The application of the local API, behind its access control."""
+    """Create the ASGI application for the local API, wrapped in its access control middleware."""
 
     async def get_openapi_document() -> Response:
         return build_json_response(build_api_document())
@@ -90,7 +91,7 @@ def create_app(context: RequestContext) -> AccessControlMiddleware:
 
 
 def create_worker_app(context: RequestContext) -> WorkerAccessMiddleware:
-    """The application for workers: the operations of the bridge and of agents, and no list of the others."""
+    """Create the ASGI application for workers, which has only the `bridge` and `agent` routes and no OpenAPI document."""
     app = build_starlette_app(operation for operation in _OPERATIONS if operation.tag in ("bridge", "agent"))
     app.state.desk = context
     return WorkerAccessMiddleware(
@@ -99,7 +100,7 @@ def create_worker_app(context: RequestContext) -> WorkerAccessMiddleware:
 
 
 def build_starlette_app(operations: Iterable[Operation]) -> Starlette:
-    """Operations, with an answer for each kind of error."""
+    """Build a Starlette application that serves `operations` and turns every exception into a JSON error response."""
     handlers = {
         HTTPException: _handle_known_error,
         ComityError: _handle_known_error,
@@ -127,7 +128,7 @@ async def _handle_known_error(request: Request, exc: Exception) -> Response:
 
 
 async def _handle_internal_error(request: Request, exc: Exception) -> Response:
-    """Answer after a defect here. The error also goes to the server's log."""
+    """Log an unexpected exception and return a 500 response."""
     log.error("request_failed", path=request.url.path, error=type(exc).__name__, detail=str(exc))
     return _build_problem_response(
         500,

@@ -1,7 +1,7 @@
-"""The routes on which `comity audit` has the node ask other members for votes, missing records and cosignatures.
+"""The API routes through which `comity audit` has the node request votes, records, and cosignatures from members.
 
-The command reads the store itself.
-By the votes that a member has cast, an audit finds the intents that the store lacks (docs/spec/peer.md section 3).
+The command reads the store directly. It uses the votes that another member has cast to find intents that are missing
+from the store (docs/spec/peer.md section 3).
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ from comity.protocol.serialization.envelope import decode_record
 routes = create_role_routes("reader")
 PageCursor = Annotated[str, msgspec.Meta(pattern=r"^(?:[0-9]{1,15}-(?:[0-9a-f]{64})?)?\Z")]
 FETCH_BATCH_SIZE = 128
-"""Records whose dependencies are followed together. Other work waits meanwhile."""
+"""The number of records whose dependencies are resolved in one batch. Other work has to wait during each batch."""
 IN_TRANSIT_S: Final = 10
-"""A partner's intent that is younger than this may still arrive."""
+"""A partner's intent that is more recent than this may still be in transit, so it is not reported as missing."""
 LISTED_ASSETS_MAX: Final = 5
 
 
@@ -102,9 +102,9 @@ def _find_missing_records(core: CoalitionCore, ids: list[bytes]) -> tuple[bytes,
 async def _find_missing_intents(
     service: CoalitionService, member: str, vote_range: HistoryCursor
 ) -> VoteComparisonResponse:
-    """Ask a member for some of its votes, and name the intents among them that are not held. Nothing is stored.
+    """Request a page of a member's votes, and report the intents in it that this node lacks. Nothing is stored.
 
-    An intent counts as missing only if the member shows it, with the signature of its author.
+    An intent counts as missing only if the member provides its record with the author's signature.
     """
     core = service.core
     frame = await _send_member_request(service, member, VoteHistoryRequestFrame(vote_range))
@@ -148,7 +148,10 @@ async def _send_member_request(
 def _verify_missing_intents(
     core: CoalitionCore, encoded_records: Sequence[bytes], unknown_ids: set[bytes]
 ) -> list[MissingIntent]:
-    """Describe the genuine intents among some records, and take them from those that are lacking."""
+    """Verify the intent records that a member sent, and return a summary of each one that is missing from this node.
+
+    The ID of each valid intent is removed from `unknown_ids`.
+    """
     missing: list[MissingIntent] = []
     for data in encoded_records:
         try:

@@ -1,4 +1,4 @@
-"""The routes for steps and stores: intents, audit mode, reads, starts, results, checks, copies, partners' assets."""
+"""The API routes for steps and stores: intents, audit mode, reads, starts, results, checks, copies, and partner assets."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ from comity.node.views.expiry_warnings import list_expiry_warnings
 from comity.protocol.errors import StoreError
 
 AUDIT_MODE_PREPARE_TIMEOUT_S: Final = 1.0
-"""How long partners are asked for the newest versions of the inputs of an observed step. The step waits meanwhile."""
+"""How long a step in audit mode waits for partners to report the latest versions of its inputs."""
 
 log = structlog.get_logger("comity.node.api")
 routes = create_role_routes("bridge")
@@ -153,7 +153,7 @@ async def submit_step(at: NodeContextParam, form: StepRequest) -> Response:
 
 
 async def _evaluate_in_audit_mode(at: RequestContext, step_request: StepRequest) -> StepResponse:
-    """Note how a step would have been decided, and let it run as before, whatever the outcome is."""
+    """Record how a step in audit mode would have been decided, and let it run unchanged regardless of the outcome."""
     core = at.core
     try:
         with trio.move_on_after(AUDIT_MODE_PREPARE_TIMEOUT_S):
@@ -168,7 +168,7 @@ async def _evaluate_in_audit_mode(at: RequestContext, step_request: StepRequest)
             )
     except StoreError:
         raise
-    except Exception as exc:  # noqa: BLE001  # whatever is wrong here must not stop a step that nobody governs yet
+    except Exception as exc:  # noqa: BLE001  # no error may stop a step that is only in audit mode
         log.warning("observation_failed", step=step_request.step, detail=str(exc))
     exports = await at.service.call(list_possible_exports, core, step_request)
     return StepResponse(
@@ -185,7 +185,7 @@ async def get_step_status(
     wait_s = min(wait_s, at.dependencies.config.wait_max_s)
     response = await api_steps.wait_for_decision(at.service, parse_record_id(intent), wait_s)
     if response.outcome in ("execute", "restrict"):
-        # Only now is it known which approvals and reviews the step relies on.
+        # The approvals and reviews that the step relies on are known only once it is permitted.
         response = replace(
             response,
             warnings=await at.service.call(list_expiry_warnings, at.core, response.intent, at.worker),
@@ -203,7 +203,7 @@ async def get_compared_columns(at: NodeContextParam, intent: RecordId) -> Respon
 @routes.post("/contact-columns", ContactColumns)
 async def report_contact_columns(at: NodeContextParam, form: ContactColumns) -> Response:
     """Report which columns of an output in audit mode appear to contain personal data."""
-    # A worker's token must cover the asset, as for a refusal.
+    # A worker's token must cover the asset, just as it must when reporting a refusal.
     await at.authorize_request(RefusalRequest("", "", [form.asset], ""))
     return await at.call_and_respond(record_contact_columns, at.core, form)
 
@@ -256,7 +256,8 @@ async def record_materialization(at: NodeContextParam, form: MaterializationRequ
                 salts = withdrawal_periods.list_index_salts(at.core, home, output.start, output.partition)
                 require_index_uploaded(home, output.subjects, salts)
         response = materializations.record_materialization(at.core, form, is_retry=at.retry_age_s is not None)
-        # Also without an endpoint: an input that was once reported without its place stays a second dataset.
+        # Do this even without an OpenLineage endpoint, because an input that is ever reported without its location
+        # remains a separate dataset.
         lineage_outbox.save_dataset_locations(at.core, form, response)
         response = replace(
             response, warnings=check_new_version_classified(at.core, asset, bytes.fromhex(response.actuation))
@@ -271,7 +272,7 @@ async def record_materialization(at: NodeContextParam, form: MaterializationRequ
                 )
             return replace(response, not_shared=shares.offer_new_versions(at.core, sharing.files, versions))
         except RequestRefusedError as refusal:
-            # The versions are recorded, so the step must not get an error. The node looks at them again by itself.
+            # The versions are already recorded, so the step must not fail. The node rechecks them automatically.
             cause = CodedReason(refusal.code, message=format_clause(refusal.message))
             return replace(response, not_shared=[cause])
 
@@ -282,7 +283,7 @@ async def record_materialization(at: NodeContextParam, form: MaterializationRequ
             "this node", partial(sharing.reconcile_partitions, at.service, asset, partitions)
         )
     if form.subjects and not form.partition:
-        # The version may be a list whose withdrawal period is 0.
+        # The version may be a filter list whose withdrawal period is 0.
         await expire_withdrawal_periods(at.service, home)
     return response
 

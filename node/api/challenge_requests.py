@@ -1,4 +1,4 @@
-"""Asks other members for the challenges that make a step's evidence fresh, and renews old ones."""
+"""Requests and renews the challenges from other members that prove that a step's attestation evidence is fresh."""
 
 from __future__ import annotations
 
@@ -16,17 +16,18 @@ from comity.protocol.exchange.frames import ChallengeRequestFrame, encode_frame
 from comity.protocol.serialization.verified import VerifiedRecord
 
 REQUIRED_CHALLENGE_TIMEOUT_S: Final = 3.0
-"""The longest wait for challenges on which a decision may depend."""
+"""The maximum wait for challenges that a decision may depend on."""
 OPTIONAL_CHALLENGE_TIMEOUT_S: Final = 0.5
-"""The longest wait for challenges that no rule reads."""
+"""The maximum wait for challenges that no rule uses."""
 
 
 async def request_challenges(
     service: CoalitionService, frame: ChallengeRequestFrame, timeout_s: float = REQUIRED_CHALLENGE_TIMEOUT_S
 ) -> list[VerifiedRecord[Challenge]]:
-    """The challenges of f+1 other members, or of fewer if the time is over.
+    """Request attestation challenges from the other members, and return once f+1 have responded or the time is up.
 
-    For a TPM all connected members are waited for, because a liar's secret does not unwrap.
+    Here, f is the number of faulty members that the coalition tolerates. For a TPM, wait for all connected members,
+    because a dishonest member's secret cannot be unwrapped.
     """
     core, challenges = service.core, list[VerifiedRecord[Challenge]]()
     epoch = await service.call(lambda: core.record_set.epoch)
@@ -52,7 +53,7 @@ async def request_challenges(
 
 
 async def ensure_recent_challenges(service: CoalitionService) -> list[bytes]:
-    """The ids of the challenges that steps share, after they were replaced if they are old or too few."""
+    """Return the IDs of the attestation challenges that steps share, first renewing them if they are old or too few."""
     core, recent = service.core, service.core.challenges
 
     def compute_renewal_timeout_s() -> float:

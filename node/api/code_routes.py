@@ -1,4 +1,4 @@
-"""The routes for `comity code`: the files, authors and reviews of code."""
+"""The API routes for `comity code`, which cover source files and their authors and reviews."""
 
 from __future__ import annotations
 

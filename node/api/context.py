@@ -1,6 +1,7 @@
-"""Shared by all routes: a request's node and coalition, allowed roles, repeats, fetching lineage, JSON answers.
+"""The request context and helpers that all API routes share.
 
-A process makes the routes once, however many nodes it runs. Each request brings its own node.
+This module selects a request's node and coalition, checks roles, detects retries, fetches lineage, and builds JSON
+responses. A process creates the routes only once, however many nodes it runs, so each request provides its own node.
 """
 
 from __future__ import annotations
@@ -47,43 +48,45 @@ P = ParamSpec("P")
 RecordId: TypeAlias = Annotated[
     str, msgspec.Meta(extra_json_schema={"pattern": f"^[0-9A-Fa-f]{{{2 * DIGEST_BYTES}}}$"})
 ]
-"""The pattern is only for the OpenAPI document. `parse_record_id` checks ids, because its message says more."""
+"""A record ID in hex. The pattern is used only in the OpenAPI document. `parse_record_id` does the validation, because
+its error message is more helpful.
+"""
 Unsigned: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)]
 Tier: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=3)]
 RouteRole: TypeAlias = Literal["agent", "bridge", "reader", "operator"]
 WebUiRole: TypeAlias = Literal["operator", "reader"]
 
 SIGN_IN_LINK_LIFETIME_S: Final = 120.0
-"""How long a link to the web page works."""
+"""How long a sign-in link for the web UI is valid."""
 FETCH_TIMEOUT_S: Final = 20.0
-"""How long a bundle or a lineage may wait for records of other members."""
+"""How long a bundle or lineage request may wait for records from other members."""
 RETRY_AGE_S_MAX: Final = 86_400.0
-"""The bridge repeats a request for an hour at most."""
+"""The upper bound for the age of a retried request. Pipeline integrations retry a request for at most an hour."""
 ALLOWED_TOKEN_ROLES: Final[Mapping[RouteRole, tuple[str, ...]]] = {
     "agent": ("agent", "bridge"),
     "bridge": ("bridge",),
     "reader": ("reader", "operator"),
     "operator": ("operator",),
 }
-"""By role of a route: the roles of the tokens that may use it. An operator may also look."""
+"""Maps each route's role to the token roles that may use the route. An operator may also use the read-only routes."""
 
 
 @dataclass(frozen=True, slots=True)
 class ApiDependencies:
-    """Everything that the API needs beside the service.
+    """Everything that the API routes need in addition to the coalition's `CoalitionService`.
 
     Attributes:
-        addresses: node name to its known addresses.
-        listens: the addresses on which this node listens for peers.
-        seen: node name to whether it is connected, and since when.
-        facts: the metrics.
-        page_link: makes a link that lets one browser into the web page, once.
-        desks: the context of each coalition of the node, by its id.
-        open_joined: opens coalitions that the home has joined while the node runs.
-        runners: run the queries of agents.
-        witnessing: has the log of the coalition cosigned.
-        site: answers the questions of pooled queries.
-        sharing: keeps the files of shared assets.
+        get_node_addresses: Returns the known addresses of each node, by node name.
+        get_listen_addresses: Returns the addresses on which this node listens for peers.
+        get_peer_connections: Returns whether each node is connected and since when, by node name.
+        metrics_collector: The source of the node's metrics.
+        create_web_ui_link: Creates a single-use link that signs one browser in to the web UI.
+        coalition_contexts: The request context for each of the node's coalitions, by coalition ID.
+        open_joined_coalitions: Opens any coalitions that were joined while the node was running.
+        runners: The subprocesses that run agents' queries.
+        witnessing: The task that gets the coalition's log cosigned.
+        site: The component that responds to pooled queries.
+        sharing: The service that stores the files of shared assets.
     """
 
     config: Config
@@ -105,13 +108,13 @@ class ApiDependencies:
 
 @dataclass(frozen=True, slots=True)
 class RequestContext:
-    """The node that a request is for, in one of its coalitions.
+    """The context in which an API request is handled: the node, one of its coalitions, and details about the caller.
 
     Attributes:
-        repeats: recently refused work that nobody started by hand.
-        observer: notes how steps under observation would have been decided.
-        worker: the token of the worker that asks; None for programs beside the node.
-        repeats_s: how many seconds ago the request was sent first; None if it is sent for the first time.
+        refused_repeats: Recently refused work that was not started manually.
+        audit_mode_counter: Records how steps in audit mode would have been decided.
+        worker: The calling worker's token, or `None` for a program that runs alongside the node.
+        retry_age_s: How many seconds ago a retried request was first sent, or `None` if this is the first attempt.
     """
 
     service: CoalitionService
@@ -124,14 +127,17 @@ class RequestContext:
 
     @property
     def core(self) -> CoalitionCore:
-        """The core. Only use it in the worker's thread, through `answer` or the service."""
+        """The coalition's core. Use it only on the worker thread, through `call_and_respond` or the service."""
         return self.service.core
 
     async def authorize_request(self, target: object) -> None:
-        """Hold a worker to the bounds of its token. `asked` is the form of the request, or what a path names.
+        """Check that a request is within the scope of the worker's token and needs no unavailable coalition.
+
+        `target` is the request body, or the ID from the request's path.
 
         Raises:
-            Refused: `outside_of_token`; `governance_missing`: the request needs a coalition that is out.
+            `RequestRefusedError`: with the code `outside_of_token`, or `governance_missing` if a required coalition is
+                unavailable.
         """
         if self.core.coalitions.unavailable:
             await self.service.call(require_coalitions_available, self.core, target)
@@ -140,7 +146,11 @@ class RequestContext:
                 await self.service.call(require_within_token_scope, core, self.worker, target)
 
     def with_core(self, core: CoalitionCore) -> RequestContext:
-        """The same request, in another coalition. Refused with `starting` while the node opens that coalition."""
+        """Return this request's context for the coalition that `core` serves.
+
+        Raises:
+            `RequestRefusedError`: with the code `starting` if the node is still opening that coalition.
+        """
         if core is self.core:
             return self
         context = self.dependencies.coalition_contexts.get(core.coalition)
@@ -151,18 +161,26 @@ class RequestContext:
         return replace(context, worker=self.worker, retry_age_s=self.retry_age_s)
 
     async def select_coalition_by_name(self, coalition: str) -> RequestContext:
-        """The same request, in the coalition with a name or an id. Raises as `select_core_by_name`."""
+        """Return this request's context for the coalition with the given name or ID.
+
+        Raises:
+            `RequestRefusedError`: if the coalition is unknown, ambiguous, or unavailable (see `select_core_by_name`).
+        """
         await self.dependencies.open_joined_coalitions()
         return self.with_core(await self.service.call(select_core_by_name, self.core, coalition))
 
     async def select_coalition_by_subject(self, subject: str = "") -> RequestContext:
-        """The same request, in the coalition that knows a record, an asset or a run. Raises as `select_core_by_subject`."""
+        """Return this request's context for the coalition that has the record, asset, or run `subject`.
+
+        Raises:
+            `RequestRefusedError`: if no single coalition can be chosen (see `select_core_by_subject`).
+        """
         if not self.core.coalitions.has_multiple:
             return self
         return self.with_core(await self.service.call(select_core_by_subject, self.core, subject))
 
     async def select_request_coalition(self, request: Request, subject: str = "") -> RequestContext:
-        """The same request, in the coalition that it names, or else as `about` finds it."""
+        """Return the context for the coalition in the request's header, or else the coalition that has `subject`."""
         coalition_name = request.headers.get(COALITION_HEADER)
         return await (
             self.select_coalition_by_name(unquote(coalition_name))
@@ -171,17 +189,20 @@ class RequestContext:
         )
 
     def compute_first_sent_time(self) -> int | None:
-        """The time since which the same request may have been answered before; None if it is no repetition."""
+        """Return the earliest time at which a retried request may already have been handled.
+
+        Return `None` if the request is not a retry.
+        """
         return None if self.retry_age_s is None else int(self.core.clock.now() - self.retry_age_s) - 1
 
     async def call_and_respond(
         self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs
     ) -> Response:
-        """Call a function of the core in the worker's thread, and answer with its result."""
+        """Call `function` on the worker thread, and return its result as a JSON response."""
         return build_json_response(await self.service.call(function, *args, **kwargs))
 
     async def fetch_record_if_missing(self, record_id: bytes) -> bytes:
-        """The same id. If the record is missing here, it is fetched from members that are online."""
+        """Fetch a record from the connected members if this node lacks it, and return `record_id` unchanged."""
         store = self.core.store
         await self.service.fetch_missing_records(
             lambda: () if store.find_existing_ids([record_id]) else (record_id,), FETCH_TIMEOUT_S
@@ -190,7 +211,10 @@ class RequestContext:
 
 
 async def run_generator_incrementally(service: CoalitionService, generator: Iterator[T | None]) -> T:
-    """The answer of a generator of the core that yields None while it reads, so that other work gets its turn."""
+    """Advance a generator on the worker thread until it yields a value other than `None`, and return that value.
+
+    The generator yields `None` between batches of reading, which lets other work use the thread.
+    """
     result: T | None = None
     while result is None:
         result = await service.call(partial(next, generator))
@@ -198,7 +222,7 @@ async def run_generator_incrementally(service: CoalitionService, generator: Iter
 
 
 async def fetch_lineage(service: CoalitionService, name: str, partition: str | None = None) -> bytes:
-    """The record that a name stands for. Its dependencies are fetched from members that are online."""
+    """Resolve `name` to a record, fetch its missing ancestors from the connected members, and return the record's ID."""
     core = service.core
     target = await service.call(record_lookup.resolve_record_id, core, name, partition)
     generator = ancestry.prefetch_dependencies(core, target)
@@ -242,13 +266,16 @@ async def _build_coalition_context(request: Request) -> RequestContext:
 
 
 NodeContextParam: TypeAlias = Annotated[RequestContext, FromRequest(_build_node_context)]
-"""The parameter by which a route gets the whole node. The context is that of the first coalition."""
+"""The type of a route parameter that receives the context for the whole node, which is the first coalition's context.
+"""
 CoalitionContextParam: TypeAlias = Annotated[RequestContext, FromRequest(_build_coalition_context)]
-"""The parameter by which a route gets the coalition that the request names, or that knows what its path names."""
+"""The type of a route parameter that receives the context for one coalition: the one in the request's header, or the
+one that has the object in the request's path.
+"""
 
 
 def create_role_routes(route_role: RouteRole, prefix: str = "/v1") -> OperationGroup:
-    """Operations for a role. Another role is refused with `role_forbidden`."""
+    """Create a group of routes for one API role. Tokens that lack the role are refused with `role_forbidden`."""
     roles = ALLOWED_TOKEN_ROLES[route_role]
 
     def require_allowed_role(request: Request) -> None:
@@ -268,5 +295,5 @@ def build_json_response(value: object) -> Response:
 
 
 def parse_record_id(text: str) -> bytes:
-    """The record id in a path or a form. Other text is refused with `form_invalid`."""
+    """Parse a hex record ID from a path or request body, or refuse the request with `form_invalid`."""
     return parse_hex_id(text, "id")

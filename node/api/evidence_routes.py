@@ -1,4 +1,4 @@
-"""The routes on which a step gets challenges, and submits the evidence of its TPM or confidential machine."""
+"""The API routes through which a step gets challenges and submits evidence from its TPM or confidential machine."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The routes for `comity policy test`, `intent explain --policy`, and `coalition propose`, `withdraw` and `invite`.
+"""The API routes for testing draft policies and for changing a coalition's configuration.
 
-A trial stores and sends nothing.
+They serve `comity policy test`, `comity intent explain --policy`, and `comity coalition propose`, `withdraw`, and
+`invite`. A policy trial stores and sends nothing.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Serves HTTP on the node's Unix socket or on a port: opens it, limits connections, and times out slow clients.
+"""Serves HTTP on the node's Unix socket or a TCP port, with connection limits and timeouts for slow clients.
 
-It runs an ASGI application with Hypercorn's trio worker. Only its owner can use the Unix socket.
-Each listener has places of its own for connections. So slow clients of one take no place from those of another.
+It runs an ASGI application with Hypercorn's Trio worker. Only the Unix socket's owner can connect to it.
+
+Each listener has its own connection limit, so slow clients on one listener cannot crowd out the clients of another.
 """
 
 from __future__ import annotations
@@ -26,36 +27,42 @@ from comity.node.node_dir.address import split_host_port
 from comity.protocol.errors import ConfigError
 
 LISTEN_BACKLOG: Final = 1_024
-"""The number of clients that may wait to be accepted."""
+"""The maximum number of clients that can wait in the kernel to be accepted."""
 PROBE_TIMEOUT_S: Final = 2.0
 KEEP_ALIVE_S: Final = 5
-"""How long a connection without a request stays open. A client opens another at no cost. This is also the timeout
-for the head of a request."""
+"""How long an idle connection stays open, which can be short because reconnecting is cheap. This is also the timeout
+for a request's headers.
+"""
 CONNECTIONS_MAX: Final = 640
-"""The number of connections at one time: one for every request that may be open, and some without a request. A
-process can open a thousand files, and peers and the store need some of them."""
+"""The maximum number of concurrent connections: one for each allowed concurrent request, plus some idle connections. A
+process can open about a thousand files, and the peers and the store need some of them.
+"""
 WAITING_CONNECTIONS_MAX: Final = 32
-"""The number of connections that may wait for a free place. Each is an open file. Further connections are closed at
-once."""
+"""The maximum number of connections that can wait for a free slot, each of which uses a file descriptor. Additional
+connections are closed immediately.
+"""
 SEND_TIMEOUT_S: Final = 5.0
-"""The timeout for one piece of an answer. The client is on this machine. After the timeout its connection is closed."""
+"""The timeout for sending one chunk of a response to a client on this machine. If it expires, the connection is closed.
+"""
 HANDSHAKE_TIMEOUT_S: Final = 10.0
-"""The timeout of a TLS handshake. A connection without a handshake takes a place."""
+"""The timeout for a TLS handshake. A connection occupies a slot even before its handshake is complete."""
 CHUNK_BYTES: Final = 65_536
-"""The size of one piece. A long answer may take long, but an answer that nobody reads may not."""
+"""The size of one response chunk. The send timeout applies to each chunk, so a long response may take a long time but
+an unread response times out.
+"""
 
 
 def open_socket(path: Path) -> socket.socket:
-    """Listen on a path. A socket on which nobody answers any more is removed.
+    """Create a listening Unix socket at `path`, first removing any stale socket that nothing is listening on.
 
     Raises:
-        ConfigError: a program answers on the socket, the path is something else, or the socket cannot be made.
+        `ConfigError`: if another program is listening, the path is not a socket, or the socket cannot be created.
     """
     _remove_stale_socket(path)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         listener.bind(str(path))
-        # Before this line the folder protects the socket: only its owner can open the folder.
+        # Until this line, the socket is protected by its directory, which only the owner can open.
         path.chmod(0o600)
         listener.listen(LISTEN_BACKLOG)
         listener.setblocking(False)
@@ -89,7 +96,7 @@ def _remove_stale_socket(path: Path) -> None:
 
 
 def open_port(address: str, setting: str) -> socket.socket:
-    """Listen at a `host:port`. If that fails, a `ConfigError` names the `setting`."""
+    """Create a TCP socket that listens on a `host:port` address, or raise a `ConfigError` that mentions `setting`."""
     host, port = split_host_port(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM)
@@ -105,9 +112,12 @@ def open_port(address: str, setting: str) -> socket.socket:
 
 
 async def serve_on_socket(app: Any, path: Path, *, task_status: trio.TaskStatus[list[str]]) -> None:
-    """Serve until cancelled, then remove the socket. Raises as `open_socket`.
+    """Serve an ASGI application on a Unix socket until canceled, then remove the socket.
 
-    A client can repeat any request that was answered.
+    A client can repeat any request that has received a response.
+
+    Raises:
+        `ConfigError`: if the socket cannot be opened (see `open_socket`).
     """
     listener = open_socket(path)
     try:
@@ -126,10 +136,10 @@ async def serve(
     tls: ssl.SSLContext | None = None,
     send_timeout_s: float | None = None,
 ) -> None:
-    """Serve on a socket that listens, until cancelled. `answer_s` replaces `SEND_TIMEOUT_S`.
+    """Serve an ASGI application on a listening socket until canceled. `send_timeout_s` overrides `SEND_TIMEOUT_S`.
 
-    At `connections_max`, a new connection closes the oldest idle one. If none is idle, the new connection waits, and
-    each busy connection is closed after its answer.
+    Once `connections_max` is reached, a new connection replaces the oldest idle connection. If none is idle, the new
+    connection waits, and each busy connection is closed after its response.
     """
     config = ServerConfig()
     config.accesslog = None
@@ -142,15 +152,16 @@ async def serve(
     )
     serve_connection = partial(connections.serve_connection, ASGIWrapper(app), config, WorkerContext(None))
     sockets = trio.SocketListener(trio.socket.from_stdlib_socket(listener))
-    # With HTTPS nobody waits for the other end to say that it closes.
+    # In HTTPS-compatible mode, the server does not wait for the client's TLS close notification.
     acceptor: Any = sockets if tls is None else trio.SSLListener(sockets, tls, https_compatible=True)
     await trio.serve_listeners(serve_connection, [acceptor])
 
 
 class _Connection(TCPServer):
-    """One connection. It knows whether it waits for a request, or for the rest of a request's head.
+    """An HTTP connection that tracks whether it is idle, and closes if the client reads a response too slowly.
 
-    It ends if its client takes too long to read an answer. Hypercorn would wait for ever.
+    A connection is idle while it waits for a request or for the rest of a request's headers. Hypercorn on its own would
+    wait forever for a slow reader.
     """
 
     def __init__(
@@ -161,7 +172,7 @@ class _Connection(TCPServer):
         stream: trio.SocketStream,
         connections: _OpenConnections,
     ) -> None:
-        # Hypercorn takes both kinds of streams. Its annotation names only the encrypted one.
+        # Hypercorn accepts both plain and TLS streams, but its type annotation lists only TLS streams.
         super().__init__(app, config, context, ConnectionState({}), cast("Any", stream))
         self.idle = True
         self._connections = connections
@@ -172,7 +183,7 @@ class _Connection(TCPServer):
             await super().run()
 
     async def force_close(self) -> None:
-        """Close the connection, free its place, and cancel the request."""
+        """Close the connection, free its slot, and cancel its current request."""
         self._scope.cancel()
         self._connections.remove_connection(self)
         await trio.aclose_forcefully(self.stream)
@@ -184,7 +195,7 @@ class _Connection(TCPServer):
         if isinstance(event, Updated):
             self.idle = event.idle
             if event.idle and self._connections.is_oversubscribed():
-                # The client may have sent many requests at once. Waiting connections go first.
+                # The client may have pipelined many requests, but waiting connections take priority.
                 await self.force_close()
                 return
         await super().protocol_send(event)
@@ -195,7 +206,7 @@ class _Connection(TCPServer):
             for offset in range(0, len(view), CHUNK_BYTES):
                 await trio.lowlevel.checkpoint_if_cancelled()
                 is_sent = False
-                # Shielded, so that a cancellation does not cut a short answer.
+                # Shield the send, so that cancellation does not truncate a short response.
                 with trio.move_on_after(self._connections.send_timeout_s, shield=True):
                     try:
                         await self.stream.send_all(view[offset : offset + CHUNK_BYTES])
@@ -208,7 +219,7 @@ class _Connection(TCPServer):
 
 
 class _OpenConnections:
-    """The open connections, the oldest first, and the number that wait for a place."""
+    """A listener's open connections, oldest first, and the number of connections that are waiting for a free slot."""
 
     def __init__(self, most: int, answer_s: float) -> None:
         self._connections_max = most
@@ -220,7 +231,7 @@ class _OpenConnections:
     async def serve_connection(
         self, app: ASGIWrapper, config: ServerConfig, context: WorkerContext, stream: trio.SocketStream
     ) -> None:
-        """Serve one connection to its end, as soon as there is a free place. If too many wait, close it."""
+        """Wait for a free slot and serve a connection until it closes. If too many are waiting, close it immediately."""
         if self._waiting_count >= WAITING_CONNECTIONS_MAX:
             return
         self._waiting_count += 1
@@ -236,7 +247,7 @@ class _OpenConnections:
             self.remove_connection(connection)
 
     def is_oversubscribed(self) -> bool:
-        """Whether more connections wait than there are free places."""
+        """Check whether there are more waiting connections than free slots."""
         return self._waiting_count > self._connections_max - len(self._open)
 
     def remove_connection(self, connection: _Connection) -> None:

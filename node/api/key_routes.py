@@ -1,6 +1,6 @@
-"""The routes that fetch the keys of sealed inputs from their writers, and say which versions a policy seals.
+"""The API routes that fetch the keys for sealed inputs from their writers, and report which versions are sealed.
 
-Keys pass through the node of a reader only in their wrapping.
+Keys pass through the reader's node only in wrapped (encrypted) form.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ from comity.protocol.exchange.frames import (
 from comity.protocol.serialization.identifiers import get_member_id
 
 WRITER_TIMEOUT_S: Final = 20.0
-"""The time that a writer gets for one request. It checks each version, and syncs a record."""
+"""The timeout for one key request to a writer, which has to check each version and sync a record to disk."""
 _TRANSIENT_ERROR_CODES: Final = ("permit_expired", "governance_missing", "no_answer")
-"""A writer may say these while it, or this node, has yet to learn of an epoch."""
+"""The errors that a writer may return temporarily, while either it or this node has not yet received the latest epoch.
+"""
 
 routes = create_role_routes("bridge")
 reader_routes = create_role_routes("reader")
@@ -40,7 +41,7 @@ reader_routes = create_role_routes("reader")
 @routes.post("/keys", KeysResponse)
 async def get_input_keys(at: NodeContextParam, form: KeysRequest) -> Response:
     """Get the keys for sealed inputs from the members that wrote them."""
-    # A worker gets keys under its own intents, and checks only versions that it could copy.
+    # A worker can get keys only under its own intents, and can check only versions that it could copy.
     await at.authorize_request(
         ReleaseRequest(form.to_check, "") if form.to_check else parse_hex_id(form.intent, "intent")
     )
@@ -65,10 +66,10 @@ async def get_input_keys(at: NodeContextParam, form: KeysRequest) -> Response:
 
 
 async def _fetch_keys_from_writer(service: CoalitionService, writer: str, request: KeysRequestFrame) -> bytes:
-    """The wrapped keys from any node of a writer; empty if it is worth asking again.
+    """Fetch wrapped keys from any of the writer's connected nodes. Return empty bytes if the caller should retry.
 
     Raises:
-        Refused: `key_refused`, with the writer's reason.
+        `RequestRefusedError`: with the code `key_refused` and the writer's reason, if the writer refuses.
     """
     problem = ProblemFrame("no_answer")
     for name in sorted(node for node in service.get_connected_nodes() if get_member_id(node) == writer):

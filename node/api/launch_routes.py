@@ -1,4 +1,4 @@
-"""The routes for Dagster's launcher and queue: ask for a run, look up held runs, and end them."""
+"""The API routes with which Dagster's run launcher and queue request decisions on runs, and poll and end held runs."""
 
 from __future__ import annotations
 
@@ -92,14 +92,17 @@ async def abandon_held_run(at: NodeContextParam, form: AbandonRunRequest) -> Res
 
 
 def _get_run_status(at: RequestContext, run: str) -> HeldRunStatus:
-    """A run outside the bounds of a worker's token is `unknown` to that worker."""
+    """Return a held run's status, which is `unknown` if the run is outside the scope of the calling worker's token."""
     if at.worker is not None and not is_within_token_scope(at.core, at.worker, AbandonRunRequest(run)):
         return HeldRunStatus(run, "unknown")
     return launches.get_run_status(at.core, run)
 
 
 def _list_held_runs_by_last_poll(at: RequestContext) -> list[str]:
-    """The held runs. The first ones may have ended: their queue has not asked about them for the longest time."""
+    """Return the IDs of the held runs, least recently polled first.
+
+    The runs at the start of the list may have ended, since their queue has not polled them for the longest time.
+    """
     oldest_first = reversed(held_run_lookup.list_held_runs(at.core))
     runs = (
         held_run.run
@@ -112,7 +115,7 @@ def _list_held_runs_by_last_poll(at: RequestContext) -> list[str]:
 async def _wait_for_decisions(
     service: CoalitionService, responses: list[StepResponse], wait_s: float
 ) -> list[StepResponse]:
-    """The same answers, after each is decided or the time is over."""
+    """Wait up to `wait_s` seconds for the undecided steps, and return the updated responses in the same order."""
     decided = list(responses)
 
     async def await_one_decision(index: int, intent: bytes) -> None:

@@ -1,7 +1,7 @@
-"""`GET /metrics`, on the local API for readers, and on a loopback port if the settings name one.
+"""Serves `GET /metrics` to readers on the local API, and on a loopback port if the settings specify one.
 
-The port asks for no token, so everybody on this machine can read it. The metrics have members and counts, but no
-record, asset or person.
+The port requires no token, so any user on this machine can read it. The metrics contain member names and counts, but no
+records, assets, or people.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from comity.node.telemetry.metrics_at_scrape import MetricsExporter
 
 METRICS_PATH: Final = "/metrics"
 CONNECTIONS_MAX: Final = 16
-"""The number of connections: a few scrapers with one or two each."""
+"""The maximum number of connections, which is enough for a few scrapers with one or two each."""
 
 
 class MetricsApp:
-    """An application that answers `GET /metrics` and nothing else."""
+    """An ASGI application that serves only `GET /metrics`."""
 
     def __init__(self, facts: MetricsExporter) -> None:
         self._metrics_collector = facts
@@ -36,7 +36,7 @@ class MetricsApp:
             return
         host = next((value.decode("latin-1") for name, value in scope["headers"] if name == b"host"), "")
         if not is_loopback_host(host):
-            # The name of a web page may resolve to this machine (DNS rebinding). The Host header shows it.
+            # Check the Host header, because a website's hostname could resolve to this machine (DNS rebinding).
             await send_problem_response(
                 send, 403, ErrorResponse("host_wrong", "Use a loopback address to request metrics.")
             )
@@ -59,7 +59,7 @@ class MetricsApp:
 
 
 def is_loopback_host(host: str) -> bool:
-    """Whether a Host header has a loopback address or `localhost`."""
+    """Check whether a `Host` header value is a loopback address or `localhost`."""
     name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
     if name == "localhost":
         return True
@@ -72,7 +72,11 @@ def is_loopback_host(host: str) -> bool:
 async def serve_metrics(
     metrics_collector: MetricsExporter, address: str, *, task_status: trio.TaskStatus[tuple[str, int]]
 ) -> None:
-    """Serve on a loopback port until cancelled. The task status is the address. Raises as `open_port`."""
+    """Serve metrics on a loopback port until canceled, and report the bound address through `task_status`.
+
+    Raises:
+        `ConfigError`: if the port cannot be opened.
+    """
     with open_port(address, "metrics_listen") as listener:
         task_status.started(listener.getsockname()[:2])
         await serve(MetricsApp(metrics_collector), listener, connections_max=CONNECTIONS_MAX)

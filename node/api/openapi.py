@@ -1,7 +1,7 @@
-"""Builds `/openapi.json`, the OpenAPI document of the local API, which is enough to write a client.
+"""Builds `/openapi.json`, the OpenAPI document for the local API, which has enough detail to write a client.
 
-It is made when somebody asks for it, so that a node starts quickly. The words for a field stand below the field in the
-source of its form or answer.
+The document is built on request, so that the node starts quickly. Each field's description is the docstring below that
+field in the source of its request or response class.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ CONVENTIONS: Final = f"""\
 - Lists are paginated. If there are more entries, pass the value of the `{NEXT_PAGE_HEADER}` header as `before` to get the next
   page. `{REMAINING_COUNT_HEADER}` contains the number of remaining entries if the node counted them; 10001 means more than 10,000.
 """
-"""The description of the whole API, in Markdown."""
+"""The description of the API as a whole, in Markdown."""
 ROLE_DESCRIPTIONS: Final[Mapping[str, str]] = {
     "agent": (
         "For `comity mcp`. Use a token from `comity worker issue --agent`, or the token in `tokens/bridge`."
@@ -49,14 +49,14 @@ ROLE_DESCRIPTIONS: Final[Mapping[str, str]] = {
         " `tokens/operator`."
     ),
 }
-"""By the tag of an operation."""
+"""The description of each role, keyed by the OpenAPI tag of its operations."""
 _SCHEME: Final = "token"
 _PROBLEM_STATUSES: Final = (401, 403, 404, 409, 413, 422, 500, 503)
 _SCHEMAS: Final = "#/components/schemas/"
 
 
 def build_openapi_document(info: Mapping[str, str], operations: Iterable[Operation]) -> dict[str, Any]:
-    """The OpenAPI document of some operations. `info` has the title and the version."""
+    """Build the OpenAPI document for `operations`. `info` provides the API's title and version."""
     paths: dict[str, dict[str, Any]] = {}
     request_types: list[type] = []
     response_types: set[type] = set()
@@ -85,7 +85,7 @@ def build_openapi_document(info: Mapping[str, str], operations: Iterable[Operati
 
 
 def _build_operation_entry(operation: Operation, path: str, response_types: set[type]) -> dict[str, Any]:
-    """Describe an operation, and add the types that its responses name to `answers`."""
+    """Build the OpenAPI entry for one operation, and add the types that its responses use to `response_types`."""
     responses = {200: _build_content_entry(operation.response_type, response_types)}
     if operation.headers:
         responses[200]["headers"] = operation.headers
@@ -121,7 +121,7 @@ def _build_content_entry(kind: Any, referenced_types: set[type]) -> dict[str, An
 
 
 def _build_type_schema(kind: Any, referenced_types: set[type]) -> dict[str, Any]:
-    """The schema of a type, which only refers to forms and answers. These are added to `named`."""
+    """Build the JSON schema for a type, using `$ref` for API classes and adding each of them to `referenced_types`."""
     parts = [_build_type_schema(part, referenced_types) for part in get_args(kind)]
     if get_origin(kind) is list:
         return {"type": "array", "items": parts[0]}
@@ -145,12 +145,12 @@ def _iter_parameter_entries(parameters: HandlerParameters) -> Iterable[dict[str,
 
 
 def build_json_schemas(types: Iterable[Any]) -> dict[str, Any]:
-    """The JSON schemas of forms and answers, and of the types that they name."""
+    """Return the JSON schemas of the given request and response types, and of the types that they refer to."""
     return msgspec.json.schema_components(types, ref_template=f"{_SCHEMAS}{{name}}")[1]
 
 
 def _add_field_descriptions(schemas: Mapping[str, Any]) -> None:
-    """Give the fields of forms and answers the words that stand below them in the source."""
+    """Add each field's docstring from the source code to `schemas` as the field's description."""
     for name, fields in read_field_descriptions().items():
         properties = schemas.get(name, {}).get("properties", {})
         for field in properties.keys() & fields.keys():
@@ -159,7 +159,10 @@ def _add_field_descriptions(schemas: Mapping[str, Any]) -> None:
 
 @cache
 def read_field_descriptions() -> Mapping[str, Mapping[str, str]]:
-    """By form or answer: the words for each field. It is empty if only compiled files are installed."""
+    """Return the field docstrings of the API's request and response classes, keyed by class name and then field name.
+
+    The result is empty if only compiled Python files are installed.
+    """
     sources = (file for file in files("comity.node.client").iterdir() if file.name.endswith(".py"))
     statements = (statement for file in sources for statement in ast.parse(file.read_bytes()).body)
     classes = {class_def.name: class_def for class_def in statements if isinstance(class_def, ast.ClassDef)}
@@ -167,7 +170,7 @@ def read_field_descriptions() -> Mapping[str, Mapping[str, str]]:
 
 
 def _extract_field_docstrings(class_def: ast.ClassDef, classes: Mapping[str, ast.ClassDef]) -> dict[str, str]:
-    """Fields of base classes come first."""
+    """Return the docstring of each field in a class definition, starting with the fields of its base classes."""
     by_field: dict[str, str] = {}
     for base in map(ast.unparse, class_def.bases):
         if base in classes:

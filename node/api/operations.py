@@ -1,16 +1,18 @@
-"""Declares HTTP routes, and parses a request's path, query and JSON body, or refuses it with `form_invalid`.
+"""Declares HTTP routes, and parses each request's path, query string, and JSON body into handler arguments.
 
-An operation is a path, and a function whose annotations say what it takes from a request:
+Invalid requests are refused with `form_invalid`. An operation consists of a path and a handler function, whose
+parameters determine what it receives from the request:
 
-- `Request`: the request itself.
-- `Annotated[T, FromRequest(function)]`: the result of an async function, whose parameters follow the same rules.
-- the name of a part of the path: that part, as text.
-- a dataclass: the body, in JSON.
-- anything else: a value of the query. `msgspec.Meta` bounds it, and explains it in the OpenAPI document. An underscore
-  at the end of a name is left out, so that a value may be named `class`.
+- A parameter of type `Request` receives the request itself.
+- `Annotated[T, FromRequest(function)]` receives the result of an async function, whose parameters follow these same
+  rules.
+- A parameter named after a path segment receives that segment as a string.
+- A dataclass parameter receives the JSON body.
+- Any other parameter receives a query string value. `msgspec.Meta` sets its bounds and its description in the OpenAPI
+  document. A trailing underscore is dropped from the name, so that a query parameter can be called `class`.
 
-Annotations are read at the first request, or for the OpenAPI document. So a node starts quickly. The
-docstring of a function is its summary in that document.
+To keep startup fast, annotations are not read until the first request or until the OpenAPI document is built. A
+handler's docstring becomes its summary in that document.
 """
 
 from __future__ import annotations
@@ -40,20 +42,20 @@ _IS_JSON: Final = re.compile(r"application/(?:[\w.+-]+\+)?json *(?:;.*)?", re.IG
 
 @dataclass(frozen=True, slots=True)
 class FromRequest:
-    """Marks a parameter that a function makes from the request."""
+    """An annotation that marks a handler parameter whose value `resolver` computes from the request."""
 
     resolver: Function
 
 
 class BodyContent(NamedTuple):
-    """The media type of a body, and its schema if it has one."""
+    """The media type of an HTTP body, and its JSON schema if it has one."""
 
     media_type: str
     schema: Mapping[str, Any] | None = None
 
 
 class HandlerParameters:
-    """The parameters of a function, by the part of the request from which they come."""
+    """A route handler's parameters, grouped by the part of the request that provides their values."""
 
     def __init__(self, function: Function, in_path: Iterable[str]) -> None:
         self._function = function
@@ -86,7 +88,7 @@ class HandlerParameters:
         self.query = msgspec.defstruct("Query", query, kw_only=True, rename=lambda name: name.rstrip("_"))
 
     async def call_handler(self, request: Request) -> Any:
-        """Call the function for a request. Values that do not fit its annotations are refused with `form_invalid`."""
+        """Parse a request into arguments and call the handler. Invalid values are refused with `form_invalid`."""
         arguments = dict.fromkeys(self._request_parameter_names, request)
         for name, nested in self.resolved_parameters.items():
             arguments[name] = await nested.call_handler(request)
@@ -123,7 +125,7 @@ async def _parse_json_body(request: Request, target_type: type[Any]) -> Any:
 
 
 def _decode_untyped_body(body: bytes) -> object:
-    """The outcome for one asset in an intent."""
+    """Decode a JSON body without validation, for use in an error message. Return `None` if it cannot be decoded."""
     with contextlib.suppress(msgspec.DecodeError, RecursionError):
         return msgspec.json.decode(body)
     return None
@@ -131,12 +133,14 @@ def _decode_untyped_body(body: bytes) -> object:
 
 @dataclass(frozen=True)
 class Operation:
-    """A path with a method, and the function that answers.
+    """One API endpoint: an HTTP method, a path, and the handler function.
 
     Attributes:
-        check: refuses requests before their parameters are read.
-        answers_with: the type of the answer in JSON, or another `BodyContent`. It is for the OpenAPI document, as are the
-            answer's `headers` and `tag`, which names a role.
+        check: Called before the parameters are parsed, so that it can refuse the request.
+        response_type: The type of the JSON response, or a `BodyContent` for another media type. It is used in the
+            OpenAPI document.
+        headers: The response headers, for the OpenAPI document.
+        tag: The role that the OpenAPI document lists the operation under.
     """
 
     method: str
@@ -154,7 +158,7 @@ class Operation:
     @cached_property
     def route(self) -> Route:
         route = Route(self.path, self.handle_request, methods=[self.method])
-        # Starlette would also answer HEAD, with the body of GET.
+        # Otherwise, Starlette would also respond to HEAD requests, with the body of the GET response.
         route.methods = {self.method}
         return route
 
@@ -167,7 +171,10 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class OperationGroup:
-    """Operations with a common beginning of the path, check and tag. Its decorators add functions."""
+    """A group of API endpoints that share a path prefix, an access check, and a tag.
+
+    Use the `get` and `post` decorators to add handlers.
+    """
 
     prefix: str = ""
     check: Callable[[Request], None] | None = None

@@ -1,4 +1,7 @@
-"""The operator's routes: submit signed records, see results and withheld rows, withdraw intents, report on versions."""
+"""The API routes for operators.
+
+They submit signed records, preview results and withheld rows, withdraw intents, and publish reports on versions.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +64,11 @@ async def submit_signed_record(at: NodeContextParam, form: SubmitRecordRequest) 
 
 
 async def _select_record_coalition(at: RequestContext, data: bytes) -> RequestContext:
-    """The coalition that a record names. If the node has no such coalition, the first one says what is wrong."""
+    """Return the request context for the coalition that an encoded record belongs to.
+
+    If the record is invalid or the node is not in that coalition, return `at` unchanged, so that the first coalition
+    reports the error.
+    """
     try:
         record = decode_record(data)
         return await at.select_coalition_by_name((record.header.coalition or record.id).hex())
@@ -94,7 +101,7 @@ async def withdraw_intent(at: NodeContextParam, form: WithdrawalRequest) -> Resp
 @routes.post("/verifications", VerificationResponse)
 async def publish_verification(at: NodeContextParam, form: VerificationRequest, request: Request) -> Response:
     """Publish your organization's verification result for a version."""
-    # If a version fails in one coalition, the node says so in the others. Partners learn why only in their own.
+    # A failure in one coalition is also reported in the others, but partners see the reason only in their own.
     matching_cores = (
         await at.service.call(find_cores_with_subject, at.core, form.name)
         if at.service.other_services

@@ -1,4 +1,4 @@
-"""Asks partners which assets they share with this organization, and fetches the newest versions that are new here."""
+"""Queries partners for the assets that they share with this organization, and fetches any new versions."""
 
 from __future__ import annotations
 
@@ -32,15 +32,19 @@ from comity.protocol.serialization.identifiers import PRODUCTION, get_member_id
 
 PAGE_TIMEOUT_S: Final = 3.0
 PAGES_MAX: Final = 64
-"""Pages that are read of one node."""
+"""The maximum number of pages to read from one node."""
 ASSETS_MAX: Final = PARTNER_SLOTS_MAX
-"""Assets of one node that are remembered as shared at a time. No more of its versions are listed."""
+"""The maximum number of shared assets that are tracked for one node at a time. No more than this many of its versions
+are listed.
+"""
 REFRESH_TIMEOUT_S: Final = 20.0
-"""The total time that partners get to respond, which is below the client's timeout. The next listing continues."""
+"""The total time that partners have to respond, which is less than the client's timeout. The next listing continues any
+unfinished work.
+"""
 
 
 async def list_partner_assets(at: RequestContext, *, out_of_date: bool, complete: bool) -> list[PartnerAsset]:
-    """Refresh what the connected partners share, and list their newest versions with the terms of their shares."""
+    """Refresh the assets that connected partners share, and return their latest versions with each share's terms."""
     shared_slots: list[tuple[CoalitionService, SharedPartition]] = []
     with trio.move_on_after(REFRESH_TIMEOUT_S):
         async with trio.open_nursery() as nursery:
@@ -80,7 +84,7 @@ async def list_partner_assets(at: RequestContext, *, out_of_date: bool, complete
 async def _refresh_node_shares(
     at: RequestContext, node: str, shared_slots: list[tuple[CoalitionService, SharedPartition]]
 ) -> None:
-    """Add a node's shared partitions to `listed`, and fetch its terms and the versions that are new here."""
+    """Add a node's shared partitions to `shared_slots`, and fetch its share terms and any versions this node lacks."""
     service = at.service
     slots = await _fetch_shared_partitions(service, node)
     assets = set(sorted({slot.asset for slot in slots})[:ASSETS_MAX])
@@ -102,7 +106,10 @@ async def _find_unfetched_partitions(
 
 
 def _filter_fully_stored_records(core: CoalitionCore, ids: list[bytes]) -> set[bytes]:
-    """The held ones of some records. The record of a copy can arrive without its version, and does not count then."""
+    """Return those of `ids` whose records are stored on this node, together with the versions that they refer to.
+
+    The record of a copy can arrive without its version, in which case it is excluded.
+    """
     records = [record for record in core.store.get(ids) if not _is_missing_from_latest_versions(core, record)]
     versions = {record.id: record.header.subject for record in records if record.header.kind == "observation"}
     copied = core.store.get([version for subject in versions.values() for version in subject])
@@ -115,7 +122,10 @@ def _filter_fully_stored_records(core: CoalitionCore, ids: list[bytes]) -> set[b
 
 
 def _is_missing_from_latest_versions(core: CoalitionCore, record: SignedRecord) -> bool:
-    """Detect a version that arrived with another member's vote request, and so is stored but not listed."""
+    """Check whether `record` is a version that is stored but newer than every listed version of its partition.
+
+    This happens when a version arrives as part of another member's vote request.
+    """
     version = try_decode_record(record, MaterializationRecord)
     if version is None:
         return False
@@ -124,7 +134,10 @@ def _is_missing_from_latest_versions(core: CoalitionCore, record: SignedRecord) 
 
 
 async def _fetch_shared_partitions(service: CoalitionService, name: str) -> list[SharedPartition]:
-    """The partitions that a node lists of its own organization. A node of an earlier release lists none."""
+    """Request the partitions that a partner's node shares, keeping only those that its own organization writes.
+
+    Nodes that run earlier Comity releases list no partitions.
+    """
     slots: list[SharedPartition] = []
     for _ in range(PAGES_MAX):
         request = encode_frame(SharesRequestFrame(slots[-1] if slots else None))

@@ -34,10 +34,10 @@ from comity.protocol.exchange.frames import (
 from comity.protocol.serialization.identifiers import get_member_id
 
 POLL_INTERVAL_S: Final = 3.0
-"""The same as for governance records. An unchanged listing costs one short request and response."""
+"""The same interval as for governance records. An unchanged listing costs only one short request and response."""
 PAGE_TIMEOUT_S: Final = 10.0
 PAGES_MAX: Final = 16
-"""The most pages that are read from one node, which is enough for 16,000 shares."""
+"""The maximum number of pages to read from one node, which is enough for 16,000 shares."""
 
 log = structlog.get_logger("comity.node")
 
@@ -49,12 +49,17 @@ class ShareTermsFetcher:
         self._locks: defaultdict[tuple[CoalitionService, str], trio.Lock] = defaultdict(trio.Lock)
         self._last_permits: dict[tuple[CoalitionService, str], bytes | None] = {}
         self._older_releases: dict[tuple[CoalitionService, str], str] = {}
-        """The versions of nodes that send no terms. They list all partitions instead, so they are not polled."""
+        """The Comity version of each node that sends no share terms. These nodes list all of their partitions instead,
+        so they are not polled.
+        """
 
     async def refresh(
         self, service: CoalitionService, home: NodeDirectory, node: str, permit: bytes | None = None
     ) -> bool:
-        """Fetch a node's terms, and return whether they are now on disk. With a permit, do so once per transfer."""
+        """Fetch a partner node's share terms, and return whether they are now stored on disk.
+
+        If `permit` is given, the terms are fetched only once for the transfer under that permit.
+        """
         peer = service, node
         if permit is not None and self._last_permits.get(peer) == permit:
             return True
@@ -77,7 +82,7 @@ class ShareTermsFetcher:
         return True
 
     async def poll(self, list_services: Callable[[], Mapping[NodeDirectory, CoalitionService]]) -> None:
-        """Refresh the terms of all connected nodes until canceled. A slow node does not delay the others."""
+        """Keep refreshing the share terms of all connected nodes until canceled. A slow node does not delay the others."""
         async with trio.open_nursery() as nursery:
             while True:
                 for home, service in list_services().items():
@@ -97,7 +102,10 @@ class ShareTermsFetcher:
 async def _fetch_listing(
     service: CoalitionService, node: str, known_listing: PartnerListing
 ) -> PartnerListing | None:
-    """Return a node's complete listing, or None if it does not respond. Older releases have an empty listing."""
+    """Fetch a node's complete list of share terms, or return `None` if it does not respond.
+
+    The list is empty for nodes that run earlier Comity releases.
+    """
     terms: list[ShareTerms] = []
     revision = None
     for _ in range(PAGES_MAX):
@@ -126,7 +134,10 @@ async def _fetch_listing(
 
 
 def _store_listing(core: CoalitionCore, home: NodeDirectory, node: str, listing: PartnerListing) -> None:
-    """Save a listing. An asset that is no longer listed keeps its restriction, because its writer may have lost it."""
+    """Save a partner node's share terms to disk, merged with the terms that it sent earlier.
+
+    An asset that is no longer listed stays restricted, because its writer may have lost the share's terms.
+    """
     known_listing, restores = core.partner_shares.by_node.get(node), len(core.restore_state.read_restores())
     if listing is known_listing and listing.restores == restores:
         return

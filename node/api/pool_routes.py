@@ -1,4 +1,7 @@
-"""The routes for `comity pool` at the asker and `comity offer` at a site. They choose the table's coalition."""
+"""The API routes for `comity pool` on the requester's node and `comity offer` on a site's node.
+
+Each route selects the coalition that defines the table.
+"""
 
 from __future__ import annotations
 
@@ -54,9 +57,9 @@ async def _select_requested_cores(at: RequestContext, request: Request) -> list[
 async def _select_table_coalition(
     at: RequestContext, request: Request, table: str, *, prefer_own_offer: bool = False
 ) -> RequestContext:
-    """The same request, in the only coalition whose policy describes a table.
+    """Return the request context for the one coalition whose policy defines `table`.
 
-    With `or_offer`, coalitions in which this organization has offered the table go first.
+    If `prefer_own_offer` is true, coalitions in which this organization has offered the table take precedence.
     """
 
     def find_core_with_table(cores: list[CoalitionCore]) -> CoalitionCore:

@@ -1,4 +1,7 @@
-"""The routes for readers: status, paged lists, decisions, `why`, lineage, bundles, uses, page links and metrics."""
+"""The read-only API routes: status, paginated lists, decisions, `why`, lineage, bundles, uses, and metrics.
+
+This module also has the route that creates sign-in links for the web UI.
+"""
 
 from __future__ import annotations
 
@@ -243,7 +246,7 @@ async def get_evaluation_traces(at: CoalitionContextParam, named: RecordId) -> R
         "intent": round_.intent.hex(),
         "decision": round_.decision.hex() if round_.decision is not None else "",
         "votes_missing": [vote.hex() for vote in round_.missing_votes],
-        # One call for each: a request for a vote then waits for one judgement, not for all.
+        # Use a separate call for each trace, so that an incoming vote request waits for only one evaluation.
         "workings": [
             await service.call(workings.build_evaluation_trace, core, group) for group in round_.groups
         ],
@@ -419,7 +422,10 @@ async def get_metrics(at: NodeContextParam) -> Response:
 
 
 def _parse_full_record_id(name: str) -> bytes | None:
-    """The id, if a name is a whole id. Another member may hold the record."""
+    """Return `name` as bytes if it is a complete record ID in hex, or `None` otherwise.
+
+    The record does not have to be stored on this node, since another member may have it.
+    """
     try:
         record_id = bytes.fromhex(name)
     except ValueError:

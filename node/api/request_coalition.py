@@ -1,4 +1,7 @@
-"""Chooses a request's coalition if the node has several: by name or id, or else by its record, asset or run."""
+"""Selects the coalition for an API request on a node that is in several coalitions.
+
+The coalition is chosen by name or ID, or else by the record, asset, or run that the request refers to.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +17,11 @@ from comity.protocol.serialization.name_escaping import parse_asset_partition
 
 
 def select_core_by_name(core: CoalitionCore, name_or_id: str) -> CoalitionCore:
-    """The core of the coalition with a name or an id.
+    """Return the core that serves the coalition with the given name or ID.
 
     Raises:
-        Refused: `not_a_member`, `coalition_missing`; `governance_missing`: the coalition is out.
+        `RequestRefusedError`: with the code `not_a_member` or `coalition_missing` if no single coalition matches, or
+            `governance_missing` if the coalition is unavailable.
     """
     coalitions = core.coalitions
     cores = {coalitions.summarize_membership(other): other for other in coalitions}
@@ -27,7 +31,7 @@ def select_core_by_name(core: CoalitionCore, name_or_id: str) -> CoalitionCore:
         ): unavailable_coalition
         for unavailable_coalition in coalitions.unavailable
     }
-    # Without its file and its note, only the beginning of a coalition's id is known.
+    # If neither a coalition's file nor its covered assets file can be read, only a prefix of its ID is known.
     prefix_matches = (
         unavailable_coalition
         for unavailable_coalition in unavailable
@@ -40,10 +44,12 @@ def select_core_by_name(core: CoalitionCore, name_or_id: str) -> CoalitionCore:
 
 
 def select_core_by_subject(core: CoalitionCore, subject: str) -> CoalitionCore:
-    """The core of the only coalition that knows a record, an asset or a run. Without a subject, every one fits.
+    """Return the core of the one coalition that has the record, asset, or run `subject`.
+
+    If `subject` is empty, every coalition matches.
 
     Raises:
-        Refused: `coalition_missing`: several coalitions fit.
+        `RequestRefusedError`: with the code `coalition_missing` if several coalitions match.
     """
     if not subject:
         return require_single_core(list(core.coalitions))
@@ -54,7 +60,8 @@ def select_core_by_subject(core: CoalitionCore, subject: str) -> CoalitionCore:
         core.coalitions.require_coalitions_available(
             [resolve_asset_id(core, parse_asset_partition(subject)[0])]
         )
-    # The answer is probably that nothing is known. A record is only fetched from partners that the request names.
+    # The response will probably be "not found". Records are fetched from partners only if the request specifies their
+    # coalition.
     active_cores = core.coalitions.list_active_cores()
     return require_single_core([other for other in active_cores if other.is_sole_member][:1] or active_cores)
 
@@ -65,7 +72,10 @@ def require_single_core(cores: Sequence[CoalitionCore]) -> CoalitionCore:
 
 
 def find_cores_with_subject(core: CoalitionCore, subject: str) -> list[CoalitionCore]:
-    """The cores that know a record or a run, or have the newest version of an asset, or else cover the asset."""
+    """Return the cores of the coalitions that have the record or run `subject`, or the latest version of that asset.
+
+    If there are none, return the cores of the coalitions whose policies cover the asset.
+    """
     if not subject.isprintable():
         return []
     name, _ = parse_asset_partition(subject)
@@ -84,7 +94,7 @@ def find_cores_with_subject(core: CoalitionCore, subject: str) -> list[Coalition
 
 
 def _governs_member_asset(core: CoalitionCore, name: str) -> bool:
-    """Whether a policy covers an asset that a member makes."""
+    """Check whether a coalition's policies cover the asset `name` and one of its members writes that asset."""
     return (
         is_asset_governed(core, name)
         and core.record_set.epoch.find_asset_writer(resolve_asset_id(core, name)) is not None

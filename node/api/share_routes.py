@@ -1,6 +1,6 @@
-"""The routes for shares: `comity share`, a writer's files, and the fetches of a reader's steps.
+"""The API routes for shares: `comity share`, a writer's file uploads, and the downloads of a reader's steps.
 
-Rows pass through the node of a reader, which keeps none.
+Rows pass through the reader's node, which does not store them.
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import get_member_id
 
 IDLE_TIMEOUT_S: Final = 20.0
-"""How long a writer may send nothing before the transfer counts as broken."""
+"""How long a writer may send nothing before the transfer is considered broken."""
 BINARY_MEDIA_TYPE: Final = "application/octet-stream"
 _FORWARDED_ERROR_CODES: Final = (
     NOT_SHARED, TRANSFER_BROKEN, "adverse_held", "permit_expired", "shared_file_missing", "version_replaced",
 )  # fmt: skip
-"""The codes of a writer that a step gets unchanged. Others become `fetch_refused`."""
+"""The error codes from a writer that are passed to the step unchanged. All other codes become `fetch_refused`."""
 _NOT_READY_CODES: Final = ("governance_missing", "starting")
 
 routes = create_role_routes("bridge")
@@ -86,10 +86,13 @@ async def update_share(at: NodeContextParam, request: Request, form: ShareReques
 
 
 def _select_share_cores(core: CoalitionCore, share_request: ShareRequest) -> list[CoalitionCore]:
-    """The coalition with partners that fits a share best, or all coalitions that have the share which is to stop.
+    """Return the core of the best-matching coalition for a new share, preferring coalitions that have partners.
+
+    For a request to stop sharing, return the cores of all coalitions in which the share exists.
 
     Raises:
-        Refused: `coalition_missing`: several fit alike; `governance_missing`: one that is out may have the share.
+        `RequestRefusedError`: with the code `coalition_missing` if several coalitions match equally well, or
+            `governance_missing` if an unavailable coalition may have the share.
     """
     asset, active_cores = resolve_asset_id(core, share_request.asset), core.coalitions.list_active_cores()
     if share_request.stop:
@@ -174,7 +177,7 @@ async def fetch_file_range(at: NodeContextParam, form: FetchRangeRequest) -> Res
     )
     response = await _fetch_range_from_writer(service, writer, range_request, store_terms)
     if isinstance(response, ProblemFrame) and response.code == "fetch_refused":
-        # The records of a large step are larger than a range, so they are sent only to a writer that may lack them.
+        # A large step's records are bigger than a byte range, so send them only to a writer that may be missing them.
         records = await at.service.call(collect_decision_records, held_permit.core, held_permit.permit)
         response = await _fetch_range_from_writer(
             service, writer, msgspec.structs.replace(range_request, records=records), store_terms
@@ -191,7 +194,7 @@ async def fetch_file_range(at: NodeContextParam, form: FetchRangeRequest) -> Res
 
 
 async def _store_share_terms(at: RequestContext, permit: bytes, node: str) -> None:
-    """Put a writer's recipient lists on disk before a step can derive anything from its rows."""
+    """Fetch a writer's share terms, including recipient lists, and store them before a step can use the shared rows."""
     if not await at.dependencies.sharing.partner_terms.refresh(
         at.service, at.dependencies.home, node, permit
     ):
@@ -206,13 +209,13 @@ async def _fetch_range_from_writer(
     range_request: FileRangeRequest,
     on_success: Callable[[str], Awaitable[None]] | None = None,
 ) -> bytes | ProblemFrame:
-    """The range from the first node of a writer that gives it, or else a node's problem.
+    """Return a byte range from the first of the writer's nodes that provides it, or else one node's error frame.
 
     Args:
-        on_success: called with the name of the node that sent the range.
+        on_success: Called with the name of the node that sent the range.
 
     Raises:
-        Refused: no node of the writer has answered.
+        `RequestRefusedError`: if none of the writer's nodes responded.
     """
     problems: list[ProblemFrame] = []
     failure = RequestError(RequestFailureReason.UNREACHABLE, writer)
@@ -233,7 +236,7 @@ async def _fetch_range_from_writer(
             return response
         problems.append(problem)
     if problems:
-        # Only one node of the writer has the share.
+        # Only one of the writer's nodes has the share, so prefer any error other than "not shared".
         return min(problems, key=lambda problem: problem.code == NOT_SHARED)
     raise _build_transfer_error(writer, failure)
 

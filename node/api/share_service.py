@@ -1,6 +1,7 @@
-"""The node's tasks for shares: answers partners' requests for files, and deletes the files that no longer stay.
+"""Serves partners' requests for shared files, and deletes the files that no longer need to be retained.
 
-Disks are read and written in threads of their own, and decisions get their turns between two calls of the core.
+Disk I/O runs in separate threads, and work on the worker thread is split into short calls so that decisions can run in
+between.
 """
 
 from __future__ import annotations
@@ -34,23 +35,25 @@ from comity.protocol.serialization.encoding import decode
 from comity.protocol.serialization.identifiers import get_member_id
 
 POLL_INTERVAL_S: Final = 1.0
-"""Interval in which the node looks for new approvals of shared versions, and for reports on them."""
+"""How often the node checks for new approvals of shared versions and new reports on them."""
 FULL_SCAN_INTERVAL_S: Final = 300.0
-"""Interval in which it looks at all partitions: a confirmed restore, or the time, may have changed their state."""
+"""How often the node rechecks all partitions, because a confirmed restore or the passage of time may have changed their
+state.
+"""
 PARTITION_BATCH_SIZE: Final = 16
-"""Partitions of one call of the core: some hundredths of a second."""
+"""The number of partitions that one call on the worker thread processes, which takes a few hundredths of a second."""
 
 
 class ShareService:
-    """Serves the shared files of a node, in all of its coalitions."""
+    """The service that stores and serves a node's shared files, for all of its coalitions."""
 
     def __init__(self, files: SharedFileStore) -> None:
         self.files = files
         self.partner_terms = ShareTermsFetcher()
 
     async def handle_file_request(self, service: CoalitionService, peer: PeerName, payload: bytes) -> bytes:
-        """Answer a peer's request for a range of files (the transport's handler)."""
-        # All transfers share one lane, so a vote waits for one range at most.
+        """Handle a peer's request for a byte range of shared files. This is the transport's file request handler."""
+        # All transfers share one scheduling lane, so a vote waits for at most one range request.
         lane = LANE.set(self)
         try:
             if peer in service.expired_peers or peer in service.former_peers:
@@ -83,7 +86,7 @@ class ShareService:
     async def reconcile_partitions(
         self, service: CoalitionService, asset: str, partitions: Collection[str]
     ) -> None:
-        """Release the approved results of some partitions, and delete the files that no longer stay."""
+        """Release the approved results in the given partitions, and delete the shared files that are no longer needed."""
         ordered = sorted(partitions)
         for first in range(0, len(ordered), PARTITION_BATCH_SIZE):
             batch = ordered[first : first + PARTITION_BATCH_SIZE]
@@ -93,7 +96,7 @@ class ShareService:
                 await trio.to_thread.run_sync(self.files.prune_partition, retained_files)
 
     async def reconcile_asset(self, service: CoalitionService, asset: str) -> None:
-        """As `settle`, for all partitions of an asset that have files."""
+        """Release approved results and delete unneeded shared files, for every partition of `asset` that has files."""
         folders = set(await trio.to_thread.run_sync(self.files.list_folders, asset))
         materialized_partitions = await service.call(_list_asset_partitions, service.core, asset)
         by_folder = {
@@ -106,8 +109,11 @@ class ShareService:
             await trio.to_thread.run_sync(self.files.prune_partition, RetainedFiles(folder))
 
     async def remove_unshared_files(self, service: CoalitionService) -> None:
-        """Delete the files of assets that are no longer shared. A coalition that is out may still share them."""
-        # An asset that is shared after this listing has no folder in it.
+        """Delete the files of assets that are no longer shared.
+
+        Nothing is deleted while a coalition is unavailable, because that coalition may still share the assets.
+        """
+        # List the folders first, so that an asset that becomes shared afterward is not in the list.
         folders = await trio.to_thread.run_sync(self.files.list_folders)
         if not folders or service.core.coalitions.unavailable:
             return
@@ -117,7 +123,7 @@ class ShareService:
                 await trio.to_thread.run_sync(self.files.remove_asset_folder, folder)
 
     async def run_reconciliation_loop(self, service: CoalitionService) -> None:
-        """Keep the files of all coalitions in line with the records, until cancelled."""
+        """Keep the shared files of all coalitions consistent with the records until canceled."""
         LANE.set(self)
         next_full_scan_at = trio.current_time()
         changes: list[trio.Event] = []
@@ -146,13 +152,19 @@ class ShareService:
 
 
 async def _run_ignoring_store_errors(service: CoalitionService, work: Callable[[], Awaitable[None]]) -> None:
-    """After a store has failed, its service restarts the node without that coalition. This task must not end it."""
+    """Run `work` and ignore any `StoreError`, so that a store failure in this task does not stop the node.
+
+    The failed store's own service restarts the node without that coalition.
+    """
     with suppress(StoreError):
         await service.run_and_log_errors("this node", work)
 
 
 def _pop_changed_partitions(core: CoalitionCore) -> Mapping[str, set[str]]:
-    """Some shared partitions with a new record about a version, or about copies of the whole asset."""
+    """Dequeue a batch of record notifications, and return the shared partitions that they affect, by asset.
+
+    A partition is affected by a new record about one of its versions, or about copies of the whole asset.
+    """
     partitions_by_asset: defaultdict[str, set[str]] = defaultdict(set)
     by_subject = {compute_release_subject(asset): asset for asset in _list_shared_assets(core)}
     for coalition in core.coalitions:

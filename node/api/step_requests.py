@@ -1,4 +1,4 @@
-"""Submits a step, and waits for its decision. First it asks partners for the newest versions of the inputs."""
+"""Submits a step and waits for its decision, after first asking partners for the latest versions of its inputs."""
 
 from __future__ import annotations
 
@@ -39,20 +39,24 @@ from comity.protocol.limits import INTENT_PARTITIONS_MAX
 from comity.protocol.serialization.identifiers import get_member_id
 
 KNOWN_HEAD_TIMEOUT_S: Final = 3.0
-"""How long to look for a newer version of an input if this node knows one. A writer that is offline never answers."""
+"""How long to wait for a newer version of an input when this node already has a version. An offline writer never
+responds.
+"""
 UNKNOWN_HEAD_TIMEOUT_S: Final = 10.0
 CONCURRENT_HEAD_REQUESTS_MAX: Final = 8
-"""Requests to one writer at a time."""
+"""The maximum number of concurrent requests to one writer."""
 PREFETCHED_ASSETS_MAX: Final = 256
-"""The number of partners' assets whose newest version is fetched before they are listed."""
+"""The maximum number of partner assets whose latest version is fetched before the assets are listed."""
 POLL_INTERVAL_S: Final = 1.0
 STARTUP_WITNESS_WAIT_S: Final = 10.0
-"""Seconds after a start in which steps wait for a first partner. It may know that the disk was set back."""
+"""For this many seconds after the node starts, steps wait for a first partner to respond, because the partner may know
+that this node's disk was reverted to an earlier state.
+"""
 WITNESS_POLL_INTERVAL_S: Final = 0.05
 
 
 async def submit_and_wait(service: CoalitionService, config: Config, request: StepRequest) -> StepResponse:
-    """File a step's intent, and wait for a decision as long as the form says."""
+    """Submit a step's intent, and wait for the decision for as long as the request specifies."""
     if not 0 <= request.wait_s <= WAIT_S_MAX:
         raise RequestRefusedError(
             "form_invalid", f"`wait_s` must be between 0 and {WAIT_S_MAX:g} seconds.", 422
@@ -80,7 +84,7 @@ async def submit_and_wait(service: CoalitionService, config: Config, request: St
 
 
 async def wait_for_decision(service: CoalitionService, intent: bytes, wait_s: float) -> StepResponse:
-    """The state of an intent, after it is decided or the time is over."""
+    """Wait up to `wait_s` seconds for an intent to be decided, and return its status."""
     core = service.core
     get_response = partial(decisions.resolve_step_decision, core, intent)
     response = await service.call(get_response)
@@ -92,7 +96,7 @@ async def wait_for_decision(service: CoalitionService, intent: bytes, wait_s: fl
         async with trio.open_nursery() as nursery:
 
             async def wait_in_coalition(coalition: CoalitionService, intent_id: bytes) -> None:
-                # With several intents, time changes the answer, too.
+                # With several intents, the status can also change as time passes, so poll it.
                 slice_s = wait_s if len(intents) == 1 else POLL_INTERVAL_S
                 while not await coalition.wait_for_intent(
                     intent_id, lambda: _has_final_outcome(get_response()), slice_s
@@ -108,11 +112,11 @@ async def wait_for_decision(service: CoalitionService, intent: bytes, wait_s: fl
 
 
 async def verify_read(service: CoalitionService, request: ReadRequest) -> ReadResponse:
-    """Verify an input's bytes.
+    """Verify that an input's bytes match the version that the reader should be using.
 
-    If they are read for an intent, the decision says which version is right. Otherwise it is the newest one, so the
-    node asks the writer for it: an older version is genuine, too. If the writer is not connected, the newest known
-    version counts, or the sidecar beside the bytes.
+    If the input is read under an intent, the decision determines the correct version. Otherwise, the correct version is
+    the latest one, which the node requests from the writer because an older version would also be authentic. If the
+    writer is not connected, the latest known version is used, or the sidecar file next to the data.
     """
     core = service.core
     if not request.intent:
@@ -130,10 +134,10 @@ async def verify_read(service: CoalitionService, request: ReadRequest) -> ReadRe
 
 
 async def prefetch_step_inputs(service: CoalitionService, *requests: StepRequest) -> None:
-    """Fetch the newest versions of the partners' inputs of some steps, and challenges for their evidence.
+    """Fetch what the given steps need from partners: their inputs' latest versions, and challenges for their evidence.
 
     Raises:
-        Refused: a sidecar is invalid.
+        `RequestRefusedError`: if an input's sidecar is invalid.
     """
     core = service.core
     await _await_witnesses_after_start(service)
@@ -161,7 +165,11 @@ async def prefetch_step_inputs(service: CoalitionService, *requests: StepRequest
 
 
 async def _await_witnesses_after_start(service: CoalitionService) -> None:
-    """Wait until a partner has answered in each witnessed coalition. A coalition of one would decide at once."""
+    """Shortly after startup, wait until a partner has responded in each coalition whose log is witnessed.
+
+    Without this wait, a single-member coalition would decide steps before a witness could report that the disk was
+    reverted.
+    """
     clock = service.core.clock
     if (remaining_s := min(clock.started - clock.get_precise_time(), 0) + STARTUP_WITNESS_WAIT_S) <= 0:
         return
@@ -174,7 +182,7 @@ async def _await_witnesses_after_start(service: CoalitionService) -> None:
         lambda: [service.get_service_for_core(core) for core in partner_cores if core.log.list_cosignatures()]
     )
     with trio.move_on_after(remaining_s):
-        # A node asks a witness before it reads its records.
+        # The node queries a witness before it reads that partner's records.
         while not service.core.is_disk_reverted and not all(
             coalition_service.last_synced_at for coalition_service in witnessed
         ):  # noqa: ASYNC110
@@ -182,7 +190,10 @@ async def _await_witnesses_after_start(service: CoalitionService) -> None:
 
 
 def _provides_evidence_to_coalition(core: CoalitionCore, requests: Iterable[StepRequest]) -> bool:
-    """Whether a step gives evidence to partners. Asking for a challenge would tell them when internal steps run."""
+    """Check whether any of the steps will submit attestation evidence to the partners in this coalition.
+
+    Challenges are requested only in that case, because the requests would otherwise reveal when internal steps run.
+    """
     governance = core.record_set.get_governance() if uses_challenges(core) else None
     measured_steps = [request for request in requests if request.context is not None and request.outputs]
     names = {output.asset for request in measured_steps for output in request.outputs}
@@ -193,7 +204,7 @@ def _provides_evidence_to_coalition(core: CoalitionCore, requests: Iterable[Step
 
 
 async def fetch_latest_partner_versions(service: CoalitionService) -> None:
-    """Ask the partners that are online for the assets that policies name."""
+    """Request from the connected partners the latest versions of the assets that the policies refer to by name."""
     core = service.core
     names = await service.call(list_partner_assets_in_policy, core)
     realm = await service.call(get_default_environment, core)
@@ -203,7 +214,7 @@ async def fetch_latest_partner_versions(service: CoalitionService) -> None:
 
 @dataclass(frozen=True, slots=True)
 class InputPartition:
-    """One partition of an asset in a realm, and whether this node knows a version of it."""
+    """One partition of an input asset in an environment. `known` is true if this node already has a version of it."""
 
     asset: str
     partition: str
@@ -218,7 +229,10 @@ def _build_input_partition(core: CoalitionCore, name: str, partition: str, realm
 
 
 def _list_partitions_to_refresh(core: CoalitionCore, request: ReadRequest) -> list[InputPartition]:
-    """The slot to ask a coalition for. Partners are not told of assets that only other coalitions cover."""
+    """Return the partition whose latest version should be requested in this coalition before a read, as a list.
+
+    The list is empty if only other coalitions cover the asset, so that this coalition's members don't learn about it.
+    """
     is_known = not core.coalitions.has_multiple or is_asset_governed(core, request.asset)
     return (
         [
@@ -232,7 +246,10 @@ def _list_partitions_to_refresh(core: CoalitionCore, request: ReadRequest) -> li
 
 
 async def fetch_latest_versions(service: CoalitionService, slots: Iterable[InputPartition]) -> None:
-    """Ask writers for the newest versions, a few at a time. A writer that does not answer in time is asked no more."""
+    """Request the latest version of each partition from its writer, with a few concurrent requests per writer.
+
+    After a request to a writer times out, no more requests are sent to that writer.
+    """
     limiters: defaultdict[str, trio.CapacityLimiter] = defaultdict(
         lambda: trio.CapacityLimiter(CONCURRENT_HEAD_REQUESTS_MAX)
     )
@@ -256,7 +273,7 @@ async def fetch_latest_versions(service: CoalitionService, slots: Iterable[Input
 
 
 def _list_partner_inputs(core: CoalitionCore, requests: Iterable[StepRequest]) -> list[InputPartition]:
-    """The governed inputs of some steps that other members write, each once."""
+    """Return the distinct governed inputs of the given steps that other members write."""
     governance = core.record_set.get_governance()
     slots: dict[tuple[str, str, str], InputPartition] = {}
     for request in requests:
@@ -278,5 +295,5 @@ def _has_final_outcome(response: StepResponse) -> bool:
 
 
 def get_step_defaults(core: CoalitionCore, config: Config) -> StepDefaults:
-    """The values for fields that a step leaves empty."""
+    """Return the default purpose and credential for steps that don't specify their own."""
     return StepDefaults(purpose=config.purpose, credential=get_default_credential_id(core))

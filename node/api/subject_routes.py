@@ -1,6 +1,7 @@
-"""The routes that store and list the indexes of people for `comity why --subject`.
+"""The API routes that store and list the data subject indexes that `comity why --subject` searches.
 
-The node never sees a subject: the bridge hashes, and the command searches.
+The node never sees a person's identifier: the pipeline integration hashes the identifiers, and the command does the
+search.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ async def get_subject_index_key(at: NodeContextParam, form: IndexKeyRequest) -> 
         salt = list_index_salts(at.core, home, form.start, form.partition)[0]
         return IndexKeyResponse(salt, data_keys.derive_data_key(home, salt).hex())
 
-    # The worker's thread runs one call at a time, so two steps never make two secrets.
+    # The worker thread runs one call at a time, so two steps can never create two different secrets.
     return await at.call_and_respond(derive_index_key)
 
 

@@ -1,6 +1,7 @@
-"""While a coalition is unavailable ("out"): refuses work that it must record, and still lists its partners' assets.
+"""Handles requests while a coalition is unavailable: refuses work that it must record, but still lists its assets.
 
-`require_open` in `comity.node.core.coalitions` holds back new steps. Call these functions in the worker's thread.
+The assets that stay listed are those of the coalition's partners. New steps are blocked separately, in
+`comity.node.core.coalitions`. Call these functions on the worker thread.
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ from comity.protocol.errors import ConfigError
 
 
 def require_coalitions_available(core: CoalitionCore, target: object) -> None:
-    """Refuse with `governance_missing` if an unavailable coalition covers the assets, or may hold the record.
+    """Refuse a request with `governance_missing` if an unavailable coalition covers its assets or may have its record.
 
-    `asked` is a form, or the id of an intent. Call this only while a coalition is unavailable. A read without an intent
-    passes in audit mode. The release of a version that the node holds always passes.
+    `target` is a request body or an intent ID. Call this only while at least one coalition is unavailable. A read
+    without an intent is allowed in audit mode, and a release check for a version that this node has is always allowed.
     """
     match target:
         case bytes():
@@ -58,9 +59,10 @@ def require_coalitions_available(core: CoalitionCore, target: object) -> None:
 
 
 def list_partner_assets_with_cache(core: CoalitionCore, home: NodeDirectory) -> list[PartnerAsset]:
-    """The assets of partners, with those that were last seen in coalitions that are out.
+    """Return the partners' assets, including those last seen in coalitions that are currently unavailable.
 
-    Definitions that name such an asset still load, so their other steps run. Nothing can read the asset.
+    This lets pipeline definitions that refer to such an asset still load, so that their other steps can run. The asset
+    itself cannot be read.
     """
     rows, cores, path = list_all_partner_assets(core), core.coalitions, home.partner_assets
     if not cores.has_multiple:

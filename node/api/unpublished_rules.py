@@ -1,6 +1,7 @@
-"""Warns or refuses a step whose project has unpublished rules (`rules_not_published`); warns of mistyped outputs.
+"""Warns about or refuses a step whose project has unpublished rules (`rules_not_published`).
 
-It compares the project's rules with the rules in force. The step sends the texts: no file is opened here.
+It compares the project's policy with the active policy, and also warns about output names that look like typos. The
+step sends the policy text, so this module opens no files.
 """
 
 from __future__ import annotations
@@ -30,13 +31,13 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.verified import has_body_type
 
 REMEMBERED_WARNINGS_MAX: Final = 1_024
-"""Warnings of recent runs that the node remembers, so that it does not repeat them."""
+"""The number of warnings from recent runs that the node remembers in order to avoid repeating them."""
 _LISTED_ASSETS_MAX: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
 class _UnpublishedEdit:
-    """A project's policy that is not in force. It has no comparison if it has an error."""
+    """A project policy that differs from the active policy. `comparison` is `None` if the policy has an error."""
 
     problem: str
     fix: str
@@ -45,7 +46,7 @@ class _UnpublishedEdit:
 
 
 class ProjectPolicyChecker:
-    """The warnings and refusals that keep a step from running under other rules than its author expects."""
+    """Checks that a step does not run under different rules than the ones in its author's project."""
 
     def __init__(self) -> None:
         self._similar_names: dict[bytes, AssetTypoDetector] = {}
@@ -54,10 +55,11 @@ class ProjectPolicyChecker:
     def check_step(
         self, core: CoalitionCore, step: StepRequest, *, is_strict: bool
     ) -> tuple[list[str], list[CodedReason]]:
-        """The warnings for a step's log, and the causes for which it must not run.
+        """Return the warnings to add to a step's log, and the causes for refusing the step.
 
-        Unpublished rules stop a step only with `is_strict`, outside previews, and in a coalition of one. They must have
-        an error, or protect one of the step's outputs more. A second intent is not checked again.
+        Unpublished rules block a step only if `is_strict` is true, the step is not in a preview, and the coalition has
+        a single member. The rules must also either contain an error or add protection to one of the step's outputs. A
+        step's follow-up intent is not checked again.
         """
         if step.follows:
             return [], []
@@ -74,7 +76,10 @@ class ProjectPolicyChecker:
         ]
 
     def filter_new_warnings(self, step: StepRequest, warnings: list[str]) -> list[str]:
-        """The warnings that a step's log lacks. Only in Dagster do the steps of a run share a log."""
+        """Return the warnings that are not already in the step's log.
+
+        Only Dagster shares one log among the steps of a run, so for other orchestrators every warning is returned.
+        """
         if step.orchestrator != "dagster":
             return warnings
         new = [text for text in warnings if hash((step.run, text)) not in self._reported_warnings]
@@ -131,7 +136,7 @@ def _describe_added_protections(
 def _find_unpublished_edits(
     core: CoalitionCore, policies: Sequence[ProjectPolicyFiles]
 ) -> Iterator[_UnpublishedEdit]:
-    # A developer's node takes the project's rules by itself, and adapts them.
+    # A developer's node loads and adapts the project's rules automatically.
     if not policies or get_default_environment(core).startswith(PREVIEW_PREFIX):
         return
     folders = {texts.coalition for texts in policies}
@@ -148,7 +153,11 @@ def _find_unpublished_edits(
 def _compare_with_published(
     texts: ProjectPolicyFiles, cores: Sequence[CoalitionCore]
 ) -> _UnpublishedEdit | None:
-    """Compare a policy with the coalitions that it may belong to. The organization's own coalition goes first."""
+    """Compare a project's policy with the published policies, and describe the difference, or return `None`.
+
+    `cores` are the coalitions that the policy may belong to. The organization's single-member coalition takes
+    precedence.
+    """
     source = _compile_policy(texts.path, tuple(texts.files.items()))
     cores = sorted(cores, key=lambda core: not core.is_sole_member)
     if isinstance(source, str):
@@ -162,7 +171,7 @@ def _compare_with_published(
         source.policy.is_same_as(stored_policy.policy) for core in cores for stored_policy in core.policies
     ):
         return None
-    # A file that was changed since the last publication is an edit, also if it brings earlier rules back.
+    # A file that changed after the last publication counts as an edit, even if it restores earlier rules.
     for core in (core for core in cores if texts.changed_at <= core.record_set.epoch.body.started):
         epochs = core.record_set.epochs.values()
         earlier = (policy for epoch in epochs for policy in _get_epoch_policies(core, epoch.body).values())
@@ -197,7 +206,7 @@ def _compare_with_published(
 
 @lru_cache(maxsize=16)
 def _compile_policy(path: str, files: tuple[tuple[str, str], ...]) -> PolicySource | str:
-    """A policy, or its error."""
+    """Compile a policy from the text of its files, or return the error message if the policy is invalid."""
     try:
         source = read_policy(Path(path), {Path(name): text for name, text in files})
         source.require_valid_rules()

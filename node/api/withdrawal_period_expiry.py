@@ -1,6 +1,6 @@
-"""Runs the check for ended withdrawal periods, with a timeout, in turns with the node's other work.
+"""Checks for expired withdrawal periods, with a timeout and without blocking the node's other work.
 
-The check runs at the node's start, after a new list, and every minute.
+The check runs when the node starts, after a new version of a filter list, and every minute.
 """
 
 from __future__ import annotations
@@ -16,13 +16,18 @@ from comity.node.intents.execution.withdrawal_periods import enforce_withdrawal_
 from comity.node.node_dir.node_directory import NodeDirectory
 
 EXPIRY_TIMEOUT_S: Final = 5.0
-"""How long a start or a step waits for it. Many long lists take longer, and the next look goes on with them."""
+"""How long node startup or a step waits for the check. With many long filter lists, the check takes longer and
+continues in the next run.
+"""
 
 
 async def expire_withdrawal_periods(
     service: CoalitionService, home: NodeDirectory, seconds: float = EXPIRY_TIMEOUT_S
 ) -> None:
-    """Put the versions out of date whose period has ended, in all coalitions of the node."""
+    """Mark versions as out of date if their withdrawal period has expired, in all of the node's coalitions.
+
+    Stop after `timeout_s` seconds, even if the work is not finished.
+    """
     with trio.move_on_after(seconds):
         await service.run_and_log_errors(
             "this node",

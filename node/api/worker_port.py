@@ -1,7 +1,7 @@
 """Serves the TLS port for workers: checks their tokens, limits their connections, and reloads the certificate.
 
-Workers are programs on other hosts, or of other users, each with its own token.
-The port serves only the routes of the bridge and of agents. The node reads a worker's token again at each call.
+Workers are programs that run on other hosts or as other users, and each has its own token. The port serves only the
+`bridge` and `agent` routes. The node rereads a worker's token on every call.
 """
 
 from __future__ import annotations
@@ -30,23 +30,27 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 CONNECTIONS_MAX: Final = 512
-"""The number of connections: one for each step on other hosts that waits for its decision or is answered now."""
+"""The maximum number of connections: one for each remote step that is waiting for a decision or receiving a response.
+"""
 CONNECTIONS_MIN: Final = 64
 RESERVED_FILE_DESCRIPTORS: Final = 1_024
-"""Files that the node opens for other purposes: connections of the local API, of the web page and of peers, the store.
-Workers get none of them."""
+"""The file descriptors that are reserved for the store and for connections to the local API, the web UI, and peers.
+Workers cannot use them.
+"""
 SEND_TIMEOUT_S: Final = 60.0
-"""The timeout for one piece of an answer. A network may be slow."""
+"""The timeout for sending one chunk of a response, which allows for a slow network."""
 BODY_TIMEOUT_S: Final = 60.0
-"""The timeout for the whole body of a request. The client waits longer (`WORKER_TIMEOUT_S`)."""
+"""The timeout for receiving a request's entire body. The client's own timeout (`WORKER_TIMEOUT_S`) is longer."""
 RENEWAL_INTERVAL_S: Final = 3_600.0
-"""Seconds between two looks at the certificate. A renewed file of the organization is in use within this time."""
+"""The number of seconds between certificate checks. If the organization replaces the certificate file, the new file is
+in use within this time.
+"""
 
 log = structlog.get_logger("comity.node.api")
 
 
 def configure_connection_limit() -> int:
-    """The number of connections for which this process can open files. It raises its own limit as far as it may."""
+    """Raise the process's open file limit as far as needed and allowed, and return the worker connection limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     required_files = RESERVED_FILE_DESCRIPTORS + CONNECTIONS_MAX
     if soft != resource.RLIM_INFINITY and soft < required_files:
@@ -57,7 +61,7 @@ def configure_connection_limit() -> int:
 
 
 class WorkerAccessMiddleware(AccessControlMiddleware):
-    """Pass the requests of workers to the application, by the tokens in the home."""
+    """ASGI middleware that authenticates workers' requests against the worker tokens in the node directory."""
 
     def __init__(self, app: App, home: NodeDirectory, clock: Clock, facts: MetricsExporter) -> None:
         super().__init__(app, {}, facts.count_request, body_s=BODY_TIMEOUT_S)
@@ -88,7 +92,7 @@ class WorkerAccessMiddleware(AccessControlMiddleware):
 
 
 class WorkerApiServer:
-    """The listener and its certificate."""
+    """The TLS server that workers connect to, which also manages its certificate."""
 
     def __init__(self, home: NodeDirectory, config: Config, clock: Clock) -> None:
         self._home = home
@@ -98,10 +102,10 @@ class WorkerApiServer:
         self._tls.minimum_version = ssl.TLSVersion.TLSv1_2
 
     async def serve(self, app: App, *, task_status: trio.TaskStatus[tuple[str, int]]) -> None:
-        """Serve until cancelled. The task status is the address.
+        """Serve the worker API over TLS until canceled, and report the bound address through `task_status`.
 
         Raises:
-            ConfigError: the port is taken, or the certificate cannot be read.
+            `ConfigError`: if the port is in use or the certificate cannot be read.
         """
         self._load_certificate()
         with open_port(self._config.workers_listen, "workers.listen") as listener:
@@ -123,11 +127,14 @@ class WorkerApiServer:
         )
 
     async def _renew_certificate_periodically(self) -> None:
-        """Make a new certificate before the old one ends, and use files that were replaced. Connections stay open."""
+        """Periodically renew the TLS certificate before it expires, and reload replaced certificate files.
+
+        Existing connections stay open.
+        """
         while True:
             await trio.sleep(RENEWAL_INTERVAL_S)
             try:
                 self._load_certificate()
             except ConfigError as exc:
-                # The certificate that is in use stays in use.
+                # Keep using the current certificate.
                 log.warning("worker_certificate_unusable", detail=str(exc))

@@ -1,8 +1,10 @@
-"""Refuses a worker's request outside the assets or the realm of its token (`outside_of_token`).
+"""Refuses a worker's request with `outside_of_token` if its token does not cover the assets or the environment.
 
-A worker makes the versions that its token covers, and does everything else for those alone: it reads inputs under its
-own intents, starts, records, discards, checks and publishes. Steps that no policy covers have no bounds. Call these
-functions on the core's thread.
+A worker can materialize only the assets that its token covers. The same scope applies to everything else that it does:
+reading inputs under its own intents, and starting, recording, discarding, checking, and publishing versions. Steps that
+no policy covers are unrestricted.
+
+Call these functions on the worker thread.
 """
 
 from __future__ import annotations
@@ -40,9 +42,9 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 
 
 def require_within_token_scope(core: CoalitionCore, worker: WorkerToken, target: object) -> None:
-    """Refuse with `outside_of_token` unless the token covers the assets and the realm of the request's work.
+    """Refuse a request with `outside_of_token` unless the worker's token covers its assets and environment.
 
-    `asked` is a form, or the id of an intent. An intent or a version that this coalition does not hold passes.
+    `target` is a request body or an intent ID. An intent or version that this coalition does not have passes the check.
     """
     match target:
         case bytes():
@@ -58,7 +60,7 @@ def require_within_token_scope(core: CoalitionCore, worker: WorkerToken, target:
             _require_assets_in_scope(core, worker, (target.asset,))
             _require_environment_in_scope(worker, target.realm or worker.realm)
         case ReadRequest() | FailureRequest():
-            # The node admits only the inputs that the intent names.
+            # The node only allows reading the inputs that the intent lists.
             _require_intent_in_scope(core, worker, parse_hex_id(target.intent, "intent"))
         case CheckRequest() | PublicationRequest() | ReleaseRequest() | DeletionRequest():
             _require_version_in_scope(core, worker, parse_hex_id(target.actuation, "actuation"))
@@ -72,7 +74,7 @@ def require_within_token_scope(core: CoalitionCore, worker: WorkerToken, target:
                 core, worker, target if isinstance(target, HeldRun) else find_held_run(core, target.run)
             )
         case _:
-            # A form without a case of its own is a mistake of a route. Nobody may get through by it.
+            # An unhandled request type is a bug in a route. Fail, so that the request cannot bypass the check.
             raise TypeError(f"no worker scope check is defined for {type(target).__name__}")
 
 
@@ -99,13 +101,16 @@ def _require_step_in_scope(core: CoalitionCore, worker: WorkerToken, request: St
 
 
 def _require_intent_in_scope(core: CoalitionCore, worker: WorkerToken, intent: bytes) -> None:
-    """The token must cover all outputs, and the credential's realm. The route reports an unknown intent."""
+    """Require that the worker's token covers all of an intent's outputs and the environment of its credential.
+
+    An unknown intent passes, because the route reports that error.
+    """
     record = core.record_set.get(intent, Intent)
     if record is None:
         return
     _require_assets_in_scope(core, worker, (group.asset for group in record.body.classes))
     credential = core.record_set.get(record.body.credential, Credential)
-    # In a less harmful way the work has another realm than its credential.
+    # Use the credential's environment, because work in a lower-impact execution mode runs in a different one.
     _require_environment_in_scope(
         worker, get_credential_environment(credential.body) if credential is not None else record.header.realm
     )
@@ -130,7 +135,11 @@ def _require_held_run_in_scope(core: CoalitionCore, worker: WorkerToken, run: He
 
 
 def _require_refusal_in_scope(core: CoalitionCore, worker: WorkerToken, request: RefusalRequest) -> None:
-    """The token must cover the outputs, and each known input that the worker's intents of the run do not name."""
+    """Require that the worker's token covers the assets in a report of a refused step.
+
+    The token must cover the outputs, and every known input that is not listed in one of the worker's intents for the
+    same run.
+    """
     _require_assets_in_scope(core, worker, request.assets)
     run_inputs = _collect_run_inputs(core, worker, request.run) if request.inputs else frozenset[bytes]()
     for read in request.inputs:
@@ -140,7 +149,7 @@ def _require_refusal_in_scope(core: CoalitionCore, worker: WorkerToken, request:
 
 
 def _collect_run_inputs(core: CoalitionCore, worker: WorkerToken, run: str) -> frozenset[bytes]:
-    # No other id belongs to a run, and the store could not look for it.
+    # An unprintable ID cannot belong to a run, and the store could not search for it.
     rows = core.store.list_intents(run=run[:RUN_ID_CHARS_MAX]) if run.isprintable() else ()
     intents = (
         core.record_set.get(row.intent, Intent)

@@ -1,1 +1,1 @@
-"""`comity audit` and `comity usage`: write folders that a node signs, and check them for `comity verify`."""
+"""Writes the signed report directories for `comity audit` and `comity usage`, and checks them for `comity verify`."""

@@ -1,6 +1,8 @@
-"""Finds a row's "Found since" (revoked keys and approvals, wrong versions, of any time), reviews and vouchers.
+"""Finds the records for the "Found since" field of an audit report row, and the row's code reviews and vouchers.
 
-The functions of the judgement say whose word counts, so a report names the same records as `comity why`.
+"Found since" lists revoked keys, revoked approvals, and invalidated versions, regardless of when they were recorded.
+The same functions that evaluate intents decide whose statements count, so a report lists the same records as
+`comity why`.
 """
 
 from __future__ import annotations
@@ -49,9 +51,9 @@ ADVERSE_RECORD_KINDS: Final = (
     "verification",
     "misbehaviour",
 )
-"""The kinds of records that can be adverse."""
+"""The kinds of records that can count against another record, as a revocation does."""
 _REPORTABLE_KINDS: Final = ("actuation", "observation", "intent")
-"""The kinds of records about which voters weigh a report."""
+"""The kinds of records for which voting nodes take a member's report into account."""
 _EVENT_BY_RECORD_KIND: Final = {
     "revocation": "revoked",
     "suspension": "suspended",
@@ -61,11 +63,11 @@ _EVENT_BY_RECORD_KIND: Final = {
 
 @dataclass(frozen=True, slots=True)
 class AdverseFinding:
-    """The adverse `record`, which counts against `target`.
+    """A finding that `record`, such as a revocation or an invalidation, counts against the record `target`.
 
     Attributes:
-        what: one word, such as `revoked` or `marked`.
-        proof: the ids of the records by which a stranger derives the finding.
+        event: A one-word label, such as `revoked` or `marked`.
+        proof: The IDs of the records from which a third party can derive the same finding.
     """
 
     record: StoredRecord
@@ -74,7 +76,10 @@ class AdverseFinding:
     proof: tuple[bytes, ...]
 
     def format_report_entry(self) -> str:
-        """The finding in the field `found_since`. It has no sentences, because those change between versions."""
+        """Format the finding for the `found_since` field of an audit report.
+
+        The entry contains no prose, because wording changes between Comity versions.
+        """
         body = self.record.body
         details = {
             "by": self.record.header.member,
@@ -91,7 +96,7 @@ class AdverseFinding:
         return " ".join((first, *(f"{name}={value}" for name, value in details.items() if value)))
 
     def format_sentence(self, past: GovernanceHistory) -> str:
-        """Return the finding as a sentence that begins in lowercase."""
+        """Describe the finding in a sentence that starts with a lowercase letter."""
         body, header, messages = self.record.body, self.record.header, past.wording
         reason, since = getattr(body, "reason", ""), getattr(body, "compromised_since", 0)
         kind = self.target.header.kind
@@ -131,7 +136,7 @@ def _describe_record(record: StoredRecord, past: GovernanceHistory) -> str:
 
 
 class _LazyVerifiedRecords(dict[bytes, Any]):
-    """Records in the form that the judgement reads. Each is read when it is first asked for."""
+    """A mapping from ID to verified record, for the evaluation code, that loads each record on first access."""
 
     def __init__(self, read: Callable[[bytes], AnyRecord | None]) -> None:
         self._read = read
@@ -149,7 +154,10 @@ class _LazyVerifiedRecords(dict[bytes, Any]):
 
 
 class AdverseRecordFinder:
-    """Finds the adverse records that count. `against` returns all that name a record, whoever wrote them."""
+    """Finds the valid revocations, invalidations, and other adverse records that count against given records.
+
+    `lookup_related_records` returns every record that refers to a given record ID, regardless of who wrote it.
+    """
 
     def __init__(self, past: GovernanceHistory, against: RelatedRecordLookup) -> None:
         self._past, self._lookup_related_records = past, against
@@ -159,9 +167,9 @@ class AdverseRecordFinder:
         self._findings_by_authority: dict[bytes, list[AdverseFinding]] = {}
 
     def find_adverse_records(self, records: Iterable[StoredRecord | None], at: int) -> list[AdverseFinding]:
-        """The findings on some records and on the authority over their keys, the oldest first.
+        """Return the findings against `records` and the certificates or credentials that they rely on, oldest first.
 
-        Suspensions that ended before the time `at` are left out.
+        Suspensions that ended before the time `at` are omitted.
         """
         findings = {
             (finding.record.header.at, finding.record.id, finding.target.id): finding
@@ -176,11 +184,14 @@ class AdverseRecordFinder:
         return [findings[key] for key in sorted(findings)]
 
     def is_revoked(self, record: StoredRecord) -> bool:
-        """Whether somebody who is entitled to it has revoked a record."""
+        """Check whether `record` has been revoked by someone who is authorized to revoke it."""
         return any(finding.what == "revoked" for finding in self._get_record_findings(record))
 
     def list_counted_code_statements(self, votes: Iterable[StoredRecord]) -> list[ValidCodeStatements]:
-        """For each class: the statements about code that all of some votes counted. Empty if a record is missing."""
+        """Return the code authorship and review statements that all of `votes` counted, for each partition group.
+
+        Return an empty list if a required record is missing.
+        """
         verified_records = _LazyVerifiedRecords(self._find_verified)
         try:
             distinct_votes = {(vote.body.ask, vote.body.adverse): vote for vote in votes}.values()
@@ -196,7 +207,7 @@ class AdverseRecordFinder:
             return []
 
     def format_permit_vouchers(self, permit: Permit, group: PartitionGroup) -> Iterator[str]:
-        """The vouchers that a permit rests on for one class, as the field `vouched_by` has them."""
+        """Yield the vouchers that a permit relies on for one partition group, formatted for the `vouched_by` field."""
         vote_request = (
             self._past.find(permit.ask) if self._past.recognizes_other_coalitions(permit.epoch) else None
         )
@@ -227,7 +238,7 @@ class AdverseRecordFinder:
         return self._findings_by_authority[authority]
 
     def _list_authority_chain(self, authority: bytes | None) -> list[StoredRecord]:
-        """A certificate, or a credential with those above it."""
+        """Return the certificate or credential with the ID `authority`, followed by the credentials above it."""
         links: list[StoredRecord] = []
         while authority is not None and len(links) <= CHAIN_MAX and (link := self._past.find(authority)):
             links.append(link)
@@ -247,7 +258,7 @@ class AdverseRecordFinder:
             if adverse is None or target is None:
                 continue
             kind = objection.header.kind
-            # Nodes store a proof by any other rule unchecked, whatever its header names.
+            # Nodes store misbehavior proofs for any other rule without checking them, whatever their headers refer to.
             if (
                 kind == "misbehaviour" and objection.body.rule in CONTRADICTION_RULES
             ) or is_effective_revocation(adverse, target, self._verified_authorities, None):
@@ -266,7 +277,10 @@ class AdverseRecordFinder:
                     )
 
     def _find_rules_allowing_report(self, report: AnyRecord, target: AnyRecord) -> list[StoredRecord]:
-        """The newest taxonomy and policies; empty if they disallow the report, or it or its authority is taken back."""
+        """Return the latest taxonomy and policy records if they allow `report` to be made about `target`.
+
+        Return an empty list if they don't, or if the report or its signer's authority has been withdrawn.
+        """
         rules = self._past.get_latest_policy_records()
         for link in trace_report_credentials(report, self._verified_authorities):
             adverse = (
@@ -292,7 +306,10 @@ class AdverseRecordFinder:
         return self._verify_stored_record(record) if record else None
 
     def _verify_stored_record(self, record: StoredRecord) -> AnyRecord | None:
-        """A record in the form that the judgement reads; None if no member answers for its key."""
+        """Convert a stored record to the verified form that the evaluation code uses.
+
+        Return `None` if no member has certified the record's signing key.
+        """
         if self._directory is None:
             self._directory = KeyDirectory()
             for epoch in self._past.epochs.values():

@@ -1,6 +1,6 @@
-"""Writes a report's bundles from a store, fetches missing records, and splits large bundles.
+"""Builds an audit report's bundles from a store, fetching missing records and splitting bundles that are too large.
 
-The records are not verified again: `comity verify` does that.
+The records are not verified again here, because `comity verify` does that.
 """
 
 from __future__ import annotations
@@ -19,22 +19,25 @@ from comity.protocol.exchange.bundle import collect_taxonomy_and_policy_digests
 from comity.protocol.limits import BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX, BUNDLE_TARGETS_MAX
 
 BYTES_MAX: Final = BUNDLE_BYTES_MAX * 3 // 8
-"""Bytes of the records of one bundle. A record takes five times its size in memory while a bundle is made."""
+"""The maximum total size of the records in one bundle. While a bundle is being built, each record takes five times its
+size in memory.
+"""
 RecordsById = dict[bytes, StoredRecord]
 
 
 class _BundleTooLargeError(Exception):
-    """The targets depend on more records than a bundle holds."""
+    """The target records have more dependencies than fit in one bundle."""
 
 
 class ReportBundleBuilder:
-    """Finds what targets depend on, and encodes it.
+    """Collects the dependencies of the records that an audit report must prove, and encodes them as bundles.
 
     Args:
-        fetch: has the node fetch records from other members, with their dependencies.
+        fetch: Asks the node to fetch records and their dependencies from other members.
 
     Attributes:
-        unproved: the records that cannot be in a bundle, because a dependency is missing or they have too many.
+        unprovable: The IDs of the records that cannot be bundled, because a dependency is missing or there are too
+            many.
     """
 
     def __init__(
@@ -62,7 +65,10 @@ class ReportBundleBuilder:
         past.load_governance_records(self._epochs, (*rules, *self._commits.values()))
 
     def iter_bundles(self, targets: Sequence[bytes]) -> Iterator[tuple[Sequence[bytes], RecordsById]]:
-        """Some parts of the targets, each with all that it depends on. The other targets end in `unproved`."""
+        """Split `targets` into groups that each fit in a bundle, and yield each group with all of its dependencies.
+
+        Targets that cannot be bundled are added to `unprovable`.
+        """
         for first in range(0, len(targets), BUNDLE_TARGETS_MAX):
             yield from self._split_into_bundles(targets[first : first + BUNDLE_TARGETS_MAX])
 
@@ -88,7 +94,7 @@ class ReportBundleBuilder:
             yield targets, records
 
     def _collect_dependencies(self, targets: Iterable[bytes]) -> tuple[RecordsById, set[bytes]]:
-        """The dependencies of targets, with the rules of their epochs, and the ids of those that are missing."""
+        """Return the records that `targets` depend on, including their epochs' rules, and the IDs that are missing."""
         records, missing, size = RecordsById(), set[bytes](), 0
 
         def add_with_dependencies(record_ids: Iterable[bytes]) -> None:
@@ -127,7 +133,10 @@ class ReportBundleBuilder:
         return cast("Any", iter_transitive_dependencies)(targets, find)  # type: ignore[no-any-return]
 
     def _filter_provable_targets(self, targets: Iterable[bytes]) -> list[bytes]:
-        """The targets that lack no dependency. Adds the others to `unproved`, and visits a sound record only once."""
+        """Return the targets whose dependencies are all present, and add the other targets to `unprovable`.
+
+        A record whose dependencies are known to be complete is visited only once.
+        """
         complete_ids: set[bytes] = set()
         for target in targets:
             seen: set[bytes] = set()
@@ -141,7 +150,7 @@ class ReportBundleBuilder:
         return [target for target in targets if target not in self.unprovable]
 
     def encode_bundle(self, targets: Iterable[bytes], records: RecordsById) -> bytes:
-        """The bytes of a bundle. The fields are in the order of the canonical encoding."""
+        """Encode the targets and their records as a bundle, with the fields in canonical order."""
         return msgspec.msgpack.encode(
             {
                 "coalition": self._store.coalition,

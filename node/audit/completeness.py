@@ -1,6 +1,7 @@
-"""Checks from a report's files that its log is whole: checkpoints, headers, missing and late records.
+"""Checks that an audit report's log is complete, using only the report's files.
 
-`comity audit` and `comity verify` call the same function, which believes only what is signed.
+The checks cover checkpoints, record headers, and missing or late records. `comity audit` and `comity verify` both call
+`compute_log_verdict`, which trusts only signed data.
 """
 
 from __future__ import annotations
@@ -46,10 +47,12 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 def compute_log_verdict(
     folder: Path, audit: ReportStatement, roots: Roots, rows: Iterable[ReportRow], progress: OnProgress
 ) -> LogVerdict:
-    """The verdict on a report with a log. Its files are those that were signed.
+    """Check an audit report's log for completeness and tampering, and return the findings.
+
+    The report must have a log, and its files must be the ones that were signed.
 
     Raises:
-        DecodeError, VerificationError: a file of the log has not the form that the statement gives it.
+        DecodeError, VerificationError: if a log file does not have the structure that the statement describes.
     """
     checker = _LogChecker(folder, audit, roots)
     progress("checking the log", 0, 0)
@@ -94,7 +97,7 @@ class _LogChecker:
         self.keys = CheckpointKeys(audit.member, self._records.values(), self.manifest.witnesses)
 
     def check_logs(self) -> None:
-        """Hash the ids of each log, and compare the roots with those that the node has signed."""
+        """Hash each log's record IDs, and compare the Merkle roots with those in the node's signed checkpoints."""
         for origin, size in self.manifest.logs.items():
             notes = list(self.keys.read_checkpoints(self._folder, self.manifest, origin))
             signed = {note.checkpoint for note, _ in notes if note is not None}
@@ -130,7 +133,7 @@ class _LogChecker:
                 self._add_finding(self._wording("finding.wrong_key_file", file=name))
 
     def check_control_records(self) -> None:
-        """Check that each log begins where its predecessor ends, and derive the timeline."""
+        """Check that each log begins where the previous log ends, and build the report's timeline of events."""
         verdict, records, wording = self.verdict, list(self.verdict.records.values()), self._wording
         controls = filter_control_records(self._records.values(), self._past)
         begins = {c.body.parameters.get("log"): c for c in controls if c.body.claim == "log_begins"}
@@ -183,9 +186,13 @@ class _LogChecker:
                     verdict.remarks.append(text)
 
     def _iter_rule_arrival_times(self) -> Iterator[tuple[str, ArrivalWindow]]:
-        """Date the first leaf of each epoch and owner's policy. Their own times say only when they were written."""
-        # A node keeps few checkpoints, so its own requests narrow the time. A request may have come back from a
-        # partner after a loss, so only a checkpoint shows that a leaf existed.
+        """Yield each epoch's and owner policy's ID with the time window in which it first entered the node's log.
+
+        The timestamp in such a record shows only when it was written, not when the node received it.
+        """
+        # A node retains few checkpoints, so use the times of its own intents to narrow the lower bound. An intent may
+        # have been fetched back from a partner after a data loss, so only a checkpoint proves that a log entry already
+        # existed.
         rule_positions, latest, last_intent_times = set(self._rule_positions.values()), 0, dict[int, int]()
         last = max(rule_positions, default=0)
         for position, _, header in takewhile(
@@ -205,13 +212,13 @@ class _LogChecker:
 
     def _check_missing_rows(self, rows: Iterable[ReportRow], pruned: int) -> None:
         if unlogged := check_for_missing_rows(self.verdict, self._folder, self._audit, rows, pruned):
-            # Another node of the organization has its own log.
+            # The intents may belong to another node of the same organization, which has its own log.
             has_other_node = len({certificate.node for certificate in self.keys.own}) > 1
             notes = self.verdict.remarks if has_other_node else self.verdict.gaps
             notes.append(self._wording("doubt.unlogged", count=unlogged))
 
     def check_headers(self, rows: Iterable[ReportRow]) -> None:
-        """Check the headers of the period. Without a filter, also that the rows leave out no request."""
+        """Check the record headers of the reporting period and, if the report is unfiltered, that no row is missing."""
         verdict, total, wording = self.verdict, self.manifest.size, self._wording
         if self.manifest.headers is None:
             verdict.add_doubt(wording("doubt.no_headers"), "enforced", "whole")
@@ -238,7 +245,8 @@ class _LogChecker:
                 continue
             is_own = header.member == self._audit.member
             has_begun |= is_own and header.at >= self._since + VOTE_REQUEST_PAST_S
-            # An own record from before the period shows that the pruned records before it are older, too.
+            # A record that this organization signed before the period shows that the pruned records preceding it in the
+            # log also predate the period.
             pruned = 0 if is_own and header.at < self._since and not has_begun else pruned
             if belongs_in_timeline(header.kind, header.subject) and record not in verdict.records:
                 self._add_finding(
@@ -253,7 +261,10 @@ class _LogChecker:
 def add_late_records(
     verdict: LogVerdict, folder: Path, audit: ReportStatement, marks: Sequence[LogTimestamp]
 ) -> None:
-    """Add the records that state a time well before that of a mark which lacks them."""
+    """Add to `verdict` the records that are dated well before a signed log timestamp that does not cover them.
+
+    A record is late if it is dated more than `LATE_S` before a time at which the log did not yet contain it.
+    """
     manifest, ordered = audit.log or LogManifest(), sorted(marks, key=lambda mark: mark.place)
     positions, latest = [mark.place for mark in ordered], [0, *accumulate((mark.at for mark in ordered), max)]
     keys = {
@@ -276,7 +287,7 @@ def add_late_records(
             database.executemany("INSERT OR IGNORE INTO late VALUES (?, ?, ?)", iter_late_records()).rowcount
             > 0
         ):
-            # A record that was pruned and fetched again is a leaf twice. Its first place counts.
+            # A record that was pruned and fetched again appears in the log twice. Only its first position counts.
             database.executemany(
                 "DELETE FROM late WHERE ? < place AND id = ?", read_record_ids(folder, manifest)
             )

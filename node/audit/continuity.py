@@ -1,4 +1,7 @@
-"""`--after`: opens an earlier report, checks that a report's log continues it, and explains a break."""
+"""Checks that an audit report's log continues the log of an earlier report, for the `--after` option.
+
+The module opens the earlier report, compares the logs, and explains any discontinuity.
+"""
 
 from __future__ import annotations
 
@@ -34,12 +37,12 @@ from comity.protocol.limits import LATE_S
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 LISTED_REMOVALS_MAX: Final = 12
-"""Removed records that are named for each log: those of two decisions."""
+"""The maximum number of removed records to list for each log, which is enough for two decisions."""
 
 
 @dataclass(frozen=True, slots=True)
 class EarlierReport:
-    """A report that `--after` names. Its files are as they were signed."""
+    """The earlier audit report specified with `--after`, whose files match their signed digests."""
 
     name: Path
     folder: Path
@@ -56,16 +59,16 @@ class EarlierReport:
 def open_earlier_report(
     name: Path | None, coalition: bytes, member: str
 ) -> Generator[EarlierReport | None, None, None]:
-    """Open the folder or zip file that `--after` names, if it is given.
+    """Open and verify the audit report (a folder or zip file) passed to `--after`, or yield `None` if none was.
 
     Raises:
-        ConfigError: no report of this member and coalition can continue it.
-        DecodeError, VerificationError: it is not as it was signed.
+        ConfigError: if a report from this member and coalition cannot be a continuation of the earlier report.
+        DecodeError, VerificationError: if the earlier report differs from what was signed.
     """
     if name is None:
         yield None
         return
-    # The earlier report may end before the epoch that the reader's roots pin.
+    # Pin only the first epoch, because the earlier report may predate the epoch that the reader's roots pin.
     roots = Roots(coalition, 0, coalition, "", 0)
     with extract_if_zipped(name) as folder:
         try:
@@ -93,10 +96,10 @@ def open_earlier_report(
 def check_log_continuity(
     verdict: LogVerdict, folder: Path, audit: ReportStatement, earlier: EarlierReport, progress: OnProgress
 ) -> bool:
-    """Add the result of the comparison to a verdict. Returns whether the history continues.
+    """Check whether an audit report's log continues an earlier report's log, and add the result to `verdict`.
 
     Raises:
-        ConfigError: the two reports cannot be compared.
+        ConfigError: if the two reports cannot be compared.
     """
     earlier_verdict = _compute_earlier_verdict(verdict, audit, earlier, progress)
     manifest, coverage, count = audit.log or LogManifest(), verdict.coverage, verdict.coverage.missing_count
@@ -136,7 +139,7 @@ def _describe_record(record: bytes, header: HeaderSummary | None) -> str:
 def _compute_earlier_verdict(
     verdict: LogVerdict, audit: ReportStatement, earlier: EarlierReport, progress: OnProgress
 ) -> LogVerdict:
-    """The verdict on an earlier report that can be compared."""
+    """Check the earlier report's log and return its verdict. Raise `ConfigError` if the reports aren't comparable."""
     if earlier.audit.made > audit.made:
         raise ConfigError(
             f"--after {earlier.name} is newer than the report being verified. Verify the newer report, and pass the"
@@ -172,7 +175,11 @@ def _add_discontinuity_findings(
     manifest: LogManifest,
     earlier: EarlierReport,
 ) -> None:
-    """Add that a log does not continue. Only two whole reports show which records are gone."""
+    """Add findings to `verdict` for a log that does not continue from the earlier report.
+
+    The affected records are listed only if both reports are full reports, because a short report omits older record
+    IDs.
+    """
     add_finding, text = (
         verdict.coverage.add_finding,
         f"The log {log.origin} does not continue from the earlier report",
@@ -200,7 +207,13 @@ def _add_discontinuity_findings(
 def _find_removed_or_moved_records(
     earlier: Path, old: LogManifest, origin: str, common_count: int, folder: Path, new: LogManifest
 ) -> tuple[str, dict[bytes, HeaderSummary | None]]:
-    """The first records of an earlier log that a report lacks, or else the first moved one, with words for which."""
+    """Find the first records in the earlier report's log that are missing from the newer report.
+
+    If none is missing, find the first record that moved to another position instead.
+
+    Returns:
+        A label that says whether the records were removed or moved, and their headers by record ID.
+    """
     with open_scratch_database("CREATE TABLE gone (id PRIMARY KEY)") as database:
         database.executemany(
             "INSERT OR IGNORE INTO gone VALUES (?)",
@@ -227,7 +240,7 @@ def _explain_discontinuity(
     common_count: int,
     first: HeaderSummary | None,
 ) -> str:
-    """Say what the signed records show about a log that differs after its first `same` leaves."""
+    """Explain, from the signed records, why two copies of a log differ after their first `common_count` entries."""
     if new is not None and common_count < min(old.signed, new.signed):
         return "The node signed two conflicting histories: the checkpoints in the two reports contradict each other."
     begins = (

@@ -1,4 +1,4 @@
-"""Encodes `decisions.csv`, `decisions.jsonl` and `policies/` of a report, for the writer and for the verifier."""
+"""Encodes an audit report's `decisions.csv`, `decisions.jsonl`, and `policies/`, for both writing and verifying."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ POLICY_RECORD_KINDS: Final = ("taxonomy", "policy", "owner_policy")
 
 
 def finalize_row(audit: ReportStatement, row: ReportRow, bundle: str, rows_withheld: int) -> ReportRow:
-    """Add to a row what does not follow from records."""
+    """Set a report row's bundle and withheld row count, which don't come from signed records, and its final text."""
     row.bundle, row.rows_withheld, row.text = bundle, rows_withheld, describe_row(row, audit.v)
     if rows_withheld or not bundle:
         counted = audit.wording("own.counted") if rows_withheld else ""
@@ -50,12 +50,15 @@ def encode_jsonl_row(audit: ReportStatement, row: ReportRow) -> bytes:
 
 
 def get_row_key(row: ReportRow) -> tuple[str, str, str]:
-    """Tells the rows of a matter apart, except for partitions of an asset that declare other columns."""
+    """Return a key that distinguishes the report rows derived from one intent or copy event.
+
+    The key is not unique if an asset's partitions declare different columns.
+    """
     return row.asset, row.decision, row.answer
 
 
 def iter_policy_files(records: Iterable[StoredRecord]) -> Iterator[tuple[str, bytes]]:
-    """The texts of the taxonomies and policies among some records, each with its path."""
+    """Yield the path and contents of the audit report files for each taxonomy and policy in `records`."""
     for record in records:
         if record.header.kind in POLICY_RECORD_KINDS:
             name, value = (
@@ -65,7 +68,8 @@ def iter_policy_files(records: Iterable[StoredRecord]) -> Iterator[tuple[str, by
             if rules := value.pop("rules", ""):
                 yield f"{name}.cedar", rules.encode()
             if record.header.kind == "policy":
-                # Reports of earlier releases are compared with this text, and their entries lack these keys.
+                # Omit these keys when empty. Reports from earlier releases lack them, and are compared with this
+                # output.
                 columns = [column for terms in value["tables"] for column in terms["columns"]]
                 newer = {
                     "column_classes": value["assets"],
@@ -87,7 +91,7 @@ def _format_policy_path(kind: str, digest: bytes) -> str:
 
 
 def list_policy_paths_by_epoch(epochs: Iterable[Epoch], used: Collection[int | None]) -> dict[str, list[str]]:
-    """The value of `epochs` in the statement."""
+    """Return the statement's `epochs` value: the policy file paths for each epoch whose number is in `used`."""
     return {
         str(number): [_format_policy_path(*body) for body in epoch.list_taxonomy_and_policies()]
         for number, epoch in enumerate(epochs)

@@ -1,4 +1,7 @@
-"""The three answers at the top of a report, and the sentences on what it proves. The page and the commands show them.
+"""Builds an audit report's headline and the text that describes what the report proves.
+
+The headline answers three yes-or-no questions: whether the policies were enforced, whether the history is complete, and
+whether it was witnessed. The HTML page and the commands both display it.
 
 Spec: docs/spec/report.md section 7.
 """
@@ -19,7 +22,10 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 @dataclass(frozen=True, slots=True)
 class HeadlineResult:
-    """A part of the headline, with at least one reason. *No* means that the report does not show it."""
+    """The yes-or-no result, with at least one reason, for one of the three questions at the top of an audit report.
+
+    A "no" means only that the report does not prove a "yes".
+    """
 
     words: Wording
     part: HeadlineQuestion
@@ -41,7 +47,7 @@ class Headline:
     tone: Literal["green", "calm", "warning"]
 
     def to_json(self) -> dict[str, object]:
-        """The key `headline` of `--json`."""
+        """Return the value of the `headline` key in `--json` output."""
         parts = {str(answer.part): answer.is_yes for answer in self.answers}
         reasons = {answer.part: answer.reasons for answer in self.answers}
         return {
@@ -53,7 +59,11 @@ class Headline:
 
 
 def build_headline(audit: ReportStatement, verdict: LogVerdict, unproved: int) -> Headline:
-    """The headline of a report in which no bundle proves `unproved` rows."""
+    """Build the three yes-or-no results (enforced, complete, witnessed) shown at the top of an audit report.
+
+    Args:
+        unproved: the number of rows that no bundle proves.
+    """
     wording = audit.wording
     objections: dict[HeadlineQuestion, list[str]] = {part: [] for part in get_args(HeadlineQuestion)}
     if count := verdict.coverage.missing_count:
@@ -106,7 +116,10 @@ def _is_self_reported(verdict: LogVerdict) -> bool:
 
 
 def _list_lagging_witnesses(audit: ReportStatement, verdict: LogVerdict) -> list[str]:
-    """The members that do not confirm the whole period. The node may have shown them another history."""
+    """Return the members whose cosignatures do not cover the entire reporting period.
+
+    The node may have shown these members a different history.
+    """
     until, last = verdict.confirmation.until, audit.question.before - 1
     return [member for member in verdict.confirmation.members if until.get(member, 0) < last]
 
@@ -135,7 +148,7 @@ def _build_witnessed_result(
 
 
 def label_if_operator_claim(text: str, audit: ReportStatement) -> str:
-    """A finding or a doubt, marked if the operator has written it."""
+    """Return the text of a finding or caveat, labeled as the operator's claim if the operator supplied it."""
     coverage = audit.coverage
     is_operator_claim = (
         text in coverage.missing or text in coverage.uncovered or text in coverage.restore_notes
@@ -152,7 +165,7 @@ def describe_filters(audit: ReportStatement) -> Iterator[str]:
 
 
 def describe_limitations(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
-    """The limits of a report, for its first screen."""
+    """Yield sentences about what an audit report does not cover, to display at the top of the report."""
     wording = audit.wording
     yield wording("limits.outside")
     yield wording("limits.others")
@@ -173,7 +186,7 @@ def describe_limitations(audit: ReportStatement, verdict: LogVerdict) -> Iterato
 
 
 def describe_log_evidence(audit: ReportStatement, verdict: LogVerdict) -> Iterator[str]:
-    """How far the log is proved, and by whom."""
+    """Yield sentences that describe how much of an audit report's log is proved, and by whom."""
     manifest, confirmation, wording = audit.log or LogManifest(), verdict.confirmation, audit.wording
     if not verdict.logs:
         yield wording("proof.no_log")
@@ -215,5 +228,8 @@ def describe_log_evidence(audit: ReportStatement, verdict: LogVerdict) -> Iterat
 
 
 def list_witness_notes(verdict: LogVerdict) -> list[str]:
-    """Why witnesses are behind. The operator chooses the names of outside witnesses, and the reasons."""
+    """Return the notes that explain why witnesses have not cosigned the newest log entries.
+
+    The notes are unverified: the operator chooses the names of outside witnesses and supplies the reasons.
+    """
     return [doubt.text for doubt in verdict.doubts if not doubt.parts]

@@ -1,6 +1,7 @@
-"""Writes `report.html` with its totals, chart and tables: one file without scripts, to read and to print.
+"""Renders an audit report's `report.html`: a single script-free file, with totals, a chart, and tables.
 
-`comity verify` writes it again, and compares the bytes. So its markup is frozen, and all text comes from `wording`.
+The page is meant to be read or printed. `comity verify` renders it again and compares the bytes, so the markup is
+frozen, and all text comes from `comity.node.audit.wording`.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ from comity.node.audit.wording import Wording
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 GROUPS_MAX: Final = 50
-"""Lines of a table that counts rows."""
+"""The maximum number of lines in a table of row counts."""
 DAYS_MAX: Final = 93
-"""A longer time is drawn by months."""
+"""The maximum number of days that the chart shows individually. Longer spans are shown by month."""
 _COLOR_ALIASES: Final = {
     "result_waits": "defer",
     "deleted": "withdrawn",
@@ -43,7 +44,7 @@ _COLOR_ALIASES: Final = {
     "result_approved": "approved",
     "result_declined": "declined",
 }
-"""Outcomes that have the colour of another."""
+"""Maps an outcome to the outcome whose color it shares."""
 _CONTENT_SECURITY_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
 _TONE_CSS_CLASSES: Final = {"green": "verdict", "calm": "verdict calm", "warning": "verdict open"}
 
@@ -57,7 +58,7 @@ def _render_time(at: str) -> str:
 
 
 def _render_table(headings: Sequence[str], rows: Iterable[Sequence[str]], style: str = "") -> str:
-    """A table whose cells are HTML already."""
+    """Render an HTML table. The cells in `rows` must already be HTML, and are not escaped."""
     head = "".join(f"<th>{_escape(title)}</th>" for title in headings)
     body = "\n".join(f"<tr>{''.join(f'<td>{cell}</td>' for cell in row)}</tr>" for row in rows)
     return f'<table class="{style}"><thead><tr>{head}</tr></thead><tbody>\n{body}</tbody></table>'
@@ -79,7 +80,10 @@ def _render_outcome(outcome: str) -> str:
 
 
 def render_html_report(audit: ReportStatement, tally: RowTally, verdict: LogVerdict) -> bytes:
-    """The page. The verdict knows only the witnesses that are members."""
+    """Render an audit report's `report.html` as UTF-8 bytes.
+
+    `verdict` must trust only the witnesses that are coalition members.
+    """
     style = files("comity.node.audit").joinpath("page.css").read_text(encoding="utf-8")
     title = _escape(tally.template.title if tally.template is not None else audit.wording("page.title"))
     headline = build_headline(audit, verdict, tally.unproved)
@@ -212,7 +216,7 @@ def _render_count_table(tally: RowTally, requirement: Requirement) -> str:
 
 
 def _render_chart(tally: RowTally) -> Iterator[str]:
-    """Bars for the days from the first row to the last, or for the months."""
+    """Yield an SVG bar chart of row counts by day, from the first row to the last, or by month for a long span."""
     try:
         first, last = (date.fromisoformat(pick(day for day, _ in tally.days)) for pick in (min, max))
     except ValueError:

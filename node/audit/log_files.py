@@ -1,4 +1,7 @@
-"""Reads a report's `log/` folder, decides which witnesses' keys count, and finds the period's range in the log.
+"""Reads the `log/` folder of an audit report.
+
+The module also decides which witness keys are accepted, and finds the range of log positions that the reporting period
+covers.
 
 Spec: docs/spec/report.md section 3.
 """
@@ -32,7 +35,7 @@ HexDigest: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
 
 
 class Subtree(NamedTuple):
-    """The root over some leaves of a log, in the place of their ids."""
+    """The Merkle root of a range of log entries, which a short audit report includes instead of their record IDs."""
 
     first: Natural
     leaves: Natural
@@ -40,21 +43,26 @@ class Subtree(NamedTuple):
 
 
 class EarlierReportRef(msgspec.Struct, frozen=True):
-    """The report that a short report continues: the digest of its statement, and its time."""
+    """A reference to the audit report that a short report continues: its statement's digest and its creation time."""
 
     statement: HexDigest
     made: Timestamp
 
 
 class LogManifest(msgspec.Struct, kw_only=True):
-    """The part of a statement that describes the folder `log`. A *place* counts the leaves of all logs, from 0.
+    """The section of an audit report's statement that describes the files in its `log` folder.
+
+    A *position* is a zero-based index into the entries (Merkle leaves) of all the node's logs, taken together.
 
     Attributes:
-        logs: the number of leaves, by origin, the oldest first. The files of the first log begin with `1.`.
-        headers: the first place of the file `headers`, and the one after its last. None if there is no such file.
-        witnesses: the verifier keys of witnesses. Only the node says whose keys these are.
-        fresh, silent: the witnesses that cosigned for this report, and for each other one why it did not.
-        after, subtrees: only a short report has them. The subtrees are by origin, in the order of their leaves.
+        logs: the number of entries in each log, by origin (the log's name), oldest first. The names of the first log's
+            files begin with `1.`.
+        headers: the half-open range of positions that the `headers` file covers, or `None` if there is no such file.
+        witnesses: the witnesses' verifier keys. Whose keys they are is only the node's claim.
+        fresh: the witnesses that cosigned for this report.
+        silent: for each other witness, the reason why it did not cosign.
+        after: the earlier report that this report continues. Only a short report has this field.
+        subtrees: the Merkle roots that replace record IDs, by origin and in log order. Only a short report has them.
     """
 
     logs: dict[str, Natural] = {}
@@ -91,7 +99,7 @@ class LogManifest(msgspec.Struct, kw_only=True):
         return sum(self.logs.values())
 
     def iter_listed_ranges(self, origin: str) -> Iterator[range]:
-        """The places of a log whose ids the report has, run by run."""
+        """Yield the contiguous ranges of positions in the log `origin` for which the audit report lists record IDs."""
         first = begin = self.compute_log_offsets()[origin]
         for subtree in self.subtrees.get(origin, ()):
             yield range(begin, first + subtree.first)
@@ -99,14 +107,14 @@ class LogManifest(msgspec.Struct, kw_only=True):
         yield range(begin, first + self.logs[origin])
 
     def compute_log_offsets(self) -> dict[str, int]:
-        """The place of each log's first leaf."""
+        """Return the position of each log's first entry, counting across all logs, by log origin."""
         return dict(zip(self.logs, accumulate(self.logs.values(), initial=0), strict=False))
 
     def get_file_path(self, origin: str, suffix: str) -> str:
         return f"log/{list(self.logs).index(origin) + 1}.{suffix}"
 
     def list_required_files(self) -> set[str]:
-        """The files that a reader relies on."""
+        """Return the paths of the log files that a verifier relies on."""
         log_files = (
             self.get_file_path(log, suffix) for log in self.logs for suffix in ("ids", "checkpoint", "notes")
         )
@@ -115,24 +123,28 @@ class LogManifest(msgspec.Struct, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class LogTimestamp:
-    """A signed time at which the leaves before a place existed. `witness` is None for the node's own word."""
+    """A signed time at which all log entries before `position` existed.
+
+    `witness` is the key that cosigned the checkpoint, or `None` if the time is only the node's own claim.
+    """
 
     place: int
     at: int
     witness: Verifier | None = None
     member: str = ""
-    """The other member whose certificate names the witness's key."""
+    """The other member whose node certificate contains the witness's key."""
 
 
 class CheckpointKeys:
-    """The keys that sign and cosign the checkpoints of a member.
+    """The keys that sign a member's log checkpoints, and the witness keys that cosign them.
 
     Args:
-        records: certificates, and revocations. A key that its member has reported as stolen cosigns nothing.
+        records: node certificates and revocations. A key that its member has reported as stolen is not accepted as a
+            cosigner.
 
     Attributes:
-        members: by the key of a node, its organization.
-        unknown: the names in the notes that were read for which the report has no key.
+        members: the organization that each cosigning node key belongs to.
+        unknown: the signer names, in the checkpoints read so far, for which the report has no key.
     """
 
     def __init__(self, member: str, records: Iterable[StoredRecord], stated: Sequence[str]) -> None:
@@ -163,7 +175,10 @@ class CheckpointKeys:
     def read_checkpoints(
         self, folder: Path, manifest: LogManifest, origin: str
     ) -> Iterator[tuple[SignedCheckpoint | None, list[LogTimestamp]]]:
-        """The checkpoints of a log, each with its times. None stands for a note that the log's key has not signed."""
+        """Yield each checkpoint of the log `origin`, with the timestamps from its valid cosignatures.
+
+        A checkpoint that is not signed by the log's key is yielded as `None`.
+        """
         with (folder / manifest.get_file_path(origin, "checkpoint")).open("rb") as file:
             newest = file.read(NOTE_BYTES_MAX + 1)
         for data in filter(
@@ -188,9 +203,13 @@ class CheckpointKeys:
 def find_period_bounds(
     marks: Sequence[LogTimestamp], since: int, before: int, total: int
 ) -> tuple[LogTimestamp, int]:
-    """The mark after which a period begins, and the place from which on all records of that period are late.
+    """Find the part of the log that can contain the records of a reporting period.
 
-    The time of a witness counts before the node's own. The mark has the place 0 if nothing dates the beginning.
+    A witness's timestamp takes precedence over the node's own.
+
+    Returns:
+        The signed timestamp after which the period begins (at position 0 if no timestamp dates the beginning), and the
+            position from which any record dated in the period counts as late.
     """
     inside = min((mark.place for mark in marks if mark.at >= since - LATE_S), default=total)
     early = (mark for mark in marks if mark.at < since - LATE_S and mark.place <= inside)
@@ -200,12 +219,12 @@ def find_period_bounds(
 
 
 def encode_verifier_key_file(signed: SignedCheckpoint) -> bytes:
-    """The content of `N.vkey`."""
+    """Return the contents of a report's `N.vkey` file: the verifier key of the log that signed the checkpoint."""
     return f"{Verifier(signed.checkpoint.origin, SIGNATURE_KEY_TYPE, signed.certificate.key)}\n".encode()
 
 
 def encode_base64_line(data: bytes) -> bytes:
-    """A line of the files `headers`, `observations` and `N.notes`."""
+    """Encode `data` as one Base64 line of a report's `headers`, `observations`, or `N.notes` file."""
     return binascii.b2a_base64(data)
 
 
@@ -221,7 +240,7 @@ def read_base64_lines(path: Path) -> Iterator[bytes]:
 def read_record_ids(
     folder: Path, manifest: LogManifest, *origins: str, within: range = range(INT_MAX)
 ) -> Iterator[tuple[int, bytes]]:
-    """Place and id of the leaves that a report has, in some logs or in all."""
+    """Yield the position and record ID of each entry that a report lists for the given logs (default: all logs)."""
     for origin in origins or manifest.logs:
         path, runs = folder / manifest.get_file_path(origin, "ids"), list(manifest.iter_listed_ranges(origin))
         *offsets, count = accumulate(map(len, runs), initial=0)
@@ -239,7 +258,10 @@ def read_record_ids(
 def compute_merkle_roots(
     folder: Path, manifest: LogManifest, origin: str, sizes: Iterable[int]
 ) -> dict[int, bytes]:
-    """The roots of a log at some sizes. A root is empty if its size lies inside a subtree, or beyond the log."""
+    """Compute a log's Merkle root at each of `sizes`, from the record IDs and subtrees in an audit report.
+
+    The root is empty for a size that falls inside a subtree or beyond the end of the log.
+    """
     tree, roots = IncrementalMerkleTree(), dict.fromkeys(sizes, b"")
     subtrees = {subtree.first: subtree for subtree in manifest.subtrees.get(origin, ())}
     ids, size = read_record_ids(folder, manifest, origin), manifest.logs[origin]
@@ -257,7 +279,10 @@ def compute_merkle_roots(
 def read_record_headers(
     folder: Path, manifest: LogManifest
 ) -> Iterator[tuple[int, bytes, HeaderSummary | None]]:
-    """Place, id and header of each leaf in the period's range. A header that does not hash to the id is missing."""
+    """Yield the position, record ID, and header of each log entry in an audit report's `headers` range.
+
+    A header that does not hash to its record ID counts as missing, and is yielded as `None`.
+    """
     if manifest.headers is None:
         return
     lines, positions, count = read_base64_lines(folder / HEADERS_FILE), range(*manifest.headers), 0
@@ -271,7 +296,7 @@ def read_record_headers(
 
 
 def open_scratch_database(tables: str) -> closing[sqlite3.Connection]:
-    """A temporary database, for sets that must not grow in memory."""
+    """Open a temporary SQLite database with the schema `tables`, for sets that could outgrow memory."""
     connection = sqlite3.connect("")
     connection.executescript(tables)
     return closing(connection)

@@ -1,6 +1,7 @@
-"""Holds the result of the check of a report's log, and gives `enforced`, `timeline` and `log` of `--json`.
+"""Defines the result of checking an audit report's log.
 
-`completeness` derives it, and `headline` puts it into words.
+The result supplies the `enforced`, `timeline`, and `log` keys of `--json` output. `comity.node.audit.completeness`
+computes it, and `comity.node.audit.headline` turns it into text.
 """
 
 from __future__ import annotations
@@ -19,9 +20,11 @@ from comity.protocol.bodies.governance import Epoch
 
 
 class LogSummary(msgspec.Struct, frozen=True):
-    """One log of the node. `signed` is the size of the newest checkpoint that its ids lead to.
+    """A summary of one of the node's logs, as verified from an audit report.
 
-    `node` is empty if the log has no checkpoint.
+    Attributes:
+        signed: the size of the newest checkpoint whose root matches the log's record IDs.
+        node: the node that signed the log, or an empty string if the log has no checkpoint.
     """
 
     origin: str
@@ -32,9 +35,11 @@ class LogSummary(msgspec.Struct, frozen=True):
 
 
 class WitnessSummary(msgspec.Struct, frozen=True):
-    """A key that has cosigned the first `records` leaves.
+    """A witness key that has cosigned the first `records` entries of the log.
 
-    `member` is empty unless a certificate names the key. `confirmed`: it is a member's, or the reader has named it.
+    Attributes:
+        member: the member whose node certificate contains the key, or an empty string if no certificate does.
+        confirmed: whether the key belongs to a member or was specified by the person verifying the report.
     """
 
     name: str
@@ -47,7 +52,10 @@ class WitnessSummary(msgspec.Struct, frozen=True):
 
 
 class LateRecord(msgspec.Struct, frozen=True):
-    """A record that states the time `at`, and that the log still lacked at `absent`. `own`: the node signed it."""
+    """A record that is dated `at`, but that the log still did not contain at the later time `absent`.
+
+    `own` is true if the reporting node signed the record.
+    """
 
     record: str
     kind: str
@@ -58,13 +66,15 @@ class LateRecord(msgspec.Struct, frozen=True):
 
 
 class WitnessConfirmation(msgspec.Struct, kw_only=True):
-    """How far the witnesses that count confirm a period.
+    """The extent to which trusted witnesses confirm an audit report's period.
+
+    A witness is trusted if it is a member, or if the person verifying the report specified its key.
 
     Attributes:
-        until: by member or named key, the last second up to which it has cosigned all records. 0 if it cannot tell.
+        until: for each trusted witness, the last second up to which it has cosigned all records, or 0 if unknown.
         members: the other members at the time of the report.
-        unconfirmed: the keys that have cosigned, and do not count.
-        is_alone: whether the coalition has had one member since the period began.
+        unconfirmed: the keys that have cosigned but are not trusted.
+        is_alone: whether the coalition has had only one member since the period began.
     """
 
     until: dict[str, int] = {}
@@ -74,17 +84,18 @@ class WitnessConfirmation(msgspec.Struct, kw_only=True):
 
 
 class LogVerdict(msgspec.Struct, kw_only=True):
-    """The state of a report's log.
+    """The result of checking an audit report's log.
 
     Attributes:
         words: the frozen wording of the report's format.
-        coverage: the findings that follow from the files, and then those that the node states.
-        doubts: the other reasons why `enforced` is false. Those without parts are about witnesses.
-        gaps: why the rows may be wrong although the log is whole. `remarks` do not change the headline.
-        records: those of the timeline, of all time, in the order of the log.
-        shows: what the headers prove to be complete, if there are no findings.
-        unwitnessed: the number of records after the newest cosignature that counts.
-        two_histories: the logs, of any member, for which the report has a proof of two histories.
+        coverage: the findings derived from the files, followed by the findings that the node reports.
+        doubts: the other reasons why `enforced` is false. A doubt with empty `parts` is about witnesses.
+        gaps: reasons why the rows may be wrong even though the log is complete.
+        remarks: notes that do not affect the report's headline.
+        records: the timeline's records, including those outside the reporting period, in log order.
+        shows: what the headers prove to be complete, provided that there are no findings.
+        unwitnessed: the number of records after the newest trusted cosignature.
+        two_histories: the logs, of any member, for which the report contains proof of two conflicting histories.
     """
 
     words: Wording
@@ -110,13 +121,14 @@ class LogVerdict(msgspec.Struct, kw_only=True):
         self.doubts.append(HeadlineCaveat(text, parts))
 
     def iter_observations(self, claim: str) -> Iterator[StoredRecord]:
-        """The observations with a claim among `records`, whoever signed them."""
+        """Iterate over the timeline's observation records that have the given `claim`, regardless of who signed them."""
         return (r for r in self.records.values() if r.header.kind == "observation" and r.body.claim == claim)
 
     def list_all_doubts(self) -> list[HeadlineCaveat]:
-        """All doubts, with those that late records and the node's own notes raise."""
+        """Return all caveats about the report, including those caused by late records and the node's restore notes."""
         late = self.words("doubt.own_late", count=self.own_late_count)
-        # The store notes each copy. A signed restore says more, and witnesses show whether a copy was whole.
+        # The store records every time it is copied. Skip those notes if there is better evidence: a signed restore
+        # record gives more detail, and witnesses show whether a copy was complete.
         is_known = self.witnesses or any(event.what == "restore" for event in self.timeline)
         restore_notes = [] if is_known else self.coverage.get_restore_notes()
         return [
@@ -127,7 +139,7 @@ class LogVerdict(msgspec.Struct, kw_only=True):
 
     @property
     def has_losses(self) -> bool:
-        """Whether the node has signed that it lost or pruned records, at any time."""
+        """Whether the node has ever signed a statement that it lost or pruned records."""
         controls = (record.body for record in self.records.values() if record.header.kind == "observation")
         return any(
             control.claim in ("pruned", "records_lost")
@@ -137,16 +149,16 @@ class LogVerdict(msgspec.Struct, kw_only=True):
         )
 
     def describe_empty_timeline(self) -> str:
-        """The sentence in the place of an empty timeline."""
+        """Return the sentence to display when the report's timeline has no events."""
         return self.words("proof.no_events_shown" if self.shows == "ids" else "proof.no_events")
 
     @property
     def is_enforcement_proved(self) -> bool:
-        """The value of `enforced` in `--json`."""
+        """Whether the log check produced no findings and no caveats. This is `enforced` in `--json` output."""
         return not self.coverage.missing_count and not self.list_all_doubts()
 
     def format_legacy_headline(self) -> str:
-        """The headline of the earlier forms, which `--json` keeps."""
+        """Return the summary text that older report formats used as their headline, and that `--json` still includes."""
         if self.coverage.missing_count:
             return self.words("summary.findings", count=self.coverage.missing_count)
         if not self.is_enforcement_proved:
@@ -155,7 +167,7 @@ class LogVerdict(msgspec.Struct, kw_only=True):
         return self.words("summary.undoubted") + unwitnessed_note
 
     def to_json(self) -> dict[str, Any]:
-        """The keys of `--json`."""
+        """Return the `enforced`, `timeline`, and `log` keys of `--json` output."""
         fields = self.__struct_fields__
         log = {name: getattr(self, name) for name in fields[fields.index("logs") :]}
         log |= {

@@ -1,4 +1,7 @@
-"""Checks a store against its signed headers, and writes a report's `log/` folder, also the short one of `--after`."""
+"""Writes the `log/` folder of an audit report, and checks the node's store against its signed headers.
+
+With `--after`, the folder is written in short form, in which Merkle roots replace most older record IDs.
+"""
 
 from __future__ import annotations
 
@@ -46,10 +49,13 @@ from comity.protocol.serialization.kinds import KINDS
 
 
 class LogWriter:
-    """Reads the store once, and adds its findings to the statement. With an earlier report, it reads only the period.
+    """A writer for an audit report's `log/` folder.
+
+    The constructor scans the store once and adds any problems that it finds to the report's statement. If an earlier
+    report is given, it scans only the reporting period.
 
     Attributes:
-        pruned: the time before which records were pruned. A store without a log has only an unsigned note of it.
+        pruned: the time before which records were pruned. If the store has no log, this comes from an unsigned note.
     """
 
     def __init__(
@@ -74,14 +80,15 @@ class LogWriter:
                 )
                 timeline_entries.append((position or 0, record))
                 log_starting_keys |= keys & {header.key} if kind == "observation" else set()
-            # A record that came back from a partner may be no leaf, unless its key had begun a log here.
+            # A record that was fetched back from a partner may be absent from the log, unless its signing key had
+            # already started a log in this store.
             must_be_logged = is_numbered or "logged" in KINDS[kind].traits or header.key in log_starting_keys
             if scan.logs and position is None and must_be_logged:
                 description = audit.wording.describe_record(header, record)
                 coverage.add_finding(f"The log is missing {description}, which is in the store.")
             if header.coalition != store.coalition:
                 continue
-            # This scan has not seen the older intents.
+            # A scan of only the reporting period has not seen older intents, so look them up.
             intent = find_related_intent(store, header) if earlier and is_in_period else None
             if intent is not None and since - LOOKBACK_S <= intent.header.at < before:
                 scan.add_report_candidate(intent.id, intent.header.at)
@@ -104,7 +111,7 @@ class LogWriter:
         check_own_record_gaps(coverage, store, since, self.pruned, scan.own_index_range)
 
     def write(self, folder: Path, checkpoint_result: CheckpointResponse, *, with_headers: bool) -> None:
-        """Write the folder `log`, and describe it in the statement."""
+        """Write the report's `log` folder, and add a manifest of its files to the report's statement."""
         scan, marks, checkpoint_positions = self.scan, list[LogTimestamp](), set[int]()
         witnesses = sorted({key for rows in scan.cosignatures.values() for key, _ in rows})
         self._audit.log = manifest = LogManifest(
@@ -118,7 +125,8 @@ class LogWriter:
         earlier = list(self._iter_earlier_checkpoints(keys))
         heads = list(dict.fromkeys(signed.checkpoint for signed in earlier))
         for origin in scan.logs:
-            # The store may have dropped this checkpoint. It shows which rules came before the period.
+            # Include the earlier report's checkpoints, which the store may have dropped. They show which rules predate
+            # the period.
             earlier_notes = [
                 signed.note.to_bytes() for signed in earlier if signed.checkpoint.origin == origin
             ]
@@ -162,7 +170,10 @@ class LogWriter:
                 )
 
     def _compute_header_range(self, marks: Sequence[LogTimestamp], size: int) -> tuple[int, int]:
-        """The places that a reader needs, who may trust all witnesses or only the members."""
+        """Return the range of log positions whose headers the audit report must include.
+
+        The range is wide enough whether the verifier trusts all witnesses or only the coalition's members.
+        """
         period = self._question.since, self._question.before
         begin, end = find_period_bounds(marks, *period, size)
         firsts, ends = (
@@ -171,14 +182,17 @@ class LogWriter:
         )
         for trusted in ([mark for mark in marks if mark.member], [mark for mark in marks if mark.witness]):
             begin, end = find_period_bounds(trusted, *period, size)
-            # A short report would grow with all the history before the first cosignature.
+            # Don't extend a short report to position 0, or it would include all history before the first cosignature.
             if trusted and (begin.place or self._earlier is None):
                 firsts.append(begin.place)
                 ends.append(end)
         return min(*firsts, size), max(ends)
 
     def _iter_earlier_checkpoints(self, keys: CheckpointKeys) -> Iterator[SignedCheckpoint]:
-        """Each earlier log's newest checkpoint, and its first with the newest rules, without witnesses' lines."""
+        """Yield up to two checkpoints from each log in the earlier report, without the witnesses' cosignatures.
+
+        The two are the first checkpoint that covers the newest epoch or owner policy, and the log's newest checkpoint.
+        """
         if (earlier := self._earlier) is None:
             return
         for origin, first in earlier.manifest.compute_log_offsets().items():
@@ -198,7 +212,10 @@ class LogWriter:
     def _iter_subtree_roots(
         self, scan: PeriodScan, manifest: LogManifest, origin: str, roots_at: set[int]
     ) -> Iterator[Subtree]:
-        """The roots that stand for all other leaves than those of the headers and the timeline."""
+        """Yield the Merkle subtrees that replace record IDs in a short audit report.
+
+        The subtrees cover the log entries that are neither in the header range nor in the timeline.
+        """
         first, size, header_range = (
             manifest.compute_log_offsets()[origin],
             manifest.logs[origin],
@@ -240,7 +257,7 @@ class LogWriter:
     def _write_ids(
         self, folder: Path, manifest: LogManifest, header_range: range
     ) -> Iterator[tuple[bytes, Any]]:
-        """Write the ids, and yield those that are `shown` with their stored header."""
+        """Write each log's ID file, and yield the record ID and stored header of each entry in `header_range`."""
         for origin in manifest.logs:
             with (folder / manifest.get_file_path(origin, "ids")).open("wb") as ids:
                 for run in manifest.iter_listed_ranges(origin):
@@ -272,7 +289,8 @@ class LogWriter:
         targets = {record.id for record in (*self._certificates, *records)}
         for record in records:
             if record.header.kind in REVOKING_KINDS and question.since <= record.header.at < question.before:
-                # The timeline leaves out withdrawn intents. It has to see one only if its organization's key signed.
+                # The timeline omits withdrawn intents, so a verifier needs the intent only if the organization key
+                # signed the withdrawal.
                 subjects = filter(None, map(sources.store.find, record.header.subject))
                 targets |= {r.id for r in subjects if r.header.kind != "intent" or record.authority is None}
         for part, bundle_records in sources.bundler.iter_bundles(sorted(targets)):
@@ -285,14 +303,17 @@ class LogWriter:
 
 
 def _is_free_of_personal_names(record: StoredRecord, certificates: set[bytes]) -> bool:
-    """Whether a record of a `logged` kind, with all that it depends on and is about, is without a person's name."""
+    """Check whether a record, its dependencies, and its subjects are all free of people's names.
+
+    The record must be of a kind that has the `logged` trait.
+    """
     if record.header.kind == "misbehaviour":
         return bool(record.body.rule == TWO_HISTORIES)
     return record.authority is None and certificates.issuperset(record.header.subject)
 
 
 def _merge_latest_cosignatures(newest: bytes, fresh: list[bytes]) -> bytes:
-    """The newest checkpoint, with the last cosignature of each witness in the place of its first."""
+    """Return the newest checkpoint, with each witness's first cosignature replaced by its latest one."""
     with suppress(DecodeError):
         note = parse_note(newest)
         lines = (line for copy in map(parse_note, fresh) if copy.text == note.text for line in copy.lines[1:])

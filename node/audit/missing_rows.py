@@ -1,4 +1,6 @@
-"""Checks that a report leaves out no row: finds own records of the period that need a row, and have none.
+"""Checks that an audit report omits no rows.
+
+The check finds records that the reporting organization signed during the period, and that need a row but have none.
 
 Spec: docs/spec/report.md section 5.
 """
@@ -35,10 +37,12 @@ CREATE INDEX absent_permits ON absent (intent);
 def check_for_missing_rows(
     verdict: LogVerdict, folder: Path, audit: ReportStatement, rows: Iterable[ReportRow], pruned: int
 ) -> int:
-    """Compare the rows of a report without a filter with its headers, from the time `pruned` on.
+    """Add a finding to `verdict` for each logged record that needs a row in an unfiltered report but has none.
+
+    Records dated before the time `pruned` are skipped.
 
     Returns:
-        The number of own requests of the period that have rows, and no leaf.
+        The number of the organization's own intents in the period that have rows but no log entry.
     """
     bodies = read_base64_lines(folder / OBSERVATIONS_FILE)
     with open_scratch_database(_TABLES) as database:
@@ -64,7 +68,10 @@ def check_for_missing_rows(
 
 
 def _iter_covered_ids(row: ReportRow) -> Iterator[str]:
-    """The ids in a row. Only the row of a request answers for the decision, answers and versions of that request."""
+    """Yield the IDs of the records that a report row accounts for.
+
+    Only an intent's row can account for that intent's decision, approvals, declines, and versions.
+    """
     yield row.record
     if row.asked_at:
         yield from (f"request {row.record}", row.decision, row.answer, *row.versions, *row.taken_back)
@@ -92,7 +99,8 @@ class _MissingRowFinder:
     def check_record(self, record: bytes, header: HeaderSummary) -> None:
         kind, subject = header.kind, b"".join(header.subject[:1]).hex()
         if kind == "permit":
-            # A permit that the node has narrowed has no row. The narrower permit states the next second.
+            # A permit that the node replaced with a narrower one has no row. The narrower permit is dated one second
+            # later.
             self._execute("DELETE FROM absent WHERE intent = ? AND at = ?", (subject, header.at - 1))
         if header.at >= self._audit.question.before:
             return
@@ -118,7 +126,7 @@ class _MissingRowFinder:
         elif not is_copy_observation(observation):
             return
         elif observation.body.claim in WRITER_ONLY_CLAIMS:
-            # An honest node has no row for these if it has pruned their version.
+            # An honest node has no row for these observations if it has pruned the version that they refer to.
             self.without_version += not self._has_row(record.hex())
         else:
             self._require_row(record.hex(), description)

@@ -1,4 +1,7 @@
-"""The versions in a report that a withdrawal has put out of date: who had them, and who confirmed their deletion."""
+"""Summarizes the versions in an audit report that are out of date because a person withdrew consent.
+
+The summary shows who had each asset's versions, and who confirmed deleting them.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +14,16 @@ from comity.node.audit.rows import ReportRow, is_first_fetch
 from comity.node.audit.wording import Wording
 
 _FINDING_PATTERN: Final = re.compile(rf"\S+ {OUT_OF_DATE} actuation ([0-9a-f]{{16}})")
-"""An entry of `found_since`, with the beginning of the version's id."""
+"""Matches an out-of-date entry in `found_since`, and captures the prefix of the version's ID."""
 _POSSESSION_OUTCOMES: Final = ("execute", "restrict", "voted", "copied", "deleted")
-"""The outcomes of rows whose member may have had the versions that they name."""
+"""The row outcomes which indicate that the row's member may have had the versions that the row refers to."""
 
 
 class OutOfDateVersions:
-    """Collects them from rows, so that a stranger gets the same table."""
+    """A collector of the asset versions in an audit report that are affected by a withdrawal of consent.
+
+    It reads only the report's rows, so an outside verifier can rebuild the same table.
+    """
 
     def __init__(self, words: Wording) -> None:
         self._wording = words
@@ -35,7 +41,7 @@ class OutOfDateVersions:
                 version_id.startswith(version) for version_id in row.versions
             ):
                 self._asset_and_writer[version] = row.asset, row.member
-                # A fetch leaves no copy that the writer could delete.
+                # When a partner fetches a version, no copy is created that the writer could delete.
                 if not is_first_fetch(row, self._wording):
                     self._versions_by_event[f"{row.outcome}_copy" if row.recipient else row.outcome].add(
                         version
@@ -48,7 +54,11 @@ class OutOfDateVersions:
                     self._holders[version].add(row.recipient)
 
     def build_table(self) -> list[tuple[str, str, str, str, str]]:
-        """For each asset: its name, the number of versions, who had them, and the deletions of copies and own files."""
+        """Return a table row for each asset that has out-of-date versions.
+
+        The columns are the asset's name, the number of versions, who had them, how many copies were deleted, and how
+        many of the writer's own files were deleted.
+        """
         versions_by_asset, wording = defaultdict[tuple[str, str], set[str]](set), self._wording
         for version in self._holders:
             versions_by_asset[

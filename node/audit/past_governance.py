@@ -1,4 +1,7 @@
-"""Looks up the epochs, classes and causes of a report's rows at each decision's time, and names people (`--names`)."""
+"""Looks up the epochs, classes, and causes for an audit report's rows as they were at each decision's time.
+
+The module also formats people's names, which a report includes only with `--names`.
+"""
 
 from __future__ import annotations
 
@@ -28,14 +31,15 @@ _SPIFFE = "spiffe://"
 
 
 class GovernanceHistory:
-    """Looks up the epoch, classes and people behind a record of any time.
+    """A lookup of the epoch, classes, and people that applied to a record from any point in time.
 
     Attributes:
-        member, now: the organization that makes the report, and the time of the report.
-        names: whether people are named. If not, the beginning of the id of their credential stands for them.
-        form: the form of the report.
-        epochs: by id, in the order of the chain.
-        governing: the records of taxonomies and policies, by kind and the digest of their body.
+        member: the organization that generates the audit report.
+        now: the time of the report.
+        names: whether to show people's names. If false, a person is identified by a prefix of their credential's ID.
+        format_version: the report's format version.
+        epochs: the epochs by ID, in chain order.
+        policy_records: the taxonomy and policy records, by kind and body digest.
     """
 
     def __init__(
@@ -60,7 +64,7 @@ class GovernanceHistory:
     def load_governance_records(
         self, epochs: Iterable[StoredRecord], records: Iterable[StoredRecord]
     ) -> None:
-        """Take the chain of epochs, and the taxonomies, policies and commits among some records."""
+        """Replace the chain of epochs, and index the taxonomy, policy, and commit records found in `records`."""
         self._chain, self._states = list(epochs), ()
         self.epochs = {epoch.id: epoch.body for epoch in self._chain}
         self._numbers = {epoch: number for number, epoch in enumerate(self.epochs)}
@@ -84,7 +88,11 @@ class GovernanceHistory:
         return self._states
 
     def build_epoch_governance(self, epoch: bytes) -> Governance:
-        """An epoch as the judgement of reviews reads it. Raises: KeyError: it is not held, or one of its rules."""
+        """Return an epoch's taxonomy and compiled policies, in the structure needed to evaluate code reviews.
+
+        Raises:
+            KeyError: if the epoch, its taxonomy, or one of its policies is not available.
+        """
         states = self._get_epoch_states()[: self._numbers[epoch] + 1]
         body, edition = states[-1].body, Edition.FOURTH
         policies = {digest: self.policy_records["policy", digest].body for digest in body.policies}
@@ -95,14 +103,14 @@ class GovernanceHistory:
         return Governance(states[-1], {state.id: state for state in states}, taxonomy, bundles, b"", edition)
 
     def recognizes_other_coalitions(self, epoch: bytes) -> bool:
-        """Whether the rules of an epoch are held, and recognise a coalition."""
+        """Check whether all of an epoch's policy records are available and any policy recognizes another coalition."""
         is_available = epoch in self.epochs and all(
             key in self.policy_records for key in self.epochs[epoch].list_taxonomy_and_policies()
         )
         return is_available and any(policy.recognises for policy in self._list_policies(epoch))
 
     def get_latest_policy_records(self) -> list[StoredRecord]:
-        """The taxonomy of the newest epoch, and then its policies. Empty if one of them is not held."""
+        """Return the newest epoch's taxonomy record followed by its policy records, or `[]` if any is missing."""
         required_keys = self.epochs[self._chain[-1].id].list_taxonomy_and_policies()
         records = [self.policy_records[key] for key in required_keys if key in self.policy_records]
         return records if len(records) == len(required_keys) else []
@@ -115,7 +123,7 @@ class GovernanceHistory:
         return [record.body for digest in digests if (record := self.policy_records.get(("policy", digest)))]
 
     def find_asset_classes(self, epoch: bytes, asset: str, columns: Sequence[str]) -> set[str]:
-        """The classes that the policies of an epoch give to an asset and to its columns."""
+        """Return the classes that an epoch's policies assign to an asset and to `columns` (all columns if empty)."""
         if (epoch, asset) not in self._rules:
             data_classes, column_classes = self._rules[epoch, asset] = set[str](), dict[str, set[str]]()
             name = get_extract_source(asset) or asset
@@ -129,12 +137,12 @@ class GovernanceHistory:
         return data_classes.union(*(column_classes.get(name, ()) for name in columns or column_classes))
 
     def is_export(self, epoch: bytes, asset: str) -> bool:
-        """Whether a policy of an epoch says that an asset leaves its organization."""
+        """Check whether any of an epoch's policies marks an asset as exported from its organization."""
         entries = filter(None, (policy.find_entry(asset) for policy in self._list_policies(epoch)))
         return any(entry.export or is_class_within(entry.data_class, OUTGOING) for entry in entries)
 
     def describe_credential_holder(self, credential: bytes) -> tuple[str, str, tuple[str, ...]]:
-        """The holder of a credential, its kind, and those who delegated to it."""
+        """Return the name and kind of a credential's holder, and the names of those who delegated to the holder."""
         links: list[StoredRecord] = []
         link = self.find(credential)
         while link is not None and isinstance(link.body, Credential) and len(links) <= CHAIN_MAX:
@@ -149,14 +157,14 @@ class GovernanceHistory:
         )
 
     def describe_approver(self, record: StoredRecord) -> str:
-        """The person who signed a record, with their classes; empty if they may not approve."""
+        """Return the name and authority classes of a record's signer, or `""` if the signer may not approve."""
         link = self.find(record.authority) if record.authority is not None else None
         if link is None or not isinstance(link.body, Credential) or "approve" not in link.body.actions:
             return ""
         return f"{self._format_holder_name(link)} ({', '.join(link.body.classes)})"
 
     def describe_signer(self, record: StoredRecord) -> str:
-        """The holder of the credential under which a record was signed, or else its organization."""
+        """Return the holder of the credential that a record was signed under, or else the record's organization."""
         link = self.find(record.authority) if record.authority is not None else None
         return (
             self._format_holder_name(link)
@@ -165,7 +173,10 @@ class GovernanceHistory:
         )
 
     def find_key_removal_epoch(self, record: StoredRecord) -> int | None:
-        """The number of the epoch from which the key behind a person's credential is dropped; None if it is not."""
+        """Return the number of the epoch that removed the organization key behind a record's signing credential.
+
+        Return `None` if the key has not been removed.
+        """
         root = record
         for _ in range(CHAIN_MAX + 1):
             root = (self.find(root.authority) if root.authority is not None else None) or root
@@ -185,7 +196,7 @@ class GovernanceHistory:
         return self.wording("name.person", id=credential.id.hex()[:8], member=credential.header.member)
 
     def describe_reason(self, epoch: bytes, reason: Cause | Need | Obligation) -> str:
-        """A cause, a need or an obligation in a sentence, in the words of the policy where it has some."""
+        """Describe a cause, need, or obligation in a sentence, using the policy's own message if it defines one."""
         key = (epoch, type(reason), reason.code, getattr(reason, "rule", ""), *reason.parameters.items())
         if key not in self._sentences:
             anonymous = self.wording("name.anonymous")

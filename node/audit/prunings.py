@@ -1,4 +1,4 @@
-"""Decides whether a signed pruning covers a record that is missing in a report's log."""
+"""Decides whether a record that is missing from an audit report's log was removed by a signed pruning."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ def filter_control_records(records: Iterable[StoredRecord], past: GovernanceHist
 
 
 class PruningTracker:
-    """The records that signed prunings may have removed.
+    """A tracker of how many missing log records can be explained by the node's signed statements of pruning.
 
     Attributes:
-        before: the latest time that one of them states.
-        lacking: a finding, if a pruning counted more records of control before itself. Without that count, one of
-            them could be removed in the place of a pruned record.
+        before: the latest cutoff time of any pruning.
+        missing_controls_finding: a finding if a pruning counted more control records (such as audit mode changes)
+            before itself than are present. Without this count, a control record could be deleted and passed off as
+            pruned.
     """
 
     def __init__(self, controls: Sequence[StoredRecord], words: Wording) -> None:
@@ -44,10 +45,12 @@ class PruningTracker:
     def count_missing_record(
         self, position: int, record: bytes, coverage: StoreCoverage, *, report_after_prunings: bool = True
     ) -> bool:
-        """Count a missing record, in the order of the log. Returns whether a pruning covers it.
+        """Count a missing record against the signed prunings, and return whether a pruning accounts for it.
+
+        Call this for the missing records in log order.
 
         Args:
-            is_named: whether a record that lies after all prunings is a finding here.
+            report_after_prunings: whether to add a finding for a record whose position is after all prunings.
         """
         later_prunings = [pruning for pruning in self._remaining if position < pruning[0]]
         if covering := next((pruning for pruning in later_prunings if pruning[1]), None):

@@ -1,6 +1,7 @@
-"""Renders causes, needs, and obligations in a report's frozen wording.
+"""Renders causes, needs, and obligations in an audit report's frozen wording.
 
-Commands use `node/messages` for the same terms. Reports must not, because those sentences change between releases.
+Commands use `comity.node.messages` for the same purpose. Reports must not, because those messages change between
+releases.
 """
 
 from __future__ import annotations
@@ -29,10 +30,10 @@ from comity.protocol.serialization.name_escaping import unescape_asset_names, un
 def describe_report_reason(
     wording: Wording, reason: Cause | Need | Obligation, by_rule: Mapping[str, str]
 ) -> str:
-    """Return a term as a labeled sentence. A term that has no sentence is shown as its code.
+    """Describe a cause, need, or obligation as a labeled sentence, or by its code if no sentence is defined.
 
     Args:
-        by_rule: the policies' own sentences, by rule ID. They take precedence over the sentence of a cause code.
+        by_rule: the policies' own messages, by rule ID. They take precedence over the message for a cause code.
     """
     if isinstance(reason, Cause):
         label = "cause"
@@ -67,7 +68,7 @@ def _describe_cause(wording: Wording, cause: Cause, by_rule: Mapping[str, str]) 
 
 
 def _describe_subject(wording: Wording, parameters: Parameters) -> str:
-    """Return the asset version and the check that a cause refers to."""
+    """Describe the asset version and the check that a cause refers to."""
     escaped = {name: escape_inline(str(value)) for name, value in parameters.items()}
     slot = escaped.get("asset", "") + (f"@{escaped['partition']}" if escaped.get("partition") else "")
     generation = (
@@ -124,7 +125,7 @@ def _describe_value_obligation(wording: Wording, code: str, parameters: Paramete
 
 
 def _fill_template(template: str, parameters: Parameters) -> str:
-    """Fill in a template, or return an empty string if the term lacks one of its parameters."""
+    """Fill in a message template, or return an empty string if `parameters` lacks a value that it needs."""
     try:
         return template.format_map({name: escape_inline(str(value)) for name, value in parameters.items()})
     except KeyError:

@@ -1,4 +1,8 @@
-"""Opens a home's store for a report, asks members for votes, waits for witnesses, and signs with the node's key."""
+"""Provides what is needed to generate a report from a node directory.
+
+The module opens the store, requests votes from other members, waits for witnesses, and signs the report with the node
+key.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +31,11 @@ from comity.node.store.history import HistoryReader, open_history
 from comity.protocol.errors import ConfigError
 
 LAG_MAX_S: Final = 30
-"""A report waits for a witness whose clock is so far behind."""
+"""The maximum time that a report waits for a witness whose clock is behind."""
 _VOTE_ARRIVAL_DELAY_S: Final = 0.1
-"""A vote states the time of its ask, and so may belong to the second before."""
+"""The extra time to wait after a second ends. A vote carries the time of its vote request, so it may belong to the
+previous second.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,14 +47,17 @@ class ReportContext:
     node: AuditClient
 
     def build_statement_fields(self) -> dict[str, Any]:
-        """The fields that every statement has."""
+        """Return the fields common to every report's signed statement: `member`, `coalition`, and `made`."""
         name = next(reversed(self.past.epochs.values())).coalition_name
         return {"member": self.past.member, "coalition": name, "made": self.past.now}
 
     def check_coverage(
         self, coverage: StoreCoverage, since: int, before: int, pruned: int, progress: OnProgress
     ) -> None:
-        """Ask the other members for missing records since the time `pruned`. Call this before anything is fetched."""
+        """Add to `coverage` what the report does not cover, and any intents that others voted on but the store lacks.
+
+        Votes from before the time `pruned` are not requested. Call this before fetching any records.
+        """
         own = self.past.member
         epochs = list(self.past.epochs.values())
         members = [{member.id for member in epoch.members} for epoch in epochs]
@@ -62,7 +71,7 @@ class ReportContext:
         coverage.uncovered += describe_restores(self.signing.home, since)
         joined = next((number for number, ids in enumerate(members) if own in ids), 0)
         since = max(since, epochs[joined].started if joined else 0, pruned)
-        # An epoch holds from its draft at the earliest.
+        # An epoch takes effect no earlier than the time at which it was drafted.
         first = max((n for n, epoch in enumerate(epochs) if epoch.started <= since), default=0)
         for member in sorted(set[str]().union(*members[max(first, joined) :]) - members[-1] - {own}):
             coverage.unasked[member] = "this member has left the coalition"
@@ -82,10 +91,10 @@ class ReportContext:
         check_partner_votes(coverage, sorted(members[-1] - {own}), request_vote_page, since, before)
 
     def sign_report(self, folder: Path, statement: FolderStatement) -> None:
-        """Add the roots to a folder, and sign it with the node's key.
+        """Copy the coalition's roots file into a report's folder, and sign the folder with the node key.
 
         Raises:
-            ConfigError: the store has no certificate for that key.
+            ConfigError: if the store has no certificate for the node key.
         """
         home, config = self.signing.home, self.signing.read_config()
         seed = load_seed(home.get_key_path(NODE_KEY))
@@ -107,16 +116,20 @@ class ReportContext:
 
 
 def get_report_start_time() -> int:
-    """The last second that a new report can cover, by the clock that also dates it."""
+    """Return the current time, which is the last second that a new report can cover.
+
+    The time comes from the same clock that dates the report.
+    """
     return now()
 
 
 def request_checkpoint(signing: SigningContext) -> CheckpointResponse:
-    """Have a running node sign its log, and ask its witnesses."""
+    """Ask the running node to sign a checkpoint of its log and to collect its witnesses' cosignatures."""
     try:
         return AuditClient(signing.create_reader_client()).request_cosignatures()
     except NodeError:
-        # The node is stopped, or of an earlier release. A reader knows the members, but not the other witnesses.
+        # The node is stopped or runs an earlier release. A verifier can work out the members, but not the other
+        # witnesses, so list those here.
         config = signing.read_config()
         witness_names = [witness.key.partition("+")[0] for witness in config.witness_outside]
         if (
@@ -132,9 +145,13 @@ def request_checkpoint(signing: SigningContext) -> CheckpointResponse:
 
 
 def wait_for_cosignatures(signing: SigningContext, before: int) -> CheckpointResponse:
-    """As `checkpoint`, and again when a period has ended by the clocks of the witnesses. Only that confirms its end."""
+    """Request a cosigned log checkpoint, and retry until the witnesses' clocks have reached the time `before`.
+
+    Only a cosignature made after the reporting period has ended confirms the entire period. The function retries at
+    most twice, and does not wait for a witness that is more than `LAG_MAX_S` behind.
+    """
     if now() == before - 1 and signing.home.socket.exists():
-        # A running node can still add to the period's last second.
+        # A running node can still add records dated in the period's last second.
         time.sleep(1 - time.time() % 1 + _VOTE_ARRIVAL_DELAY_S)
     checkpoint_result = request_checkpoint(signing)
     for _ in range(2 if checkpoint_result["cosigned"] else 0):
@@ -156,10 +173,10 @@ def wait_for_cosignatures(signing: SigningContext, before: int) -> CheckpointRes
 
 @contextmanager
 def open_report_context(signing: SigningContext, *, names: bool) -> Generator[ReportContext, None, None]:
-    """Open a home. Its node may run or not.
+    """Open a node directory's store for generating a report. The node can be running or stopped.
 
     Raises:
-        ConfigError, StoreError: the home or its store cannot be read.
+        ConfigError, StoreError: if the node directory or its store cannot be read.
     """
     config, coalition, node = (
         signing.read_config(),
@@ -168,7 +185,7 @@ def open_report_context(signing: SigningContext, *, names: bool) -> Generator[Re
     )
 
     def fetch_records(ids: Sequence[bytes]) -> None:
-        # Rows say so if their records stay missing.
+        # A failed fetch is not fatal, because rows indicate when their records are missing.
         with suppress(NodeError):
             node.fetch_records([record_id.hex() for record_id in ids])
 

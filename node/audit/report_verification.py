@@ -1,6 +1,7 @@
-"""`comity verify FOLDER`: derives a report's rows, CSV and page again from the verified records, without a node.
+"""Verifies an audit report offline, for `comity verify FOLDER`.
 
-Spec: docs/spec/report.md.
+The report's rows, CSV file, and HTML page are derived again from the verified records and compared with its files. No
+node is needed. Spec: docs/spec/report.md.
 """
 
 from __future__ import annotations
@@ -62,21 +63,21 @@ from comity.protocol.errors import VerificationError
 from comity.protocol.serialization.identifiers import sha256
 
 _QUOTED_MAX: Final = 80
-"""Characters of a differing line that an error quotes."""
+"""The maximum number of characters that an error quotes from a line that differs."""
 
 
 @dataclass(slots=True)
 class ReportCheckResult:
-    """The result of the check of a folder.
+    """The result of verifying an audit report's folder.
 
     Attributes:
-        verdict: None for a report without a log.
-        proof: the bundle that proves the statement.
-        totals: the proved rows, by outcome.
-        difference: where the page or a file is wrong, if the log has findings too.
-        gap: the time between the period of the earlier report and that of this one.
-        reworded: the files of an earlier form whose sentences are not those that this version writes.
-        left_out: in words, the first rows that follow from the bundles, and that a report of the first form hides.
+        verdict: the result of checking the report's log, or `None` if the report has no log.
+        proof: the bundle that proves the report's signed statement.
+        totals: the number of rows that bundles prove, by outcome.
+        difference: where the HTML page or another file is wrong. Set only if the log check also found problems.
+        gap: the interval between the earlier report's period and this report's period.
+        reworded: the files, in an older report format, whose wording differs from what this release writes.
+        left_out: descriptions of the first rows that follow from the bundles but that a format 1 report omits.
     """
 
     audit: ReportStatement
@@ -103,12 +104,12 @@ class ReportCheckResult:
 
 
 def verify_report(folder: Path, roots: Roots, progress: OnProgress) -> ReportCheckResult:
-    """Check the rows of a folder against its bundles, and its other files against the rows.
+    """Verify an audit report's rows against its bundles, and its other files against the rows.
 
-    The caller has verified the statement, and so the digests of the files.
+    The caller must already have verified the signed statement, and therefore the digests of the files.
 
     Raises:
-        DecodeError, VerificationError: a file says something else than the records.
+        DecodeError, VerificationError: if a file contradicts the signed records.
     """
     audit = read_report_statement(folder)
     verdict = (
@@ -137,7 +138,7 @@ def verify_report(folder: Path, roots: Roots, progress: OnProgress) -> ReportChe
             f" {JSONL_FILE}{_describe_first_difference(folder / CSV_FILE, derived)}"
         )
     if audit.has_frozen_wording and jsonl_hash.hexdigest() != audit.files[JSONL_FILE]:
-        # Another program might read a repeated key in another way.
+        # Require the canonical encoding, because other programs might interpret a repeated JSON key differently.
         canonical_lines = (encode_jsonl_row(audit, row) for row in read_report_rows(folder))
         raise build_folder_error(
             f"{JSONL_FILE} is not in canonical form{_describe_first_difference(folder / JSONL_FILE, canonical_lines)}"
@@ -153,7 +154,7 @@ def verify_report(folder: Path, roots: Roots, progress: OnProgress) -> ReportChe
     except VerificationError as exc:
         if not verdict.coverage.missing_count:
             raise
-        # The reader needs the findings that the page leaves out.
+        # Don't raise, because the reader still needs to see the log findings that the page omits.
         checker.result.difference = exc.detail
     return checker.result
 
@@ -176,7 +177,7 @@ def _verify_html_page(folder: Path, checked: ReportCheckResult, tally: RowTally,
 
 
 def _describe_first_difference(path: Path, derived: Iterable[bytes]) -> str:
-    """Name the first line of a file that differs from the derived bytes, and quote both from there."""
+    """Describe the first line where a file differs from the `derived` bytes, quoting both versions."""
     lines, section = (line for part in derived for line in part.splitlines(keepends=True)), ""
     with path.open("rb") as file:
         for number, expected in enumerate(chain(lines, [b""]), 1):
@@ -195,12 +196,15 @@ def _describe_first_difference(path: Path, derived: Iterable[bytes]) -> str:
 
 
 class _RowChecker:
-    """Compares rows with the records of their bundles. It holds the bundles of one number at a time."""
+    """A checker that compares an audit report's rows with the signed records in their bundles.
+
+    Only the bundle files that share one bundle number are in memory at a time.
+    """
 
     def __init__(
         self, folder: Path, roots: Roots, audit: ReportStatement, verdict: LogVerdict | None
     ) -> None:
-        # A row's bundle could leave out a revocation that the log has.
+        # Take revocations from the log too, because a row's bundle could omit one.
         timeline = verdict.records.values() if verdict and audit.has_frozen_wording else ()
         self._revocations = [record for record in timeline if record.header.kind in REVOKING_KINDS]
         self._folder, self._roots = folder, roots
@@ -216,7 +220,7 @@ class _RowChecker:
         self.result.notes |= dict.fromkeys([rows_v1.LEGACY_FORMAT_NOTE] if audit.v == 1 else [])
 
     def verify_rows(self, rows: list[ReportRow]) -> None:
-        """Require that the rows of one matter follow from their bundle, or say that they have none."""
+        """Verify that the rows for one record follow from their bundle, or are marked unverified if they have none."""
         bundle, record = rows[0].bundle, rows[0].record
         if not bundle:
             unproved = self.result.audit.wording("own.unproved")
@@ -252,7 +256,7 @@ class _RowChecker:
                 self.result.left_out.append(f"{record[:16]}, {row.at}: {describe_row(row, audit.v)}")
 
     def require_no_other_files(self) -> None:
-        """Refuse a signed file that nothing has checked, such as a second page."""
+        """Raise an error if the statement lists a file that no check covered, such as a second HTML page."""
         audit, manifest = self.result.audit, self.result.audit.log or LogManifest()
         for path in sorted(self._files):
             is_unread = path not in self.derived_files
@@ -263,14 +267,14 @@ class _RowChecker:
             self._files.keys() - {ROOTS_FILE, *keys, *audit.list_required_files(), *self.derived_files}
         ):
             is_policy = re.fullmatch(r"policies/[a-z_]+-[0-9a-f]{16}\.(?:json|cedar)", path)
-            # The page then marks the policies as the operator's word.
+            # If some rows are unproved, the page labels the policies as the operator's unconfirmed claim.
             if not (is_policy and self.result.unproved_row_count):
                 raise build_folder_error(
                     f"{STATEMENT_FILE} lists {path}, which cannot be derived from the signed records"
                 )
 
     def _match_rows(self, rows: list[ReportRow], derived: list[ReportRow]) -> list[ReportRow]:
-        """Find each row among those that follow from the records. Returns the others."""
+        """Match each reported row to a row derived from the signed records, and return the unmatched derived rows."""
         expected: dict[tuple[str, str, str], list[ReportRow]] = {}
         for expected_row in derived:
             expected.setdefault(get_row_key(expected_row), []).append(expected_row)

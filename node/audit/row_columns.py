@@ -1,4 +1,4 @@
-"""Derives the columns that were withheld and the classes that left, and describes how a permit was enforced."""
+"""Derives the withheld columns and exported classes for audit report rows, and describes permit enforcement."""
 
 from __future__ import annotations
 
@@ -41,7 +41,11 @@ def describe_enforcement(content: Content, wording: Wording) -> str:
 def set_column_fields(
     row: ReportRow, past: GovernanceHistory, epoch: bytes, versions: Sequence[StoredRecord]
 ) -> list[str]:
-    """Set `columns_withheld` and `classes_left` of a decision's row by its versions. Returns the sentences."""
+    """Set `columns_withheld` and `classes_left` on a decision's report row, based on the versions written.
+
+    Returns:
+        Sentences about these fields, to add to the row's text.
+    """
     wording = past.wording
     sentences = list(_set_withheld_columns(row, [version.body for version in versions], wording))
     if any(VIEW_SUFFIX in version.body.content.media_type for version in versions):
@@ -61,7 +65,10 @@ def set_column_fields(
 def _set_withheld_columns(
     row: ReportRow, versions: Sequence[MaterializationRecord], wording: Wording
 ) -> Iterator[str]:
-    """A row has the columns of its permit, unless the record of each version says which ones its table had."""
+    """Update a report row's `columns_withheld`, and yield sentences that describe the withheld columns.
+
+    The row keeps the list from its permit unless every version's record states which columns were actually withheld.
+    """
     permit_columns = row.columns_withheld
     counts = [summarize_enforcement(version, [])[1].get("columns_unnamed") for version in versions]
     names = {unescape_column_name(name) for version in versions for name in version.withheld}
@@ -83,7 +90,10 @@ def _set_withheld_columns(
 
 
 def find_version_classes(past: GovernanceHistory, epoch: bytes, version: StoredRecord) -> set[str]:
-    """The classes of a version and of the columns that it has. If its record names no columns, it may have any."""
+    """Return the classes of an asset version and of the columns that it contains.
+
+    If the version's record lists no columns, assume that it may contain any column.
+    """
     asset, columns, state = version.body.asset, version.body.content.columns, version.header.governance
     classes = past.find_asset_classes(epoch, asset, columns) - {PLAIN}
     if state is None:
@@ -96,7 +106,7 @@ def _has_matching_column(entry: ClassifiedColumns, asset: str, columns: Sequence
     if not columns or entry.every:
         return True
     if entry.listing is not None and entry.origin != asset:
-        # The state does not have these keys.
+        # The governance state does not contain this entry's column keys, so assume a match.
         return True
     keys = entry.to_key_set()
     return any(

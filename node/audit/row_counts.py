@@ -1,4 +1,4 @@
-"""Counts a report's rows by day, outcome and purpose, and chooses the rows that its page shows."""
+"""Counts an audit report's rows by day, outcome, and purpose, and selects the rows for its HTML page."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ DEFAULT_GROUPINGS: Final = (
 
 
 class RowTally:
-    """Counts rows, and keeps those that the page shows."""
+    """Running counts of an audit report's rows, together with the rows to display on its HTML page."""
 
     def __init__(self, question: ReportQuery, form: int) -> None:
         self._uses_returned_columns, self.wording = form >= RETURNED_COLUMNS_FORMAT, load_wording(form)
@@ -68,7 +68,7 @@ class RowTally:
         if name == "recipient" and row.classes_left:
             return row.recipient or self.wording("page.not_recorded")
         if name == "columns_withheld" and self._uses_returned_columns:
-            # A record may only count a withheld column.
+            # A version's record may count a withheld column without giving its name.
             return format_csv_cell(row.columns_withheld) or self.wording("page.none_by_name")
         return (
             row.at[: 10 if name == "day" else 7]
@@ -83,7 +83,7 @@ class RowTally:
         return {outcome: counts[outcome] for outcome in OUTCOMES if counts[outcome]}
 
     def select_displayed_rows(self) -> list[ReportRow]:
-        """The rows of the page. If there are too many, plain permits are left out first."""
+        """Return the rows to display on the HTML page, by time. If there are too many, omit routine permits first."""
         return sorted(
             [*self._display_candidates[False], *self._display_candidates[True]][:DISPLAYED_ROWS_MAX],
             key=lambda row: row.at,

@@ -1,4 +1,7 @@
-"""Filters a report's rows: `--class`, `--asset`, `--purpose`, `--person`, `--agent`, `--partner`, `--outcome`."""
+"""Filters the rows of an audit report.
+
+Implements `--class`, `--asset`, `--purpose`, `--person`, `--agent`, `--partner`, and `--outcome`.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +17,13 @@ from comity.protocol.serialization.name_escaping import escape_asset_name
 
 
 class ReportQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """A period from `since` to before `before`, and conditions. A row meets a condition by one of its values.
+    """An audit report's period, from `since` (inclusive) to `before` (exclusive), and its row filters.
+
+    A row passes a filter if it matches any of the filter's values.
 
     Attributes:
-        assets: patterns of whole asset ids.
-        names: whether people are named.
+        assets: patterns that must match an entire asset ID.
+        names: whether the report includes people's names.
     """
 
     since: Timestamp
@@ -34,7 +39,7 @@ class ReportQuery(msgspec.Struct, frozen=True, kw_only=True):
     names: bool = False
 
     def matches(self, row: ReportRow) -> bool:
-        """Whether a row meets all conditions."""
+        """Check whether a report row passes all filters."""
         requesters = (row.requester, *row.on_behalf_of)
         others = (*row.approved_by, *row.declined_by, *row.authors, *row.reviewers, *row.looked_by)
         return (
@@ -52,7 +57,7 @@ class ReportQuery(msgspec.Struct, frozen=True, kw_only=True):
         return row.outcome in self.outcomes or ("declined" in self.outcomes and bool(row.declined_by))
 
     def _matches_class(self, row: ReportRow) -> bool:
-        # Nothing shows that data without any known class have not this one.
+        # Include data with no known classes, because nothing shows that it lacks the requested class.
         row_classes = (*row.classes, *row.input_classes)
         is_unknown = not row_classes and row.epoch is None
         return is_unknown or any(
@@ -67,7 +72,10 @@ class ReportQuery(msgspec.Struct, frozen=True, kw_only=True):
         return not {row.member, row.recipient, *row.owners}.isdisjoint((*self.partners, EVERYBODY))
 
     def list_filters(self) -> list[tuple[str, str]]:
-        """Return the conditions and their values. The names are keys of `filter` in `--json`, so they are fixed."""
+        """Return the name and values of each active filter.
+
+        The names are the keys of `filter` in `--json` output, so they must not change.
+        """
         filters = {
             "class of the data, of an input or of a column": self.classes,
             "asset, made or read": self.assets,
@@ -81,6 +89,6 @@ class ReportQuery(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def matches_any_name(filter_names: tuple[str, ...], names: Iterable[str]) -> bool:
-    """Whether one of some names is wanted, as a whole or by its end."""
+    """Check whether any of `names` matches one of `filter_names`, either in full or by its last path segments."""
     suffixes = tuple(f"/{name.removeprefix('spiffe://')}" for name in filter_names)
     return any(f"/{name.partition(' ')[0]}".endswith(suffixes) for name in names)

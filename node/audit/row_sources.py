@@ -1,4 +1,7 @@
-"""Selects the requests and copies of a report's period, each with the votes, answers and versions for its rows."""
+"""Selects the intents and copy events in an audit report's period, with the records needed for their rows.
+
+Those records include votes, approvals, declines, and asset versions.
+"""
 
 from __future__ import annotations
 
@@ -22,16 +25,18 @@ from comity.protocol.bodies.governance import Credential
 from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
 
 CACHED_RECORDS_MAX = 20_000
-"""Records that stay in memory beside those of the bundle that is being made."""
+"""The maximum number of records to cache in memory, in addition to those of the bundle being built."""
 LOOKBACK_S = 2 * VOTE_REQUEST_AGE_S_MAX
-"""An intent is open for a week. The work under its last permit may take another week."""
+"""How far before the period to look for intents. An intent is open for a week, and the work under its last permit may
+take another week.
+"""
 WRITER_ONLY_CLAIMS = (PREVIEW_CLAIM, COPY_WAITS, DELETED)
-"""The claims that count only from the writer of the version that they name."""
+"""The observation claims that are valid only when signed by the writer of the version that they refer to."""
 _EVENT_KINDS = ("vote", "permit", "refusal", "observation", "actuation")
 
 
 def index_by_subject(records: Iterable[StoredRecord]) -> RelatedRecordLookup:
-    """Return a function that finds those of some records whose header names a subject."""
+    """Index `records` by the subjects in their headers, and return a function that looks up records by subject."""
     index: dict[bytes, list[StoredRecord]] = {}
     for record in records:
         for subject in record.header.subject:
@@ -40,7 +45,7 @@ def index_by_subject(records: Iterable[StoredRecord]) -> RelatedRecordLookup:
 
 
 def index_adverse_records(store: HistoryReader) -> RelatedRecordLookup:
-    """Return a function that finds the adverse records about a subject, of any time."""
+    """Return a function that looks up the store's adverse records (such as revocations) by subject, from any time."""
     return index_by_subject(
         record
         for record in store.list_governance_records(*ADVERSE_RECORD_KINDS)
@@ -54,9 +59,10 @@ def collect_intent_records(
     find_adverse: RelatedRecordLookup,
     find: RecordFinder,
 ) -> RowSource:
-    """The matter of an intent. Only its own organization decides on it, and records its results.
+    """Collect the records from which an intent's rows in an audit report are derived.
 
-    It has each member's newest vote, unless a decision is as new. `against` finds only adverse records.
+    Decisions and results count only if the intent's own organization signed them. Each member's newest vote is included
+    unless a decision is at least as recent. `find_adverse` must return only adverse records, such as revocations.
     """
     member, needed, votes, decision_times = (
         intent.header.member,
@@ -95,7 +101,10 @@ def is_approval_or_decline(observation: StoredRecord) -> bool:
 
 
 def _matches_vote_request(vote: StoredRecord, intent: StoredRecord, find: RecordFinder) -> bool:
-    """Whether a vote answers an ask. Otherwise any member could make a decided request look open."""
+    """Check whether a vote responds to a vote request from the organization that sent the intent.
+
+    Without this check, any member could make a decided intent appear to be undecided.
+    """
     vote_request = find(vote.body.ask)
     if vote_request is None or not isinstance(vote_request.body, VoteRequest):
         return False
@@ -120,7 +129,11 @@ def collect_copy_records(
     find_adverse: RelatedRecordLookup,
     find: RecordFinder,
 ) -> RowSource:
-    """The matter of one of `COPY_EVENT_OUTCOMES`, with a version if that is of the asset, and the approvals that it names."""
+    """Collect the records from which the audit report row for a copy event is derived.
+
+    `observation` must be of a type listed in `COPY_EVENT_OUTCOMES`. The result includes the approvals that it refers
+    to, and includes `version` if the observation is about that version or its asset.
+    """
     related: list[StoredRecord] = []
     if version is not None and _is_committed_version(version):
         fits = get_observed_version_id(observation) in (
@@ -153,7 +166,11 @@ def is_copy_observation(record: StoredRecord) -> bool:
 def has_authorized_signer(
     observation: StoredRecord, version: StoredRecord | None, find: RecordFinder
 ) -> bool:
-    """A look or another claim in `WRITER_ONLY_CLAIMS` counts only from the version's writer. Anybody could sign it."""
+    """Check whether an observation about an asset version was signed by someone entitled to make it.
+
+    Anyone could sign a claim in `WRITER_ONLY_CLAIMS`, such as having viewed a version, so those claims count only if
+    they come from the version's writer. All other claims pass.
+    """
     if observation.body.claim not in WRITER_ONLY_CLAIMS:
         return True
     if version is None or not _is_committed_version(version):
@@ -163,7 +180,7 @@ def has_authorized_signer(
         version.header.member,
     )
     authority = find(observation.authority) if observation.authority is not None else None
-    # A person signs a look, and the writer's node says that it has kept or deleted a version.
+    # A person signs the record of a view, whereas the writer's node signs that it has retained or deleted a version.
     is_by_person = authority is not None and isinstance(authority.body, Credential)
     return is_own and is_by_person == (observation.body.claim == PREVIEW_CLAIM)
 
@@ -179,7 +196,10 @@ def iter_row_sources(
     since: int,
     before: int,
 ) -> Iterator[RowSource]:
-    """The requests that were made, voted on, answered or worked on in a period, and its copies, among some records."""
+    """Yield each intent and copy event in `candidates` that an audit report should list, with its related records.
+
+    An intent is listed if it was created, voted on, approved, declined, or executed during the reporting period.
+    """
     newest = {
         compute_release_subject(asset): version for asset, version in store.read_latest_versions().items()
     }
@@ -205,7 +225,7 @@ def iter_row_sources(
 
 
 def find_related_intent(store: HistoryReader, header: HeaderSummary) -> StoredRecord | None:
-    """The intent that a vote, a decision, an answer, a version or a rollback is about."""
+    """Return the intent that a vote, decision, approval, decline, version, or rollback refers to, or `None`."""
     if len(store.cache) > CACHED_RECORDS_MAX:
         store.cache.clear()
     while header.kind in _EVENT_KINDS and (subject := store.find(b"".join(header.subject[:1]))):
@@ -216,7 +236,7 @@ def find_related_intent(store: HistoryReader, header: HeaderSummary) -> StoredRe
 
 
 def _iter_event_times(row_source: RowSource, store: HistoryReader) -> Iterator[int]:
-    """The times at which something happened to a request, with those of all votes."""
+    """Iterate over the times of all events related to an intent, including every vote."""
     votes = (record for record in store.find_by_subject(row_source.root.id) if record.header.kind == "vote")
     return (
         record.header.at for record in (*row_source.related, *votes) if record.header.kind in _EVENT_KINDS
@@ -226,7 +246,10 @@ def _iter_event_times(row_source: RowSource, store: HistoryReader) -> Iterator[i
 def _find_version_at_approval(
     find: RecordFinder, newest: bytes, observation: StoredRecord
 ) -> StoredRecord | None:
-    """The version that was the newest when somebody agreed to copies, or else the first one that is held."""
+    """Return the asset version that was the latest when copies of the asset were approved.
+
+    If that version is not available, return the oldest version that is.
+    """
     version = find(newest)
     if version is None or not _is_committed_version(version):
         return None

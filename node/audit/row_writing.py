@@ -1,4 +1,4 @@
-"""Writes the rows of a report from a store, a part at a time, with their bundles and policies."""
+"""Writes an audit report's rows from the node's store in batches, along with their bundles and policy files."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from comity.protocol.serialization.name_escaping import escape_asset_name
 
 
 class ReportWriter:
-    """Writes the files of a report into a folder."""
+    """A writer that creates an audit report's files in a folder."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class ReportWriter:
     def write_rows(
         self, candidates: Iterable[StoredRecord], progress: OnProgress, *, with_bundles: bool
     ) -> None:
-        """Write the rows of the matters among some records, with their bundles and policies."""
+        """Write the report rows for the intents and copy events in `candidates`, with their bundles and policy files."""
         query, store = self.audit.question, self.store
         total = store.count("intent", query.since, query.before)
         for name in ("policies", "bundles")[: 1 + with_bundles]:
@@ -96,14 +96,14 @@ class ReportWriter:
         self.audit.epochs = list_policy_paths_by_epoch(self.past.epochs.values(), self.tally.epochs)
 
     def write_html_page(self, progress: OnProgress) -> LogVerdict:
-        """Derive the verdict from the files, as a stranger does, and write the page."""
+        """Check the report's log as an outside verifier would, write `report.html`, and return the log's verdict."""
         roots = Roots(self.store.coalition, 0, self.store.coalition, "", 0)
         verdict = compute_log_verdict(self.folder, self.audit, roots, read_report_rows(self.folder), progress)
         (self.folder / HTML_FILE).write_bytes(render_html_report(self.audit, self.tally, verdict))
         return verdict
 
     def _flush_batch(self, csv_file: BinaryIO, jsonl_file: BinaryIO, *, with_bundles: bool) -> None:
-        """Write the bundles of the matters that have gathered, and then their rows."""
+        """Write the bundles for the pending batch of report rows, and then write the rows."""
         if not self._batch:
             return
         self._batches += 1
@@ -123,7 +123,8 @@ class ReportWriter:
             inputs = (
                 row_source.root.body.collect_input_ids() if row_source.root.header.kind == "intent" else ()
             )
-            # A stranger lacks the inputs that no ask relied on, and so the findings on them.
+            # An outside verifier lacks the inputs that no vote request relied on, and so cannot see findings about
+            # them.
             if self.bundler.fetch_count > fetches or (
                 is_proved and (row_source.proofs or not proved.issuperset(inputs))
             ):
@@ -146,7 +147,10 @@ class ReportWriter:
         proved: set[bytes] | None,
         findings: AdverseRecordFinder,
     ) -> list[ReportRow]:
-        """The same rows, from the records that were fetched meanwhile, and only from those that a stranger has."""
+        """Derive report rows again, using records fetched since the first pass.
+
+        If `proved` is not `None`, use only the records with those IDs, which are the ones that an outside verifier has.
+        """
         assets, chosen, find = {row.asset for row in rows}, set(map(get_row_key, rows)), self.store.find
 
         def find_proved(record_id: bytes) -> StoredRecord | None:
@@ -176,7 +180,10 @@ class ReportWriter:
 
 
 def _list_bundle_targets(row_source: RowSource, rows: list[ReportRow], store: HistoryReader) -> list[bytes]:
-    """The records that prove some rows of a matter. The intent is a dependency of its decision."""
+    """Return the IDs of the records that a bundle must target to prove the given report rows.
+
+    A decided intent is not listed, because the bundle includes it as a dependency of its decision.
+    """
     chosen, root = {escape_asset_name(row.asset) for row in rows}, row_source.root
     related = [r for r in row_source.related if r.header.kind != "actuation" or r.body.asset in chosen]
     proofs = sorted({i for asset in {row.asset for row in rows} for i in row_source.proofs.get(asset, ())})

@@ -1,4 +1,7 @@
-"""Defines the columns and outcomes of a report's rows, and words each row. `rows_from_records` derives the rows."""
+"""Defines the columns and outcomes of an audit report's rows, and describes each row in text.
+
+`comity.node.audit.rows_from_records` derives the rows.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ OUTCOMES: Final = load_wording(NEWEST_FORMAT).sections["outcome"]
 """The outcomes of rows, each with its meaning in the newest format. Totals are listed in this order in all formats."""
 Strings = tuple[str, ...]
 RETURNED_COLUMNS_FORMAT: Final = 6
-"""The first form whose rows go by the columns that a table had, and have `classes_left`."""
+"""The first report format whose rows are based on the columns that a table actually had, and include `classes_left`."""
 
 
 class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
@@ -110,7 +113,7 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     text: str = ""
     """A human-readable description of the row. The wording differs between releases, so programs should use the other
     columns."""
-    # New fields follow here, so that the columns of the CSV keep their places.
+    # Add new fields at the end, so that existing CSV columns keep their positions.
     answer: str = ""
     """The ID of the approval or decline."""
     found_since: Strings = ()
@@ -145,7 +148,7 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
 
 
 def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:
-    """A row in plain words. Its `text` has the reasons so far."""
+    """Return a human-readable description of an audit report row, including the reasons already in `row.text`."""
     wording = load_wording(format_version)
     recipient = wording("name.every_member") if row.recipient == "*" else row.recipient
     if row.outcome == "deleted":
@@ -175,7 +178,10 @@ def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:
 
 
 def is_first_fetch(row: ReportRow, wording: Wording) -> bool:
-    """Return whether a copy is a partner's first fetch. Rows record this only as a frozen phrase in `own_word`."""
+    """Check whether a report row for a copy represents a partner's first fetch of the version.
+
+    Rows record this fact only as a frozen phrase in their `own_word` column.
+    """
     return wording("own.fetched_marker") in row.own_word
 
 
@@ -191,7 +197,7 @@ def _describe_request(row: ReportRow, wording: Wording, format_version: int) -> 
         environment=wording("row.environment", realm=row.realm) if row.realm != PRODUCTION else "",
         purpose=row.purpose,
     )
-    # Only the record of a version shows that its step kept to the permit.
+    # Only a version's record shows that the step actually complied with the permit.
     is_seen = row.versions and wording("own.unseen") not in row.own_word
     columns = "row.withheld_columns" if is_seen else "row.permit_columns"
     partitions = "row.withheld_partitions" if is_seen else "row.permit_partitions"
@@ -225,14 +231,21 @@ def _describe_action(row: ReportRow, wording: Wording) -> str:
 
 
 def _describe_outcome(row: ReportRow, wording: Wording) -> str:
-    """Without a vote, the node cannot tell what became of a request: a restore may have lost its decision."""
+    """Return a sentence that describes the outcome of an intent's report row.
+
+    A deferred row with no votes is described as such, because the node cannot tell what happened to the intent. A
+    restore may have lost its decision.
+    """
     if row.outcome == "defer" and not row.votes:
         return wording("row.no_votes")
     return wording("row.outcome", outcome=wording(f"outcome.{row.outcome}"))
 
 
 def _describe_requester(row: ReportRow, wording: Wording) -> str:
-    """The requester, for people. All programs of a node share one credential, whatever its name says."""
+    """Return a human-readable name for a row's requester, including the program if the requester is automated.
+
+    All programs on a node share one credential, regardless of what the credential's name suggests.
+    """
     if row.requester_kind != "automation" or row.orchestrator in ("", row.requester.rpartition("/")[2]):
         return row.requester
     program = wording.sections["program"].get(row.orchestrator, row.orchestrator)

@@ -1,8 +1,11 @@
-"""Derives a report's rows from records: outcome, approvers, reviewers, withheld columns, versions and copies.
+"""Derives an audit report's rows from signed records.
 
-A node derives them from its store, and a stranger from the bundles.
-A *matter* is an intent, or a statement about copies or results, with the records about it. These records and
-the findings on them are the targets of a bundle. Every other record that a row needs is among their dependencies.
+A row includes the outcome, approvers, reviewers, withheld columns, versions, and copies. A node derives rows from its
+store, and an outside verifier derives the same rows from the bundles.
+
+Rows come from a `RowSource`: an intent, or an observation about copies or results, together with the records about it.
+These records and the findings about them are the targets of a bundle. Every other record that a row needs is among
+their dependencies.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ from comity.protocol.serialization.name_escaping import unescape_asset_names, un
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 DESCRIBED_FINDINGS_MAX: Final = 12
-"""Findings in the text of a row. The field `found_since` has all of them."""
+"""The maximum number of findings described in a row's text. The `found_since` field lists all of them."""
 COPY_EVENT_OUTCOMES: Final = {
     (RELEASED_TO, "observed"): "copied",
     (RELEASED_TO, "approved"): "copy_approved",
@@ -60,15 +63,15 @@ COPY_EVENT_OUTCOMES: Final = {
     (PREVIEW_CLAIM, "observed"): "looked",
     (DELETED, "withdrawn"): "deleted",
 }
-"""The outcome of the row of an observation, by its claim and its own outcome."""
+"""The outcome of the report row for an observation, by the observation's claim and its header's outcome."""
 
 
 @dataclass(slots=True)
 class RowSource:
-    """A record, and the records about it that its rows are made from.
+    """An intent or copy event, together with the related records from which its audit report rows are derived.
 
     Attributes:
-        proofs: by asset, the records behind the findings of its rows. `rows` adds them.
+        proofs: by asset, the IDs of the records that prove the findings in the rows. `derive_rows` fills this in.
     """
 
     root: StoredRecord
@@ -82,7 +85,7 @@ class RowSource:
         row = build_copy_row(
             self, past, [f.record for f in adverse if (f.what, f.target.id) == ("revoked", self.root.id)]
         )
-        # The version beside an agreement only names the asset.
+        # The version that accompanies an approval of copies serves only to identify the asset.
         copied = [record for record in self.related if record.id == get_observed_version_id(self.root)]
         supporting_records = [
             self.root,
@@ -93,7 +96,7 @@ class RowSource:
         return [row]
 
     def list_approvals(self) -> list[StoredRecord]:
-        """The approvals of one version that the record of its copy names."""
+        """Return the approvals of an individual version that the copy's record refers to."""
         return [record for record in self.related if record.header.kind == "observation"]
 
     def add_findings(
@@ -104,7 +107,7 @@ class RowSource:
         past: GovernanceHistory,
         findings: AdverseRecordFinder,
     ) -> None:
-        """Add what has been found about the records that a row rests on."""
+        """Add to `row` any problems, such as revocations, found with the `records` that the row depends on."""
         if adverse := findings.find_adverse_records(records, at):
             row.found_since = tuple(dict.fromkeys(finding.format_report_entry() for finding in adverse))
             wording, shown = past.wording, adverse[:DESCRIBED_FINDINGS_MAX]
@@ -115,7 +118,7 @@ class RowSource:
 
 
 def get_observed_version_id(observation: StoredRecord) -> bytes:
-    """The id of the version that a statement is about, or else its subject."""
+    """Return the ID of the asset version that an observation is about, or else the observation's subject."""
     if observation.body.claim == DELETED:
         with suppress(ValueError):
             version = bytes.fromhex(str(observation.body.parameters.get("version")))
@@ -134,7 +137,7 @@ def _append_row_text(row: ReportRow, *sentences: str) -> None:
 def _iter_versions_and_credentials(
     past: GovernanceHistory, versions: Iterable[StoredRecord | None]
 ) -> Iterator[StoredRecord | None]:
-    """Some versions, each with the credential under which it was made."""
+    """Yield each asset version in `versions`, followed by the credential under which it was written."""
     for version in versions:
         if version is not None and isinstance(version.body, MaterializationRecord):
             yield from (version, past.find(version.body.metering.authority))
@@ -145,7 +148,7 @@ def _is_approval(response: StoredRecord) -> bool:
 
 
 def _format_decline_reason(decline: StoredRecord, past: GovernanceHistory) -> str:
-    # People write anything as a reason, names too.
+    # The reason is free text and may contain names, so show it only if the report includes names.
     reason = decline.body.parameters.get("reason", "") if past.names else ""
     if not reason:
         return ""
@@ -160,7 +163,7 @@ def _format_decline_reason(decline: StoredRecord, past: GovernanceHistory) -> st
 def _collect_classes(
     past: GovernanceHistory, epoch: bytes, asset: str, state: GovernanceState | None, columns: Sequence[str]
 ) -> set[str]:
-    """The classes of some data and of their columns: by the policies of an epoch, and by their signed state."""
+    """Return the classes of an asset and its columns, from both the epoch's policies and the signed `state`."""
     classes = past.find_asset_classes(epoch, asset, columns)
     if state is not None:
         classes |= {*state.data_classes, *(column.column_class for column in state.column_classes)}
@@ -168,7 +171,7 @@ def _collect_classes(
 
 
 class IntentRowBuilder:
-    """An intent, with its decisions, votes, answers of people and results."""
+    """A builder of the audit report rows for one intent, from its decisions, votes, approvals, and results."""
 
     def __init__(self, matter: RowSource, past: GovernanceHistory, findings: AdverseRecordFinder) -> None:
         self.row_source, self.intent, self.past, self.findings = matter, matter.root, past, findings
@@ -181,7 +184,7 @@ class IntentRowBuilder:
         )
         self.votes = by_kind.get("vote", [])
         responses = filter(past.describe_approver, by_kind.get("observation", ()))
-        # Within one second, an approval comes after a decline.
+        # If an approval and a decline have the same timestamp, treat the approval as later.
         self.responses = sorted(responses, key=lambda response: (response.header.at, _is_approval(response)))
         self._results: dict[str, list[StoredRecord]] = {}
         for record in by_kind.get("actuation", ()):
@@ -192,7 +195,7 @@ class IntentRowBuilder:
         self._holder = past.describe_credential_holder(self.intent.body.credential)
 
     def iter_rows(self) -> Iterator[ReportRow]:
-        """For each asset, by time: its decisions, the answers of people, and its standing if it is open."""
+        """Yield each asset's report rows in time order: its decisions, approvals and declines, and any pending status."""
         responses = [
             response
             for response in self.responses
@@ -204,7 +207,7 @@ class IntentRowBuilder:
             versions_by_permit: dict[bytes, list[StoredRecord]] = {}
             for version in self.list_materializations(group):
                 versions_by_permit.setdefault(version.body.permit, []).append(version)
-            # A node narrows a permit to what its other coalitions permit. Both records are one decision.
+            # A node narrows a permit to what its other coalitions allow. The two permit records count as one decision.
             rows = [
                 self._build_decision_row(index, group, decision, versions_by_permit.get(decision.id, []))
                 for decision in self.decisions
@@ -216,12 +219,12 @@ class IntentRowBuilder:
                 self._build_approver_response_row(response, rows, is_active=response in declines)
                 for response in responses
             ]
-            # The rows of its declines stand for a request that waits after them.
+            # If an intent is still waiting after a decline, the decline's row replaces the intent's pending row.
             remaining_rows = (row for row in rows if row.outcome != "declined")
             yield from sorted((*response_rows, *remaining_rows), key=lambda row: row.at)
 
     def build_base_row(self, index: int, group: PartitionGroup, decision: StoredRecord | None) -> ReportRow:
-        """The row of a decision, or of the newest votes, without people, results and findings."""
+        """Build the report row for a decision, or for the newest votes, without approvers, results, or findings."""
         intent, header = self.intent.body, self.intent.header
         asked_at = format_utc_timestamp(header.at)
         row = ReportRow(
@@ -258,7 +261,7 @@ class IntentRowBuilder:
             for response in self.responses
             if _is_approval(response) and response.id in (evidence_ids or ())
         ]
-        # The clock of a person may be ahead.
+        # An approver's clock may be ahead of the decision's time.
         until = max((decision.body.t, *(response.header.at for response in approvals)))
         self._add_approvers_and_decliners(
             row,
@@ -285,7 +288,10 @@ class IntentRowBuilder:
         return row
 
     def _add_enforcement_text(self, row: ReportRow, contents: list[Content]) -> None:
-        """Add how the permit was enforced on database tables. Nothing is withheld from a table that is only checked."""
+        """Add text to `row` that describes how the permit was enforced on database tables.
+
+        If a table was only checked for compliance, nothing was withheld from it, so `columns_withheld` is cleared.
+        """
         wording, forbidden = self.past.wording, row.columns_withheld
         absent = wording("engine.absent_columns", columns=", ".join(forbidden)) if forbidden else ""
         for content in contents:
@@ -298,7 +304,7 @@ class IntentRowBuilder:
     def _add_authors_and_reviewers(
         self, row: ReportRow, index: int, group: PartitionGroup, decision: StoredRecord | None
     ) -> None:
-        """Add the authors and reviewers that the votes have counted."""
+        """Add to `row` the code authors and code reviewers that the votes took into account."""
         past, key, votes = self.past, decision.id if decision is not None else b"", self._get_votes(decision)
         row.code_digest = (group.source or b"").hex()
         if group.source and key not in self._code:
@@ -310,7 +316,7 @@ class IntentRowBuilder:
                 a.chain.subject: past.describe_credential_holder(a.chain.links[0].id)[0]
                 for a in code.authorships
             }
-            # A review may name any person.
+            # A review may list anyone as an author, without that person's signature.
             unsigned = (
                 name.removeprefix("spiffe://") if past.names else past.wording("name.anonymous")
                 for name in code.to_code_facts().authors
@@ -327,7 +333,10 @@ class IntentRowBuilder:
             row.forge_reviews = sort_unique(who for by_person, who in reviews if not by_person)
 
     def _was_approval_revoked(self, approval: StoredRecord, decision: StoredRecord) -> bool:
-        """Whether the voters knew that an approval was taken back. An ask may name it all the same."""
+        """Check whether the voters on `decision` knew that an approval had been revoked.
+
+        A vote request may still cite a revoked approval.
+        """
         known = {record_id for vote in self._get_votes(decision) for record_id in vote.body.adverse}
         return any(
             finding.record.id in known
@@ -357,7 +366,10 @@ class IntentRowBuilder:
         return row
 
     def get_undecided_outcome(self, row: ReportRow, *, is_withdrawn: bool, is_declined: bool) -> str:
-        """The outcome of a row without a decision. A decline shows only while the votes ask for an approval."""
+        """Return the outcome for a report row whose intent has no decision.
+
+        A decline determines the outcome only while the votes still require an approval.
+        """
         if is_withdrawn:
             return "withdrawn"
         if is_declined and "approval" in row.causes:
@@ -369,7 +381,7 @@ class IntentRowBuilder:
     def _build_approver_response_row(
         self, response: StoredRecord, rows: list[ReportRow], *, is_active: bool
     ) -> ReportRow:
-        """The row of an approval or a decline. It has the classes and the epoch of the next row of its asset."""
+        """Build the report row for an approval or a decline, copying the classes and epoch from the asset's next row."""
         at, who, is_approval = (
             format_utc_timestamp(response.header.at),
             (self.past.describe_approver(response),),
@@ -399,7 +411,7 @@ class IntentRowBuilder:
         return row
 
     def _list_active_declines(self) -> list[StoredRecord]:
-        """The declines that were neither withdrawn, nor followed by an approval of the same person."""
+        """Return the declines that were neither withdrawn nor followed by an approval from the same person."""
         declines: dict[str, list[StoredRecord]] = {}
         for response in self.responses:
             if _is_approval(response):
@@ -411,7 +423,7 @@ class IntentRowBuilder:
     def _add_approvers_and_decliners(
         self, row: ReportRow, approvals: list[StoredRecord], until: int | None
     ) -> None:
-        """Add who approved, and who had declined until a time, whatever they said later."""
+        """Add to `row` who approved, and who had declined by the time `until`, even if they later changed their minds."""
         declines = [
             response
             for response in self.responses
@@ -431,7 +443,10 @@ class IntentRowBuilder:
         return _format_decline_reason(decline, self.past)
 
     def get_evidence_ids(self, decision: StoredRecord | None) -> set[bytes] | None:
-        """The ids that the ask of a decision or of a vote names; None if no ask is held."""
+        """Return the IDs of the records cited as evidence in the vote request behind a decision or vote.
+
+        Return `None` if the vote request is not available.
+        """
         vote_request = self.past.find(decision.body.ask) if decision is not None else None
         return (
             set(vote_request.body.relied)
@@ -442,18 +457,18 @@ class IntentRowBuilder:
     def _add_findings(
         self, row: ReportRow, group: PartitionGroup, extra_records: Iterable[StoredRecord | None], at: int
     ) -> None:
-        """Add the findings on the request, its credential, its ticket and its inputs, and on some more records."""
+        """Add to `row` any problems found with the intent, its credential, ticket, and inputs, or `extra_records`."""
         past, intent = self.past, self.intent
         own = map(past.find, (intent.body.credential, *intent.header.subject))
         inputs = _iter_versions_and_credentials(past, map(past.find, group.collect_input_ids()))
-        # An ask also names the inputs of the other assets of its intent.
+        # A vote request also cites the inputs of the intent's other assets, which don't concern this row.
         others = (
             e for e in extra_records if e and (e.header.kind != "actuation" or e.body.intent == intent.id)
         )
         self.row_source.add_findings(row, (intent, *own, *inputs, *others), at, past, self.findings)
 
     def _get_votes(self, decision: StoredRecord | None) -> list[StoredRecord]:
-        """The votes of a decision; without one, the newest vote of each member."""
+        """Return the votes that formed `decision`, or each member's newest vote if `decision` is `None`."""
         key = decision.id if decision is not None else b""
         if key not in self._votes_by_decision:
             candidates = map(self.past.find, decision.body.votes) if decision is not None else self.votes
@@ -493,7 +508,7 @@ class IntentRowBuilder:
             row.own_word = self.past.wording("own.no_decision")
         else:
             row.own_word = self.past.wording("own.alone") if len(votes) == 1 else ""
-            # A permit may leave out some assets of its intent.
+            # A permit may omit some of its intent's assets.
             fallback_outcome = get_unpermitted_outcome_kind(evaluation.outcome for evaluation in evaluations)
             is_refusal = decision.header.kind == "refusal"
             row.outcome = str(
@@ -538,7 +553,11 @@ class IntentRowBuilder:
         row.inputs, row.input_classes = sort_unique(map(unescape_asset_names, names)), sort_unique(classes)
 
     def _add_restrictions(self, row: ReportRow, permitted: PermittedGroup) -> list[str]:
-        """Add what a permit leaves out. Returns the sentences of its obligations."""
+        """Add the columns, partitions, and obligations that a permit restricts to `row`.
+
+        Returns:
+            A sentence that describes each obligation.
+        """
         claim = permitted.claim
         row.columns_withheld = tuple(permitted.list_withheld_columns(self.past.find))
         row.partitions_withheld = len(permitted.group.items) - count_range_indices(claim.extent.items)
@@ -549,7 +568,7 @@ class IntentRowBuilder:
         return [self.past.describe_reason(b"", reason) for reason in claim.obligations]
 
     def list_materializations(self, group: PartitionGroup) -> list[StoredRecord]:
-        # Partitions of one asset that declare other columns are in other classes.
+        # Partitions of the same asset that declare different columns belong to different partition groups.
         asset_results = self._results.get(group.asset, ())
         return [
             record
@@ -558,7 +577,7 @@ class IntentRowBuilder:
         ]
 
     def add_versions(self, row: ReportRow, results: list[StoredRecord]) -> list[StoredRecord]:
-        """Add versions, and the records that take them back. Returns the versions."""
+        """Add the committed versions in `results`, and any records that roll them back, to `row`. Return the versions."""
         versions = [record for record in results if record.header.outcome == "promoted"]
         row.versions = tuple(version.id.hex() for version in versions)
         later = (record.header for record in results if record.header.outcome != "promoted")
@@ -567,7 +586,10 @@ class IntentRowBuilder:
 
 
 def _classify_copy_event(root: StoredRecord, past: GovernanceHistory) -> str:
-    """The outcome of a statement about copies, or `fetched`. Forms before 6 know no shares."""
+    """Return the report outcome for an observation about copies, or `fetched` for a fetch of a shared asset.
+
+    Report formats before 6 do not distinguish shared assets.
+    """
     outcome = COPY_EVENT_OUTCOMES[root.body.claim, str(root.header.outcome)]
     if outcome != "copied":
         return outcome
@@ -581,7 +603,10 @@ def _classify_copy_event(root: StoredRecord, past: GovernanceHistory) -> str:
 def build_copy_row(
     row_source: RowSource, past: GovernanceHistory, revocations: Iterable[StoredRecord]
 ) -> ReportRow:
-    """The row of one of `COPY_EVENT_OUTCOMES`. Each comes with a version of the asset."""
+    """Build the audit report row for a copy event, such as a release, an approval, a view, or a deletion.
+
+    `COPY_EVENT_OUTCOMES` lists the event types. Each event is accompanied by a version of the asset.
+    """
     root, header, wording = row_source.root, row_source.root.header, past.wording
     event = _classify_copy_event(root, past)
     outcome = "copied" if event == "fetched" else event

@@ -1,7 +1,8 @@
-"""Creates a report's folder (`--out`), signs the digests of its files, and detects changed or missing files.
+"""Creates a report's output folder (`--out`), signs its file digests, and detects changed or missing files.
 
-The folder has some files, a statement with their digests, and a bundle that proves the statement.
-The signature is an `observation` that no store holds. It names the digest of the statement as the text that was shown.
+The folder contains the report's files, a statement that lists their digests, and a bundle that proves the statement.
+The signature is an `observation` record that is not saved in any store. Its `shown` field is the digest of the
+statement.
 
 Spec: docs/spec/report.md section 2.
 """
@@ -45,11 +46,13 @@ T = TypeVar("T")
 
 
 class FolderStatement(msgspec.Struct, kw_only=True):
-    """The fields of every statement. `files` has the SHA-256 of each file, by its path in the folder.
+    """The fields common to the signed `statement.json` files of audit reports and usage reports.
 
-    `v` is 7 for a report, 6 for one in the earlier wording, 5 for one without `classes_left`, 4 for one whose sentences
-    are unchecked, 3 for one without reviewers, and 2 for one without a log. It is 1 for usage, and for the reports of
-    `rows_v1`.
+    Attributes:
+        files: the SHA-256 digest of each file, by its path in the folder.
+        v: the format version. Audit reports use 7. Format 6 has the earlier wording, 5 has no `classes_left`, 4 has
+            sentences that are not verified, 3 has no reviewers, and 2 has no log. Format 1 is used for usage reports
+            and for the audit reports that `comity.node.audit.rows_v1` handles.
     """
 
     v: Literal[1, 2, 3, 4, 5, 6, 7] = 1
@@ -62,10 +65,10 @@ class FolderStatement(msgspec.Struct, kw_only=True):
 
 @contextmanager
 def create_output_folder(out: Path) -> Generator[Path, None, None]:
-    """A folder for its owner alone, which gets its name when it is whole.
+    """Yield a temporary folder that only the current user can access, and move its contents to `out` on success.
 
     Raises:
-        ConfigError: the name is taken by something other than an empty folder.
+        ConfigError: if `out` exists and is not an empty folder.
     """
     if out.exists() and (not out.is_dir() or any(out.iterdir())):
         raise ConfigError(
@@ -79,7 +82,7 @@ def create_output_folder(out: Path) -> Generator[Path, None, None]:
         if not destination.exists():
             staging.rename(destination)
         else:
-            # The folder may be mounted, or be the current one.
+            # Move the files instead of replacing the folder, which may be a mount point or the working directory.
             for path in sorted(staging.iterdir(), key=lambda path: path.name == STATEMENT_FILE):
                 shutil.move(path, destination)
     finally:
@@ -98,7 +101,7 @@ def sign_folder(
     store: HistoryReader,
     bundler: ReportBundleBuilder,
 ) -> None:
-    """Add the statement about all files of a folder, and its proof."""
+    """Write a signed statement of the digests of all files in `folder`, and the bundle that proves the signature."""
     paths = sorted(path for path in folder.rglob("*") if path.is_file())
     statement.files = {path.relative_to(folder).as_posix(): hash_file(path) for path in paths}
     data = msgspec.json.format(msgspec.json.encode(statement), indent=1) + b"\n"
@@ -120,7 +123,11 @@ class VerifiedBundle:
 
 
 def read_verified_bundle(folder: Path, name: str, roots: Roots) -> VerifiedBundle:
-    """Raises: DecodeError, VerificationError: as `verify_bundle`. The message names the file."""
+    """Read and verify the bundle file `name` in a report's folder, and return its records.
+
+    Raises:
+        DecodeError, VerificationError: if `verify_bundle` rejects the bundle. The message includes the file name.
+    """
     data, _ = read_file(folder / name, BUNDLE_BYTES_MAX)
     try:
         report = verify_bundle(data, roots, ENGINES)
@@ -138,11 +145,11 @@ def read_verified_bundle(folder: Path, name: str, roots: Roots) -> VerifiedBundl
 
 
 def verify_folder_statement(folder: Path, roots: Roots) -> tuple[FolderStatement, list[str]]:
-    """The statement of a folder whose signature and files are right, and the files that it does not list.
+    """Verify a report folder's signature and file digests, and return its statement and any unlisted files.
 
     Raises:
-        ConfigError: the folder has no statement.
-        DecodeError, VerificationError: something in the folder is not as it was signed.
+        ConfigError: if the folder has no statement.
+        DecodeError, VerificationError: if anything in the folder differs from what was signed.
     """
     if not (folder / STATEMENT_FILE).is_file():
         raise ConfigError(

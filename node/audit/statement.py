@@ -1,4 +1,4 @@
-"""Defines and reads a report's `statement.json`: the number of its form, and the files that it has to list.
+"""Defines and reads an audit report's `statement.json`, including its format version and required files.
 
 Spec: docs/spec/report.md section 2.
 """
@@ -21,7 +21,7 @@ from comity.node.audit.wording import NEWEST_FORMAT, Wording, load_wording
 from comity.node.store.history import HeaderSummary
 
 CURRENT_FORMAT: Final = NEWEST_FORMAT
-"""The form that this release writes. Its wording is frozen: another sentence needs another form."""
+"""The report format that this release writes. Its wording is frozen, so changing any sentence requires a new format."""
 FIRST_FROZEN_FORMAT: Final = 5
 HTML_FILE: Final = "report.html"
 CSV_FILE: Final = "decisions.csv"
@@ -29,18 +29,18 @@ JSONL_FILE: Final = "decisions.jsonl"
 
 
 class ReportStatement(FolderStatement, kw_only=True):
-    """The statement of a report.
+    """The signed `statement.json` of an audit report.
 
     Attributes:
         totals: the number of rows, by outcome.
-        epochs: by number, the files of each epoch under which something was decided, without their endings.
+        epochs: for each epoch under which something was decided, by number, its policy files without extensions.
     """
 
     question: ReportQuery
     coverage: StoreCoverage
     log: LogManifest | None = None
-    totals: dict[str, int] = {}  # noqa: RUF012  # msgspec copies it
-    epochs: dict[str, list[str]] = {}  # noqa: RUF012  # msgspec copies it
+    totals: dict[str, int] = {}  # noqa: RUF012  # msgspec copies the default
+    epochs: dict[str, list[str]] = {}  # noqa: RUF012  # msgspec copies the default
 
     @property
     def wording(self) -> Wording:
@@ -49,17 +49,23 @@ class ReportStatement(FolderStatement, kw_only=True):
 
     @property
     def has_frozen_wording(self) -> bool:
-        """Whether a verifier can derive all sentences. Earlier releases changed theirs within one form."""
+        """Whether a verifier can reproduce all of the report's text.
+
+        Earlier releases changed their wording without changing the format version.
+        """
         return self.v >= FIRST_FROZEN_FORMAT
 
     @property
     def must_include_all_rows(self) -> bool:
-        """Whether the report has to prove that it leaves out no row."""
+        """Whether the report must prove that it omits no rows, which is the case if it has headers and no filter."""
         has_headers = self.log is not None and self.log.headers is not None
         return has_headers and not self.question.list_filters()
 
     def includes_observation_body(self, header: HeaderSummary) -> bool:
-        """Whether a leaf has a line in `OBSERVATIONS`. A header does not say whether an observation needs a row."""
+        """Check whether the report's `log/observations` file must include the body of the record with this header.
+
+        A verifier needs the body because a header alone does not show whether an observation needs a row.
+        """
         if (header.kind, header.member) != ("observation", self.member):
             return False
         if not self.question.since <= header.at < self.question.before:
@@ -78,7 +84,7 @@ class ReportStatement(FolderStatement, kw_only=True):
 
 
 def read_report_statement(folder: Path) -> ReportStatement:
-    """The statement of a report, after `verify_folder_statement`."""
+    """Read and validate an audit report's `statement.json`. Call `verify_folder_statement` first to check its signature."""
     audit = decode_report_json((folder / STATEMENT_FILE).read_bytes(), ReportStatement, STATEMENT_FILE)
     if (audit.log is None) != (audit.v in (1, 2)):
         raise build_folder_error(f"{STATEMENT_FILE} does not have the fields that format {audit.v} requires")

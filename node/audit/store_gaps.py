@@ -1,4 +1,7 @@
-"""Finds records that a store lacks, by own numbers and partners' votes, and lists what a report does not cover."""
+"""Finds records that are missing from a node's store, and lists what an audit report does not cover.
+
+Missing records are detected from gaps in the node's own sequence numbers and from partners' votes.
+"""
 
 from __future__ import annotations
 
@@ -15,23 +18,25 @@ from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 LISTED_FINDINGS_MAX: Final = 1_000
-"""Findings that are named. Further ones are counted."""
+"""The maximum number of findings to list. Additional findings are only counted."""
 PAGES_MAX: Final = 100_000
-"""Answers of one member: a hundred million votes."""
+"""The maximum number of pages of votes to request from one member, which is a hundred million votes."""
 _LEGACY_RESTORE_PREFIX: Final = "The store was restored or copied"
 """Formats up to 6 have no `restore_notes`. They mark a restore with an entry of `uncovered` that begins like this."""
 VotePageFetcher = Callable[[str, int, int, str], VoteComparisonResponse]
-"""Has the node check a page of a member's votes: member, the period, and the place after the page before."""
+"""A function that has the node check one page of a member's votes. Its arguments are the member, the start and end of
+the period, and the cursor returned with the previous page.
+"""
 
 
 class StoreCoverage(msgspec.Struct, kw_only=True):
-    """The node's word on the completeness of its store.
+    """The node's own, unconfirmed assessment of whether its store is complete.
 
     Attributes:
-        missing: a sentence for each finding; `missing_count` also counts those that are not named.
-        votes: by member, the number of its votes that were checked.
-        unasked: by member, why its votes were not checked, or not all of them.
-        uncovered: a sentence for everything that no record of this report tells of.
+        missing: a sentence for each listed finding. `missing_count` also counts the findings that are not listed.
+        votes: the number of votes that were checked, by member.
+        unasked: the reason why some or all of a member's votes were not checked, by member.
+        uncovered: a sentence for each kind of activity that the report's records do not cover.
         restore_notes: the entries of `uncovered` which say that the store was restored or copied.
     """
 
@@ -52,12 +57,15 @@ class StoreCoverage(msgspec.Struct, kw_only=True):
             self.missing.append(finding)
 
     def get_restore_notes(self) -> list[str]:
-        """The sentences about a restore. A store cannot see which of its newest records it has lost by one."""
+        """Return the notes which say that the store was restored or copied.
+
+        A restored store cannot detect which of its newest records it has lost.
+        """
         legacy = [sentence for sentence in self.uncovered if sentence.startswith(_LEGACY_RESTORE_PREFIX)]
         return self.restore_notes or legacy
 
     def summarize(self, *, is_short: bool) -> str:
-        """The result in one sentence."""
+        """Return a short summary of whether any records are missing from the store."""
         if self.missing_count:
             return f"Records are missing from this node's store. Number of findings: {self.missing_count}."
         period = " from the reporting period" if is_short else ""
@@ -71,10 +79,13 @@ class StoreCoverage(msgspec.Struct, kw_only=True):
 def check_own_record_gaps(
     coverage: StoreCoverage, store: HistoryReader, since: int, pruned: int, numbers: range
 ) -> None:
-    """Add the gaps among some numbers of the node's own records, unless they lie before the time `pruned`."""
+    """Add a finding for each gap in the sequence numbers of the node's own records, within the range `numbers`.
+
+    Gaps that end before the time `since`, or begin before the time `pruned`, are ignored.
+    """
     for count, before, after in store.iter_log_gaps(numbers):
         begin, end = (record.header.at if record is not None else 0 for record in (before, after))
-        # A vote states the time of its ask, so times and numbers are not quite in the same order.
+        # A vote carries the time of its vote request, so timestamps and sequence numbers can be slightly out of order.
         if (after is None or end >= since - VOTE_REQUEST_PAST_S) and not (
             pruned and begin < pruned + VOTE_REQUEST_PAST_S
         ):
@@ -98,7 +109,7 @@ def _describe_record(store: HistoryReader, record: StoredRecord | None) -> str:
 def check_partner_votes(
     coverage: StoreCoverage, members: Collection[str], fetch_page: VotePageFetcher, since: int, before: int
 ) -> None:
-    """Add the intents on which other members voted in a period, and that the store lacks."""
+    """Add a finding for each intent that other members voted on during the period but that the store lacks."""
     missing: dict[str, tuple[MissingIntent, list[str]]] = {}
     for member in members:
         cursor, vote_count = "", 0
@@ -126,10 +137,11 @@ def check_partner_votes(
 def add_coverage_limitations(
     coverage: StoreCoverage, store: HistoryReader, since: int, *, has_others: bool, has_partners: bool
 ) -> None:
-    """Add a sentence for each kind of activity that leaves no record in the store, or whose records are gone.
+    """Add a note to `coverage` for each kind of activity that is never recorded or whose records are gone.
 
     Args:
-        has_others, has_partners: whether the home has other coalitions, and whether this one ever had other members.
+        has_others: whether the node also belongs to other coalitions.
+        has_partners: whether this coalition has ever had other members.
     """
     limits = coverage.uncovered
     limits.append(

@@ -1,4 +1,7 @@
-"""Loads `comity audit --template`: the demands of a law or a review, each beside the records that answer it."""
+"""Loads the templates for `comity audit --template`.
+
+A template lists the requirements of a law or a review, each with the records that address it.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,15 @@ from comity.node.audit.wording import NEWEST_FORMAT, read_frozen_toml
 
 
 class Requirement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One demand of a law or a review. `at` is its place in the source.
+    """One requirement of a law or a review, in an audit report template.
 
     Attributes:
-        answer, cannot: what the records show of it, and what they cannot show.
-        by, outcomes: the page counts the rows with these outcomes by these fields. It skips rows without
-            `classes_left` if that is one of the fields.
+        at: where the requirement appears in the source document.
+        answer: what the records show about the requirement.
+        cannot: what the records cannot show about it.
+        by: the row fields that the HTML page groups its counts by. If they include `classes_left`, rows in which that
+            field is empty are skipped.
+        outcomes: the outcomes of the rows to count.
     """
 
     at: str
@@ -28,11 +34,11 @@ class Requirement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ReportTemplate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The demands of one source.
+    """An audit report template, which lists the requirements of one source document, such as a law.
 
     Attributes:
-        leaves_out: the parts of the source that no demand summarizes.
-        applies: limits of the source itself.
+        leaves_out: the parts of the source that none of the requirements summarizes.
+        applies: the limits of the source's own scope.
     """
 
     title: str
@@ -44,7 +50,7 @@ class ReportTemplate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 @cache
 def load_templates(format_version: int = NEWEST_FORMAT) -> dict[str, ReportTemplate]:
-    """The templates in the words of one form of reports."""
+    """Return the audit report templates by name, in the wording of the given report format version."""
     if format_version <= LAST_LEGACY_FORMAT:
         return msgspec.convert(
             read_legacy_templates(format_version, read_frozen_toml), dict[str, ReportTemplate]

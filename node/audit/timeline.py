@@ -1,7 +1,8 @@
-"""Lists a report's changes of control (audit mode, rules, members, restores, prunings), and the doubts they raise.
+"""Builds an audit report's timeline of control changes, and the doubts that those changes raise.
 
-A doubt is a reason why the headline cannot be green.
-All of it follows from signed records, so `comity verify` derives it again.
+Control changes include changes to audit mode, rules, and members, as well as restores and prunings. A doubt is a reason
+why the report's headline cannot be green. Everything here follows from signed records, so `comity verify` can derive it
+again.
 """
 
 from __future__ import annotations
@@ -26,20 +27,22 @@ from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 HeadlineQuestion: TypeAlias = Literal["enforced", "whole", "witnessed"]
-"""The parts of the headline."""
+"""One of the three yes-or-no questions in an audit report's headline."""
 LISTED_ITEMS_MAX: Final = 20
-"""Patterns in one sentence, and spans of audit mode among the exceptions. A reader skips a longer list."""
+"""The maximum number of patterns in one sentence, and of audit mode intervals listed as exceptions. Readers would skip
+a longer list.
+"""
 _LOGGED_KINDS: Final = frozenset(list_kinds_with_trait("logged"))
 
 
 class TimelineEvent(msgspec.Struct, frozen=True):
-    """A change of control.
+    """An entry in an audit report's timeline, such as a rule change, a restore, or a revocation.
 
     Attributes:
-        at: the time that the record states. For `rules` and `members` the node may have taken the record much later.
+        at: the record's timestamp. For `rules` and `members`, the node may have received the record much later.
         what: `log_begins`, `audit_mode_begins`, `audit_mode_changes`, `audit_mode_ends`, `restore`, `records_lost`,
-            `pruned`, `rules`, `members`, `revocation` or `suspension`.
-        record: the id of the record that states it, in hex.
+            `pruned`, `rules`, `members`, `revocation`, or `suspension`.
+        record: the hex ID of the record that reports the event.
     """
 
     at: int
@@ -49,28 +52,31 @@ class TimelineEvent(msgspec.Struct, frozen=True):
 
 
 class HeadlineCaveat(msgspec.Struct, frozen=True):
-    """A reason why some parts of the headline say no."""
+    """A reason why an audit report answers "no" to the headline questions in `parts`, such as `enforced`."""
 
     text: str
     parts: tuple[HeadlineQuestion, ...] = ("enforced", "whole")
 
 
 class Timeline(msgspec.Struct, frozen=True):
-    """The events of a period in the order of the log, and its doubts."""
+    """The events of an audit report's period in log order, and the caveats that they raise about the report."""
 
     events: list[TimelineEvent]
     doubts: list[HeadlineCaveat]
 
 
 class ArrivalWindow(msgspec.Struct, frozen=True):
-    """Signed times at which the node's log still lacked a record, and at which it held it. 0 if none is known."""
+    """The signed times between which a record entered the node's log.
+
+    The log still lacked the record at `lacked`, and contained it at `held`. Either time is 0 if unknown.
+    """
 
     lacked: int = 0
     held: int = 0
 
 
 def belongs_in_timeline(kind: str, subject: Sequence[bytes]) -> bool:
-    """Whether `build_timeline` needs a record, by its header."""
+    """Check whether `build_timeline` needs a record, given the kind and subject from the record's header."""
     return kind in _LOGGED_KINDS or (
         kind == "observation" and any(digest in CONTROL_CLAIMS_BY_SUBJECT for digest in subject)
     )
@@ -83,12 +89,13 @@ def build_timeline(
     before: int,
     arrivals: Mapping[str, ArrivalWindow],
 ) -> Timeline:
-    """The timeline of a period.
+    """Build an audit report's timeline of rule, membership, audit mode, and log events for a period.
 
     Args:
-        records: those of `belongs_in_timeline`, of all time, in the order of the log.
-        past: it also finds the records that these revoke or suspend, and the authority over all of them.
-        arrivals: by the id of a record, in hex.
+        records: all records that pass `belongs_in_timeline`, including those outside the period, in log order.
+        past: the governance history, which must also be able to find the records that `records` revoke or suspend, and
+            the authority behind all of them.
+        arrivals: when each record entered the node's log, by hex record ID.
     """
     controls, wording = [record for record in records if is_control_record(record, past)], past.wording
     events = [*_iter_log_events(controls, wording), *_iter_revocation_events(records, past, since, before)]
@@ -115,13 +122,13 @@ def build_timeline(
         audit_mode_doubts[LISTED_ITEMS_MAX:] = [
             HeadlineCaveat(wording("doubt.audit_mode_more", count=more), ("enforced",))
         ]
-    # The first log begins before it takes the epochs that are older than itself.
+    # Sort older epochs first, because the first log begins before it receives the epochs that predate it.
     first_control_at = min((control.header.at for control in controls), default=0)
     positions |= {r.id.hex(): -1 for r in records if r.id in past.epochs and r.header.at < first_control_at}
     period_events = [event for event in events if since <= event.at < before]
     for event in _iter_rule_change_events(records, past):
         arrival = arrivals.get(event.record, ArrivalWindow())
-        # Rules that were drafted before the period may have come into force in it.
+        # Rules that were drafted before the period may have taken effect during it.
         may_arrive = max(event.at, arrival.lacked) < before and since <= (arrival.held or before)
         if may_arrive or since <= event.at < before:
             text = f"{event.text} {_describe_arrival_window(arrival, event.at, wording)}"
@@ -133,7 +140,7 @@ def build_timeline(
 
 
 def _describe_arrival_window(arrival: ArrivalWindow, signed_at: int, wording: Wording) -> str:
-    """Say when rules reached the node. They were not in force there before."""
+    """Describe when a rule change reached the node, which is the earliest that it could take effect there."""
     absent_at, present_at = format_utc_timestamp(arrival.lacked), format_utc_timestamp(arrival.held)
     if not arrival.held:
         return wording("timeline.arrival_unknown")
@@ -148,7 +155,10 @@ def _build_event(record: StoredRecord, what: str, text: str) -> TimelineEvent:
 
 
 def is_control_record(record: StoredRecord, past: GovernanceHistory) -> bool:
-    """Whether the node states a change of control in a record. A person or a partner cannot state one for it."""
+    """Check whether a record is the node's own statement of a control change, such as a pruning or a new log.
+
+    A statement that a person or a partner signed does not count.
+    """
     if record.header.kind != "observation" or record.member != past.member or record.authority is None:
         return False
     authority = past.find(record.authority)
@@ -194,9 +204,9 @@ def _describe_record_loss(record: StoredRecord, wording: Wording) -> str:
 def _iter_incomplete_intervals(
     controls: Sequence[StoredRecord], wording: Wording
 ) -> Iterator[tuple[int, int, HeadlineCaveat]]:
-    """The times about which the log may not say everything: the first second, the last second, and why."""
+    """Yield each interval for which the log may be incomplete, as its first second, last second, and the reason."""
     pruned = 0
-    # By log: the last time up to which it is known to be whole, and the beginning of the next log.
+    # For each log: the last time up to which it is known to be complete, and the start time of the next log.
     ends: dict[object, tuple[int, int]] = {}
     log, last = None, 0
     for control in controls:
@@ -237,7 +247,7 @@ def _iter_incomplete_intervals(
 def _iter_audit_mode_changes(
     controls: Sequence[StoredRecord],
 ) -> Iterator[tuple[StoredRecord, AuditModeScope]]:
-    """Each change of audit mode, with the last record that states it."""
+    """Yield each change to the audit mode setting, as the last record that reports it and the new setting."""
     records, earlier = (
         [control for control in controls if control.body.claim == "audit_mode"],
         AuditModeScope(),
@@ -255,7 +265,10 @@ def _iter_audit_mode_intervals(
     before: int,
     wording: Wording,
 ) -> Iterator[tuple[int, int, HeadlineCaveat]]:
-    """The times in audit mode. If the clock went backwards, each takes the earliest beginning and the latest end."""
+    """Yield each interval during which audit mode was on, as its first second, last second, and a caveat.
+
+    If the clock went backward, an interval extends from its earliest possible start to its latest possible end.
+    """
     times = [
         max(control.header.at, get_int_parameter(control.body.parameters, "latest")) for control in controls
     ]
@@ -299,7 +312,7 @@ def _iter_rule_change_events(
     for record in records:
         body = record.body
         if record.header.kind == "owner_policy":
-            # An organization signs its policy again after a change of its key.
+            # An organization signs its policy again after a key change, which is not a rule change.
             terms = (body.consents, body.rules)
             if owners.get(record.member) != terms:
                 yield _build_event(
@@ -315,7 +328,7 @@ def _iter_rule_change_events(
 def _describe_epoch_changes(
     epoch: Epoch, previous: Epoch | None, wording: Wording
 ) -> Iterator[tuple[str, str]]:
-    """Yield each change that an epoch makes, as the event's `what` and a phrase."""
+    """Yield each change that an epoch makes, as an event type (`members` or `rules`) and a description."""
     keys = {member.id: member.keys for member in (previous.members if previous else ())}
     members = {member.id for member in epoch.members}
     added, removed = (", ".join(sorted(ids)) for ids in (members - keys.keys(), keys.keys() - members))
@@ -341,7 +354,8 @@ def _iter_revocation_events(
     for subject, adverse in adverse_by_subject.items():
         target = past.find(subject)
         if target is None:
-            # Nobody can tell whether it counts. Without this event, deleting the target would hide the record.
+            # Without the target, nobody can tell whether the record is valid. List it anyway, or deleting the target
+            # would hide the record.
             for record in (record for record in adverse if record.authority is None):
                 kind, short = record.header.kind, subject.hex()[:16]
                 text = past.wording("timeline.unknown_target", member=record.member, kind=kind, id=short)

@@ -1,4 +1,4 @@
-"""Escapes invisible characters in a report alike under every Python, whichever version of Unicode that knows."""
+"""Escapes invisible characters in reports identically on every Python version, whatever its Unicode version."""
 
 from __future__ import annotations
 
@@ -21,12 +21,18 @@ def _escape(character: str) -> str:
 
 
 def escape_invisible_characters(text: str) -> str:
-    """As `visible`, but unassigned characters stay. A browser draws a box for them."""
+    """Escape invisible characters in text for the HTML report.
+
+    Unlike `escape_invisible`, this leaves unassigned characters unchanged, because a browser draws a box for them.
+    """
     return _INVISIBLE_CHARACTERS.sub(lambda match: _escape(match[0]), unescape_asset_names(text))
 
 
 def escape_new_unicode_characters(text: str) -> str:
-    """A result of `visible`, with an escape for each character that another Python may not know."""
+    """Escape characters added after Unicode 3.2, which another Python version may not recognize.
+
+    `text` should already have been escaped with `escape_invisible`.
+    """
     return "".join(
         _escape(character) if ucd_3_2_0.category(character) == "Cn" else character for character in text
     )

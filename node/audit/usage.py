@@ -1,4 +1,7 @@
-"""`comity usage`: counts materializations, rows and bytes, and disputes lines that the payer's records contradict."""
+"""Counts materializations, rows, and bytes for `comity usage`.
+
+The module also lets a payer dispute the lines of a usage report that its own records contradict.
+"""
 
 from __future__ import annotations
 
@@ -29,18 +32,18 @@ USAGE_CSV_FILE: Final = "usage.csv"
 
 
 class UsageStatement(FolderStatement, kw_only=True):
-    """The statement about the versions that were made from `since` to before `before`."""
+    """The signed statement of a usage report, which covers versions written from `since` up to (excluding) `before`."""
 
     since: int
     before: int
 
 
 class UsageLine(msgspec.Struct, kw_only=True):
-    """The versions of one asset that were made under one credential.
+    """One line of a usage report: the totals for the versions of one asset that were written under one credential.
 
     Attributes:
-        rows, size: None for answers and pooled figures, whose records state neither.
-        records: for each version, the ids of its actuation and of its intent.
+        rows, size: `None` for query results and pooled statistics, whose records include neither value.
+        records: for each version, the IDs of its materialization record and its intent.
     """
 
     member: str
@@ -71,7 +74,10 @@ class UsageLine(msgspec.Struct, kw_only=True):
 
 
 class Dispute(msgspec.Struct):
-    """A line that the payer's records contradict. `records` has the reason for each actuation, by its id."""
+    """A line of a usage report that the payer's own records contradict.
+
+    `records` maps the ID of each disputed materialization record to the reason.
+    """
 
     member: str
     credential: str
@@ -82,7 +88,7 @@ class Dispute(msgspec.Struct):
 def compute_usage_lines(
     store: HistoryReader, past: GovernanceHistory, since: int, before: int
 ) -> list[UsageLine]:
-    """The versions of a period that a store holds, by member, credential and asset."""
+    """Total the store's committed versions from a period, grouped by member, credential, and asset."""
     lines: dict[tuple[str, str, str], UsageLine] = {}
     for version in store.iter_records_in_period("actuation", since, before):
         if version.header.outcome == "promoted":
@@ -110,10 +116,10 @@ def write_usage_lines(folder: Path, lines: list[UsageLine]) -> None:
 
 
 def read_usage_lines(folder: Path, statement: FolderStatement) -> list[UsageLine]:
-    """The lines of a folder whose statement was verified.
+    """Read the lines of a usage report from a folder whose statement has already been verified.
 
     Raises:
-        DecodeError, VerificationError: the files contradict themselves.
+        DecodeError, VerificationError: if the files are inconsistent.
     """
     if not {USAGE_JSONL_FILE, USAGE_CSV_FILE} <= statement.files.keys():
         raise build_folder_error(
@@ -145,7 +151,11 @@ def read_usage_lines(folder: Path, statement: FolderStatement) -> list[UsageLine
 def find_usage_disputes(
     store: HistoryReader, past: GovernanceHistory, usage: UsageStatement, lines: list[UsageLine]
 ) -> tuple[list[Dispute], int]:
-    """The lines that a store contradicts, and the number of versions of which it holds only the request."""
+    """Compare a usage report's lines with the records in the payer's store.
+
+    Returns:
+        The lines that the store contradicts, and the number of versions for which the store has only the intent.
+    """
     own = {line.get_key(): line for line in compute_usage_lines(store, past, usage.since, usage.before)}
     reported, disputed, requested = {line.get_key(): line for line in lines}, list[Dispute](), 0
     for key in sorted(own.keys() | reported.keys()):
@@ -155,7 +165,7 @@ def find_usage_disputes(
         reasons = dict(_iter_disputed_versions(store, past.member, key, listed_versions, local_versions))
         requested += len(listed_versions.keys() - local_versions.keys()) - len(reasons)
         if key[0] == usage.member:
-            # The signer holds only some versions of other members.
+            # Check for omissions only in the signer's own lines, because it has only some of other members' versions.
             reasons |= dict.fromkeys(
                 local_versions.keys() - listed_versions.keys(), "the statement omits this version"
             )
@@ -181,7 +191,11 @@ def _iter_disputed_versions(
     listed_versions: dict[str, str],
     local_versions: dict[str, str],
 ) -> Iterator[tuple[str, str]]:
-    """Dispute named versions that the payer's line lacks, except others' unheld ones under an unrefused intent."""
+    """Yield the ID of each disputed version in a usage report line, with the reason for disputing it.
+
+    A listed version is disputed if it is not in the line computed from the payer's own store. The exception is another
+    member's version that the payer has no record of, provided that its intent requested it and was not refused.
+    """
     versions_per_intent = Counter(local_versions.values())
     for version_id, intent in (pair for pair in listed_versions.items() if pair[0] not in local_versions):
         if len(store.cache) > CACHED_RECORDS_MAX:
@@ -205,7 +219,7 @@ def _iter_disputed_versions(
 
 
 def _count_requested_versions(intent: StoredRecord, key: tuple[str, str, str]) -> int:
-    """The number of versions that an intent asks for in a line."""
+    """Return the number of versions that an intent requests for the member, credential, and asset in `key`."""
     if (intent.header.member, intent.body.credential.hex()) != key[:2]:
         return 0
     return sum(

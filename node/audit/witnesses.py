@@ -1,4 +1,4 @@
-"""Derives who has cosigned the log of a report, whose cosignatures count, and up to when they confirm the period.
+"""Determines who has cosigned an audit report's log, who is trusted, and how much of the period they confirm.
 
 Spec: docs/spec/report.md section 6.
 """
@@ -23,7 +23,7 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 def check_witness_cosignatures(
     verdict: LogVerdict, audit: ReportStatement, unknown_signers: Collection[str]
 ) -> None:
-    """Add the keys that have cosigned, and a doubt for each witness that should have."""
+    """Add to `verdict` the keys that have cosigned the log, and a note for each witness that should have but didn't."""
     manifest, before, log = audit.log or LogManifest(), audit.question.before, verdict.logs[-1]
     latest, first, wording = audit.made + COSIGNED_AHEAD_S, manifest.size - log.size, audit.wording
     for name in sorted({mark.witness.name for mark in verdict.marks if mark.witness and mark.at > latest}):
@@ -33,13 +33,13 @@ def check_witness_cosignatures(
         verdict.add_doubt(wording("doubt.no_checkpoint"), "whole")
     ordered = sorted(verdict.witnesses, key=lambda witness: (witness.records, witness.until))
     newest = {witness.member or witness.name: witness for witness in ordered}
-    # A witness that cosigned only logs of earlier keys may have been taken out of the settings.
+    # A witness that cosigned only the logs of earlier node keys may since have been removed from the settings.
     outside = (name for name, witness in newest.items() if not witness.member and witness.records > first)
     for name in sorted({*_collect_member_ids(verdict.epochs[-1:]), *outside} - {audit.member}):
         if (witness := newest.get(name)) is None:
             verdict.add_doubt(wording("doubt.not_cosigned", name=name))
             continue
-        # A witness that has just cosigned may have a clock that is behind.
+        # Allow for clock skew: a witness that has just cosigned may have a clock that is behind.
         is_fresh = witness.records >= first + log.signed and witness.name in manifest.fresh
         if witness.until < before - (LATE_S if is_fresh else 0):
             advice = "" if manifest.fresh else f" {wording('doubt.node_not_running')}"
@@ -69,7 +69,7 @@ def _collect_member_ids(epochs: Iterable[Epoch]) -> set[str]:
 
 
 def _collect_member_ids_since(epochs: Sequence[Epoch], at: int) -> set[str]:
-    """The members at a time, and all later members."""
+    """Return the IDs of the coalition's members at the time `at`, and of all later members."""
     first = max((number for number, epoch in enumerate(epochs) if epoch.started <= at), default=0)
     return _collect_member_ids(epochs[first:])
 
@@ -77,7 +77,11 @@ def _collect_member_ids_since(epochs: Sequence[Epoch], at: int) -> set[str]:
 def add_witness_confirmation(
     verdict: LogVerdict, folder: Path, audit: ReportStatement, named: Sequence[Verifier] = ()
 ) -> None:
-    """Derive the confirmation from the cosignatures of members, and of the keys that the reader has named."""
+    """Record in `verdict` how much of an audit report's period is confirmed by trusted witnesses' cosignatures.
+
+    The trusted witnesses are the coalition's members and `trusted_keys`, which the person verifying the report
+    specifies.
+    """
     manifest, marks_by_witness = audit.log or LogManifest(), defaultdict[str, list[LogTimestamp]](list)
     for mark in verdict.marks:
         if name := _get_trusted_witness_name(mark, verdict, audit, named):
@@ -102,11 +106,14 @@ def add_witness_confirmation(
 def _get_trusted_witness_name(
     mark: LogTimestamp, verdict: LogVerdict, audit: ReportStatement, trusted_keys: Sequence[Verifier]
 ) -> str:
-    """The name under which a mark counts; empty if the operator alone could have made it."""
+    """Return the name of the trusted witness that signed a log timestamp.
+
+    Return an empty string if the node's operator could have produced the timestamp alone.
+    """
     if mark.witness is None:
         return ""
     for key in trusted_keys:
-        # The reader trusts this key's clock more than the time that the operator gave the report.
+        # The verifier trusts this key's clock more than the creation time that the operator put on the report.
         if key.key == mark.witness.key:
             return mark.member or key.name
     if mark.at > audit.made + COSIGNED_AHEAD_S:
@@ -115,7 +122,10 @@ def _get_trusted_witness_name(
 
 
 def _headers_cover_period(marks: Sequence[LogTimestamp], audit: ReportStatement) -> bool:
-    """Whether these marks alone show that the headers cover the period. The node can date its own marks at will."""
+    """Check whether the signed timestamps in `marks` alone prove that the report's headers cover its period.
+
+    Pass only witnesses' timestamps, because the node can put any time on its own.
+    """
     manifest = audit.log or LogManifest()
     if not marks or manifest.headers is None:
         return False
@@ -126,7 +136,11 @@ def _headers_cover_period(marks: Sequence[LogTimestamp], audit: ReportStatement)
 def _compute_confirmed_times(
     marks_by_witness: dict[str, list[LogTimestamp]], folder: Path, audit: ReportStatement
 ) -> dict[str, int]:
-    """By witness: the time of its last cosignature, or the second before the oldest record that this lacks."""
+    """Return, for each witness, the time up to which it has cosigned every record in the log.
+
+    This is the time of the witness's last cosignature or, if earlier, one second before the oldest record that the
+    cosignature does not cover.
+    """
     last = {
         name: max((mark.place, mark.at) for mark in marks) for name, marks in sorted(marks_by_witness.items())
     }

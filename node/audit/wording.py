@@ -1,11 +1,12 @@
-"""Loads the frozen wording of each report format from the `frozen` directory.
+"""Loads the frozen wording of each audit report format from the `frozen` directory.
 
-`comity verify` renders a report's rows and page again and compares the bytes. All text that it renders must therefore
-come from a `Wording`, never from a string literal or from the messages that commands print, which can change at any
-time. Text that a report only stores, such as the statement's `coverage`, is not rendered again and is not frozen.
+`comity verify` renders a report's rows and HTML page again and compares the bytes. All text that it renders must
+therefore come from a `Wording`, never from a string literal or from the messages that commands print, which can change
+at any time. Text that a report only stores, such as the statement's `coverage`, is not rendered again and is not
+frozen.
 
 Changing a released format's phrases or templates, or adding a sentence for a new cause code, requires a new format.
-Copy the newest files, raise `NEWEST_FORMAT`, allow the number in `folder.Statement`, and write new test vectors.
+Copy the newest files, increment `NEWEST_FORMAT`, allow the new number in `FolderStatement`, and write new test vectors.
 
 Spec: docs/spec/report.md section 9.
 """
@@ -28,12 +29,12 @@ NEWEST_FORMAT: Final = 7
 
 @dataclass(frozen=True, slots=True)
 class Wording:
-    """The phrases of one report format, as `str.format` templates by section and name."""
+    """The phrases of one audit report format, as `str.format` templates by section and name."""
 
     sections: Mapping[str, Mapping[str, str]]
 
     def __call__(self, key: str, /, **values: object) -> str:
-        """Fill in the phrase `SECTION.NAME`. If `count` is 1, prefer the singular form `NAME_one`."""
+        """Fill in the phrase whose key is `SECTION.NAME`. If `count` is 1, prefer the singular variant `NAME_one`."""
         section, _, name = key.partition(".")
         phrases = self.sections[section]
         singular = phrases.get(f"{name}_one") if values.get("count") == 1 else None
@@ -51,12 +52,12 @@ class Wording:
 
 @cache
 def load_wording(format_version: int) -> Wording:
-    """Return the phrases of a report format."""
+    """Load the frozen phrases for the given audit report format version."""
     if format_version <= LAST_LEGACY_FORMAT:
         return Wording(read_legacy_phrases(format_version, read_frozen_toml))
     return Wording(read_frozen_toml(f"phrases_{format_version}.toml"))
 
 
 def read_frozen_toml(name: str) -> dict[str, Any]:
-    """Parse a TOML file in the `frozen` directory."""
+    """Parse a TOML file from the `frozen` directory, which contains the wording of each audit report format."""
     return tomllib.loads((files("comity.node.audit") / "frozen" / name).read_text(encoding="utf-8"))

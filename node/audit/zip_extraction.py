@@ -1,7 +1,7 @@
-"""Unpacks a zipped report for `comity verify` and `--after`, and refuses unsafe or oversized zip files.
+"""Extracts a zipped report for `comity verify` and `--after`, and rejects unsafe or oversized zip files.
 
-The auditor opens the page with another program than the one that verifies it. So a zip file is refused if programs or
-systems could unpack it differently.
+An auditor opens the report's HTML page with a different program than the one that verifies it. A zip file is therefore
+rejected if different programs or operating systems could extract it differently.
 """
 
 from __future__ import annotations
@@ -29,10 +29,12 @@ DIRECTORY_BYTES_MAX: Final = 16 * 2**20
 DEPTH_MAX: Final = 16
 UNPACKED_BYTES_MAX: Final = 64 * 2**30
 RATIO_MAX: Final = 200
-"""Unpacked bytes for each byte of the whole zip file."""
+"""The maximum ratio of the total extracted size to the size of the zip file."""
 ANY_RATIO_BYTES_MAX: Final = 256 * 2**20
 OUTSIDE_FOLDER: Final = "outside of the report"
-"""The folder for files that lie beside the report's folder. No signed name has a space."""
+"""The folder that receives zip entries located outside the report's folder. It cannot collide with a signed file name,
+because those never contain a space.
+"""
 
 _EXTRACT_HINT: Final = "Extract it with another program, and then verify the report directory."
 _RESEND_HINT: Final = "Ask the sender for a zip file that contains only the report."
@@ -41,7 +43,9 @@ _WINDOWS_DEVICE_NAME: Final = re.compile(
     r"(?i)(^|/)(con|conin\$|conout\$|prn|aux|nul|(com|lpt)[0-9¹²³]) *([./]|$)"
 )
 _UNPORTABLE: Final = re.compile(r'[\x00-\x1f<>:"|?*]|[. ](/|$)|(^|/)[^/.]{1,6}~\d+(\.[^/.]{1,3})?(/|$)')
-"""The last choice is a short name: on Windows, REPORT~1.HTM is report.html."""
+"""Matches names that Windows would reject or alter. The last alternative matches short names: on Windows, REPORT~1.HTM
+is report.html.
+"""
 _FINDER_METADATA: Final = re.compile(r"(^|/)(__MACOSX/(.*/)?\._[^/]*|\.DS_Store)$")
 _NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
 _IGNORED_BY_HFS: Final = re.compile(r"[\u200c-\u200f\u202a-\u202e\u206a-\u206f\ufeff]")
@@ -52,7 +56,11 @@ _ENCRYPTED: Final = 0x41
 
 
 def is_zip(path: Path) -> bool:
-    """Whether a path is a file that begins like a zip file. Raises: ConfigError: the file is unreadable."""
+    """Check whether `path` is a file that starts with a zip signature.
+
+    Raises:
+        ConfigError: if the file cannot be read.
+    """
     with translate_os_errors(path, "read"):
         if not path.is_file():
             return False
@@ -62,11 +70,12 @@ def is_zip(path: Path) -> bool:
 
 @contextmanager
 def extract_if_zipped(path: Path) -> Generator[Path]:
-    """Yield a temporary folder with the report of a zip file. Yield any other path itself.
+    """Extract a zipped report to a temporary folder and yield the folder, or yield `path` if it is not a zip file.
 
     Raises:
-        ConfigError: there is not exactly one report, or a limit, a password, the compression or the disk is in the way.
-        DecodeError: the zip file is damaged, or an entry is unsafe or ambiguous.
+        ConfigError: if the zip file does not contain exactly one report, exceeds a limit, is encrypted, uses
+            unsupported compression, or cannot be extracted to disk.
+        DecodeError: if the zip file is corrupt, or an entry is unsafe or ambiguous.
     """
     if not is_zip(path):
         yield path
@@ -85,7 +94,10 @@ def extract_if_zipped(path: Path) -> Generator[Path]:
 
 
 class _BoundedFile(io.FileIO):
-    """`ZipFile` reads and parses the whole list of entries before they can be counted."""
+    """A file that rejects oversized reads, to limit the size of a zip file's entry list.
+
+    The limit is needed because `ZipFile` reads and parses the entire list before its entries can be counted.
+    """
 
     def read(self, size: int | None = -1, /) -> bytes:
         if (size or 0) > DIRECTORY_BYTES_MAX:
@@ -104,7 +116,8 @@ def _extract_report(file: io.FileIO, zip_bytes: int, folder: Path) -> None:
         root = _find_report_folder(files.values())
         targets = {entry: folder / _resolve_extraction_path(name, root) for entry, name in files.items()}
         for entry in entries:
-            # Opening compares the entry's own header with the list, also for an entry that is left out.
+            # Open even the entries that are skipped, because opening checks an entry's local header against the entry
+            # list.
             with archive.open(entry) as source:
                 if target := targets.get(entry):
                     target.parent.mkdir(parents=True, exist_ok=True)
@@ -135,7 +148,10 @@ def _require_within_limits(entries: list[ZipInfo], zip_bytes: int, folder: Path)
 
 
 def _require_no_gaps(file: io.FileIO, entries: list[ZipInfo], list_offset: int) -> None:
-    """A program that unpacks a stream would also find an unlisted entry between the listed entries."""
+    """Raise `BadZipFile` if the zip file's entries overlap or have unexpected data between them.
+
+    A streaming extractor would also extract an unlisted entry that is hidden between the listed ones.
+    """
     end = 0
     for offset, size in sorted((entry.header_offset, entry.compress_size) for entry in entries):
         _require_adjacent(end, min(offset, list_offset))
@@ -150,7 +166,7 @@ def _require_adjacent(end: int, start: int) -> None:
 
 
 def _list_file_entries(entries: list[ZipInfo]) -> dict[ZipInfo, PurePosixPath]:
-    """The name of each file, without Finder's metadata."""
+    """Return the validated path of each file entry in a zip file, excluding macOS Finder metadata."""
     files: dict[ZipInfo, PurePosixPath] = {}
     seen_names: dict[str, tuple[PurePosixPath, ZipInfo | None]] = {}
     for entry in entries:
@@ -184,14 +200,14 @@ def _validate_entry_name(entry: ZipInfo) -> PurePosixPath:
                 name, f"has the conflicting alternate name {alternate_name!r:.200}"
             )
         extra = extra[4 + size :]
-    # Finder writes UTF-8 without the flag for it.
+    # macOS Finder writes UTF-8 names without setting the UTF-8 flag.
     with suppress(UnicodeError):
         name = name.encode("cp437").decode()
     return PurePosixPath(name)
 
 
 def _normalize_file_name(name: str) -> str:
-    """Equal for names that Windows or macOS takes for one file."""
+    """Normalize a path so that names that Windows or macOS treats as the same file compare equal."""
     folded = unicodedata.normalize("NFKD", _IGNORED_BY_HFS.sub("", name)).upper().casefold()
     return "/".join(part.rstrip(". ") for part in folded.split("/"))
 
@@ -211,7 +227,11 @@ def _find_report_folder(names: Collection[PurePosixPath]) -> PurePosixPath:
 
 
 def _resolve_extraction_path(name: PurePosixPath, root: PurePosixPath) -> str:
-    """The path of a file in the temporary folder. Refuses names that Windows changes, and a second page."""
+    """Return the path to extract a zip entry to, relative to the temporary folder.
+
+    Raises:
+        DecodeError: if Windows would reject or alter the name, or if the entry is a second `report.html`.
+    """
     target = str(name.relative_to(root) if name.is_relative_to(root) else OUTSIDE_FOLDER / name)
     if _WINDOWS_DEVICE_NAME.search(target):
         raise _build_unsafe_entry_error(name, "uses a reserved Windows device name")

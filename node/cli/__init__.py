@@ -1,7 +1,7 @@
-"""The entry point of `comity`. It escapes characters that the encoding of the output lacks.
+"""The entry point of the `comity` command. It escapes characters that the output's encoding cannot represent.
 
-`assembly` puts the command together from a folder for each subject.
-A module has the name of its command: `comity node backup` is in `node.py`, or in a `node_*.py` beside it.
+`node/cli/assembly.py` builds the command from one folder per topic. Each module is named after its command:
+`comity node backup` is in `node.py`, or in a `node_*.py` file next to it.
 """
 
 import atexit
@@ -12,22 +12,25 @@ import sys
 
 
 def main() -> None:
-    """The entry point."""
-    # The objects that imports make stay. Python would look through them for garbage again and again, and at its end.
+    """Run the `comity` command line."""
+    # Objects created by imports are never freed, so avoid scanning them for garbage repeatedly and again at exit.
     gc.set_threshold(500_000, 20, 20)
     atexit.register(gc.freeze)
     escape_unencodable_output(sys.stdout)
     from comity.node.cli.assembly import COMMAND_FOLDERS, build_app
     from comity.node.cli.terminal.commands import stub_unused_commands
 
-    # Help, and the hints for a wrong word, need all commands.
+    # Load all commands if the first argument isn't one, because help and typo suggestions need the full list.
     app = build_app([name for name in sys.argv[1:2] if name in COMMAND_FOLDERS] or COMMAND_FOLDERS)
     stub_unused_commands(app, sys.argv[1:])
     app()
 
 
 def escape_unencodable_output(stream: object) -> None:
-    """Let a stream escape the characters that its encoding lacks, as in JSON. By default, they end the command."""
+    """Configure `stream` to write JSON-style escapes for characters that its encoding cannot represent.
+
+    By default, such a character would raise an error and abort the command.
+    """
     codecs.register_error("comity.json", _escape_as_json)
     if isinstance(stream, io.TextIOWrapper):
         stream.reconfigure(errors="comity.json")

@@ -1,4 +1,4 @@
-"""`python -m comity.node.cli`."""
+"""Runs the `comity` command line as `python -m comity.node.cli`."""
 
 from comity.node.cli import main
 

@@ -1,4 +1,4 @@
-"""`comity` with all of its commands, for the manual and for programs that call them."""
+"""The `comity` Typer app with all commands loaded, for generating the manual and for programs that call commands."""
 
 from comity.node.cli.assembly import COMMAND_FOLDERS, build_app
 

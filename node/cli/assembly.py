@@ -1,6 +1,6 @@
-"""Puts `comity` together from the modules of its commands, with its own help text, `--version` and `--help-all`.
+"""Builds the `comity` app from its command modules, and adds its help text, `--version`, and `--help-all`.
 
-A command line loads only the command that it names. A command imports the packages of a node when it runs.
+An invocation loads only the command that it specifies. A command imports the node's packages only when it runs.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ _COMMANDS_BY_FOLDER: Final = {
 COMMAND_FOLDERS: Final = {
     name: folder for folder, names in _COMMANDS_BY_FOLDER.items() for name in names.split()
 }
-"""The folder of each command. Its module has the command's name."""
+"""The folder that contains each command. The command's module is named after the command."""
 _EXTRA_MODULES: Final = {
     "node": ("node_status", "node_backup", "node_doctor", "node_prune"),
     "coalition": ("coalition_invite", "coalition_changes", "coalition_proposals"),
     "key": ("key_sharing", "key_sealing"),
 }
-"""Modules with further commands of a group, in the order of its help."""
+"""The modules that add more subcommands to a command group, in the order in which its help lists them."""
 
 
 def build_app(names: Collection[str]) -> typer.Typer:
-    """`comity` with some of its commands."""
+    """Build the `comity` Typer app, loading only the commands in `names`."""
     app = typer.Typer(
         name="comity",
         cls=RootCommandGroup,
@@ -73,14 +73,14 @@ def _load_command(name: str) -> typer.Typer:
     return apps[0]
 
 
-def _print_all_commands(context: typer.Context, value: bool) -> None:  # noqa: FBT001  Typer calls it so
+def _print_all_commands(context: typer.Context, value: bool) -> None:  # noqa: FBT001  Typer passes it positionally
     if value:
         context.meta[HELP_ALL] = True
         typer.echo(context.get_help())
         raise typer.Exit
 
 
-def _print_version(value: bool) -> None:  # noqa: FBT001  Typer calls it so
+def _print_version(value: bool) -> None:  # noqa: FBT001  Typer passes it positionally
     if value:
         typer.echo(__version__)
         raise typer.Exit
@@ -97,5 +97,5 @@ def _declare_global_options(
         typer.Option("--help-all", callback=_print_all_commands, is_eager=True, help="List all commands."),
     ] = False,
 ) -> None:
-    """Options of `comity` itself."""
-    del version, help_all  # their callbacks have printed the answers
+    """Declare the top-level options of `comity`: `--version` and `--help-all`."""
+    del version, help_all  # their callbacks have already handled them

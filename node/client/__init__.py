@@ -1,8 +1,8 @@
-"""The client of a node's local API, and the forms of its requests and answers, for programs beside a node.
+"""The client for a node's local API, with the API's request and response types.
 
-Each name is imported when it is first used, because most commands need few of them.
+Each exported name is imported on first use, because most commands need only a few of them.
 """
-# ruff: noqa: F403, F405  # type checkers find the names of `__all__` in these modules, so each is listed once
+# ruff: noqa: F403, F405  # star imports let type checkers resolve the names in `__all__`
 
 from __future__ import annotations
 
@@ -146,11 +146,11 @@ _MODULES: Final = (
     "governance_schemas",
     "launch_schemas",
 )
-"""The modules that have these names. Those that import much come last."""
+"""The modules that define the exported names. Those with the most expensive imports come last."""
 
 
 def __getattr__(name: str) -> object:
-    """A name of this package, from the module that has it."""
+    """Import an exported name from the module that defines it on first access, and cache it."""
     if name in __all__:
         for module in _MODULES:
             value = vars(importlib.import_module(f"{__name__}.{module}")).get(name)

@@ -18,11 +18,14 @@ from comity.node.client.derived_client import DerivedClient
 from comity.node.client.node_errors import NodeError
 
 CALL_TIMEOUT_S: Final = 8_000.0
-"""The timeout of a call: longer than the node waits for a decision, an extract and a query together."""
+"""The timeout for a tool call. It exceeds the node's combined time limits for a decision, an extract, and a query."""
 
 
 class CancellationToken:
-    """Cancels one call from another thread. It closes the connection, and the node then stops its work."""
+    """A handle for canceling a tool call from another thread.
+
+    Canceling closes the call's connection, which makes the node stop working on the call.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -34,11 +37,15 @@ class CancellationToken:
             self._is_canceled = True
             if self._socket is not None:
                 with contextlib.suppress(OSError):
-                    # Not the method of TLS, whose state the other thread uses.
+                    # Bypass the TLS socket's own `shutdown`, because the other thread is still using the TLS state.
                     socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
     def attach_socket(self, connected_socket: socket.socket) -> None:
-        """Raises: ConnectionAbortedError: the call is cancelled already."""
+        """Register the socket to shut down if the call is canceled.
+
+        Raises:
+            ConnectionAbortedError: if the call has already been canceled.
+        """
         with self._lock:
             if self._is_canceled:
                 raise ConnectionAbortedError("the call was canceled")
@@ -47,7 +54,7 @@ class CancellationToken:
 
 @dataclass(frozen=True, slots=True)
 class _CancellableAddress:
-    """An address whose connections can be cancelled."""
+    """A node address whose connections can be closed through a `CancellationToken`."""
 
     address: NodeAddress
     cancel: CancellationToken
@@ -68,14 +75,14 @@ class _CancellableAddress:
 
 
 class AgentClient(DerivedClient):
-    """A client for the routes of agents."""
+    """A client for the node's API routes for AI agents."""
 
     def list_agent_credentials(self, key: str) -> list[AgentCredential]:
-        """The credentials of an agent of the node's organization, the newest first. `key` is its public key in hex."""
+        """List the credentials of one of this organization's agents, newest first. `key` is its public key in hex."""
         return self._request_json(f"/v1/agent-credentials/{key}")
 
     def call_tool(self, request: ToolCallRequest, cancel: CancellationToken | None = None) -> dict[str, Any]:
-        """Call a tool. The answer has the form that `TOOLS` names for it."""
+        """Call an MCP tool on the node, and return the JSON result, whose schema is listed in `TOOLS`."""
         call_client = AgentClient(self)
         call_client.timeout_s = CALL_TIMEOUT_S
         call_client._address = _CancellableAddress(self._address, cancel or CancellationToken())
@@ -86,6 +93,6 @@ class AgentClient(DerivedClient):
         return self._request_json("/v1/agents")
 
     def get_agent(self, name: str, before: str = "", since: int = 0, limit: int = 50) -> AgentDetails:
-        """An agent by its SPIFFE id or the end of it, with one page of its calls."""
+        """Get an agent and one page of its tool calls. `name` is the agent's SPIFFE ID or a suffix of that ID."""
         query = urllib.parse.urlencode({"before": before, "since": since, "limit": limit}, errors="replace")
         return self._request_json(f"/v1/agents/{urllib.parse.quote(name, safe='', errors='replace')}?{query}")

@@ -1,6 +1,6 @@
-"""Defines the MCP tools with their descriptions, arguments, limits and answers, and the JSON of `comity agent`.
+"""Defines the MCP tools (descriptions, arguments, limits, and results) and the JSON output of `comity agent`.
 
-`comity mcp` makes its list of tools from `TOOLS`. So the docstrings of the arguments are written for the agent.
+`comity mcp` builds its tool list from `TOOLS`, so the docstrings of the argument classes are written for the agent.
 """
 
 from __future__ import annotations
@@ -16,16 +16,22 @@ from comity.protocol.decision_inputs.extracts import STATEMENT_CHARS_MAX
 from comity.protocol.serialization.identifiers import sha256
 
 JOB: Final = "mcp"
-"""The job of an agent's tickets."""
+"""The job name in an agent's launch tickets."""
 ROWS_DEFAULT: Final = 200
 ROWS_MAX: Final = 10_000
-"""Rows of one answer. A language model reads fewer."""
+"""The maximum number of rows in one response, which is more than a language model can read."""
 BYTES_DEFAULT: Final = 40_000
-"""The rows or tables of a usual answer, as JSON. Common clients take about 50,000 characters."""
+"""The default size limit for the rows or tables in a response, as JSON. Common MCP clients accept about 50,000
+characters.
+"""
 BYTES_MAX: Final = 1_048_576
-"""The rows of an answer if more than `ROWS_DEFAULT` are asked for: more than a language model reads at once."""
+"""The size limit for the rows in a response if more than `ROWS_DEFAULT` are requested. It is more than a language model
+can read at once.
+"""
 DEFAULT_WAIT_S: Final = 20
-"""With the 30 s of a query, a call stays within the minute after which common clients give up."""
+"""The default wait. Together with the 30 s allowed for a query, it stays under the one-minute timeout of common
+clients.
+"""
 
 
 def _build_field_metadata(text: str, **bounds: Any) -> msgspec.Meta:
@@ -145,7 +151,7 @@ class ToolCallRequest:
     """Launch tickets for this call's `run`, as in `StepRequest`. They prove which agent is making the call."""
 
     def compute_run_id(self) -> str:
-        """The id of the request. A ticket for it is good for nothing else."""
+        """Derive the run ID from the tool, arguments, and nonce, so that the run's ticket authorizes only this call."""
         encoded = msgspec.json.encode([self.tool, self.arguments, self.nonce], order="sorted")
         return f"mcp-{sha256(encoded).hex()[:32]}"
 

@@ -1,4 +1,4 @@
-"""The client and the forms with which `comity audit` has its node fetch records, compare votes and ask witnesses."""
+"""The client and API types that `comity audit` uses to fetch records, compare votes, and request cosignatures."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from comity.node.client.node_client import NodeClient
 
 RECORDS_PER_FETCH_MAX = 10_000
 FETCH_TIMEOUT_S = 120.0
-"""The time that a node has for one request to fetch records."""
+"""The time limit for the node to handle one request to fetch records."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ class VoteComparisonResponse(TypedDict):
 
 
 class AuditClient(DerivedClient):
-    """A client for the routes of reports, which wait for other members."""
+    """A client for the API routes that audit reports use, with a long timeout because they wait for other members."""
 
     def __init__(self, client: NodeClient) -> None:
         super().__init__(client)

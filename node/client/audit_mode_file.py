@@ -1,8 +1,10 @@
-"""Reads `observed.json`, and matches, adds and ends the patterns of the assets in audit mode.
+"""Reads `observed.json`, and matches and edits the patterns that put assets in audit mode.
 
-Steps of these assets run as before, and the node records how it would have decided on them.
-Commands write the wish into a file in the node's home. The node and the bridge read it for each step, so an end is in
-force at once. A beginning counts only when the node has signed it (`comity.node.maintenance.audit_mode_signing`).
+Steps that write these assets run unchanged, and the node records the decisions that it would have made.
+
+Commands write the requested patterns to the file, which is in the node directory. The node and the Dagster bridge read
+it for every step, so turning audit mode off takes effect immediately. Turning it on takes effect only after the node
+has signed the change (see `comity.node.maintenance.audit_mode_signing`).
 """
 
 from __future__ import annotations
@@ -23,24 +25,26 @@ from comity.protocol.serialization.identifiers import (
 
 AUDIT_MODE_FILE: Final = "observed.json"
 BYTES_MAX: Final = 1_048_576
-"""Some ten thousand patterns."""
+"""The maximum file size, which is enough for tens of thousands of patterns."""
 ALL_ASSETS_PATTERN: Final = "*/**"
 _EXCLUSION_PREFIX: Final = "!"
 
 
 @dataclass(frozen=True, slots=True)
 class AuditModePatterns:
-    """Patterns of whole asset ids. The last one that matches an asset counts; `!` before it ends the observation.
+    """An ordered list of patterns that selects the assets in audit mode, by fully qualified ID.
+
+    The last pattern that matches an asset wins. A pattern that starts with `!` excludes assets from audit mode.
 
     Attributes:
-        wish: the patterns in the file, if these are the signed ones. Both have to cover an asset.
+        requested: if `patterns` are the signed patterns, the patterns in `observed.json`. An asset must match both.
     """
 
     patterns: tuple[str, ...] = ()
     wish: AuditModePatterns | None = None
 
     def covers(self, asset: str) -> bool:
-        """Whether an asset is in audit mode. `asset` is a whole id."""
+        """Check whether the asset with the fully qualified ID `asset` is in audit mode."""
         matching = (
             rule for rule in reversed(self.patterns) if matches_pattern(_strip_exclusion_prefix(rule), asset)
         )
@@ -49,7 +53,10 @@ class AuditModePatterns:
         )
 
     def split_by_policy_coverage(self, governed: Collection[str]) -> tuple[tuple[str, ...], int]:
-        """The patterns that overlap those of a coalition's policies, and the number of the others."""
+        """Return the audit mode patterns that overlap the policy patterns in `governed`, and the number that don't.
+
+        The number ignores exclusions. If only exclusions overlap, no patterns are returned.
+        """
         wildcards = [pattern for pattern in governed if "*" in pattern]
         overlapping = tuple(
             rule
@@ -73,7 +80,7 @@ class AuditModePatterns:
         return self._with_rule(_EXCLUSION_PREFIX + pattern)
 
     def describe(self) -> str:
-        """The patterns for people."""
+        """Format the patterns as human-readable text, such as `a/**, except a/b`."""
         text = ""
         for previous, pattern in zip(("", *self.patterns), self.patterns, strict=False):
             separator = (
@@ -89,7 +96,10 @@ class AuditModePatterns:
         return text
 
     def _with_rule(self, rule: str) -> AuditModePatterns:
-        """The same with a later rule, beside the rules that it changes. Rules without an effect are left out."""
+        """Return a copy of the patterns in which `rule` overrides earlier rules, without any rules that have no effect.
+
+        The new rule is inserted after the last rule that it conflicts with.
+        """
         pattern = _strip_exclusion_prefix(rule)
         rules = [old for old in self.patterns if not is_pattern_within(_strip_exclusion_prefix(old), pattern)]
         conflicts = [
@@ -104,7 +114,8 @@ class AuditModePatterns:
             and is_pattern_within(pattern, _strip_exclusion_prefix(old))
             for old in rules[position:]
         ):
-            # The rules from here on do not contradict it, so it can stand with those of its kind.
+            # No later rule conflicts with the new rule, so group it with the rules of the same kind (inclusion or
+            # exclusion).
             while position < len(rules) and _is_exclusion(rules[position]) != _is_exclusion(rule):
                 position += 1
             while position < len(rules) and _is_exclusion(rules[position]) == _is_exclusion(rule):
@@ -129,7 +140,11 @@ def _strip_exclusion_prefix(rule: str) -> str:
 
 
 def read_audit_mode_patterns(home: Path) -> AuditModePatterns:
-    """The assets in audit mode; none without the file. An unreadable or malformed file raises `ConfigError`."""
+    """Read the audit mode patterns from the node directory `home`. If the file is missing, the list is empty.
+
+    Raises:
+        `ConfigError`: if the file is unreadable or malformed.
+    """
     path = home / AUDIT_MODE_FILE
     try:
         with path.open("rb") as file:

@@ -1,4 +1,7 @@
-"""Resolves `--coalition` and `COMITY_COALITION`. Commands choose among a home's files, the node among its cores."""
+"""Resolves `--coalition` and `COMITY_COALITION` to one of a node's coalitions.
+
+The CLI chooses among the coalitions in the node directory, and a running node chooses among those that it has loaded.
+"""
 
 from __future__ import annotations
 
@@ -10,27 +13,31 @@ from comity.node.client.problems import RequestRefusedError, format_truncated_li
 from comity.protocol.errors import ConfigError
 
 COALITION_HEADER: Final = "Comity-Coalition"
-"""The header of a request that names a coalition, by its name in percent-encoding or by its id."""
+"""The HTTP request header that selects a coalition, by percent-encoded name or by ID."""
 COALITION_VARIABLE: Final = "COMITY_COALITION"
 """Environment variable: the name or ID of the coalition to use if the node belongs to more than one."""
 AMBIGUOUS_COALITION_CODE: Final = "coalition_missing"
 UNKNOWN_COALITION_CODE: Final = "not_a_member"
 COALITIONS_MAX: Final = 64
-"""Coalitions of one home. Each has a store with two open connections, and a stream to each of its peers."""
+"""The maximum number of coalitions in one node directory. Each needs a store with two open connections, and a stream to
+each of its peers.
+"""
 ID_PREFIX_LENGTH_MIN: Final = 6
-"""The shortest beginning of an id that names a coalition."""
+"""The minimum length of an ID prefix that selects a coalition."""
 
 MembershipStatus: TypeAlias = Literal["member", "left", "succeeded"]
-"""The part that an organization has in a coalition. `succeeded`: the home also has the successor of the coalition."""
+"""An organization's status in a coalition. `succeeded` means that the node directory also contains the coalition's
+successor.
+"""
 
 
 class AmbiguousCoalitionError(RequestRefusedError, ConfigError):
-    """Several coalitions could be meant."""
+    """More than one coalition matches, so the caller must specify which one to use."""
 
 
 @dataclass(frozen=True, slots=True)
 class CoalitionMembership:
-    """One coalition of a home. `coalition` is its id in hex."""
+    """A coalition in a node directory, with the organization's status in it. `coalition` is the ID in hex."""
 
     name: str
     coalition: str
@@ -38,15 +45,16 @@ class CoalitionMembership:
 
 
 def filter_active_coalitions(coalitions: Sequence[CoalitionMembership]) -> list[CoalitionMembership]:
-    """The coalitions that the organization takes part in, or else all."""
+    """Return the coalitions of which the organization is still a member, or all of `coalitions` if there are none."""
     return [entry for entry in coalitions if entry.part == "member"] or list(coalitions)
 
 
 def select_coalition(coalitions: Sequence[CoalitionMembership], named: str = "") -> CoalitionMembership:
-    """The coalition with a name or an id, or the only one if none is named.
+    """Return the coalition with the given name or ID prefix, or the only candidate if `name_or_id` is empty.
 
     Raises:
-        Refused: `not_a_member`: no coalition has the name; `coalition_missing`: several could be meant.
+        `RequestRefusedError`: with the code `not_a_member` if no coalition matches, or `coalition_missing` if several
+            match.
     """
     is_id = len(named) >= ID_PREFIX_LENGTH_MIN
     matches = [
@@ -75,7 +83,7 @@ def select_coalition(coalitions: Sequence[CoalitionMembership], named: str = "")
 
 
 def get_coalition_label(entry: CoalitionMembership, coalitions: Sequence[CoalitionMembership]) -> str:
-    """The word that chooses a coalition: its name, or the beginning of its id if the name would choose another."""
+    """Return the `--coalition` value for `entry`: its name, or an ID prefix if the name would not select it uniquely."""
     same_name = filter_active_coalitions([other for other in coalitions if other.name == entry.name])
     return entry.name if same_name == [entry] else entry.coalition[:16]
 

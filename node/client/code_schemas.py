@@ -1,4 +1,4 @@
-"""The forms and answers about code: its files, its authors and its reviews."""
+"""Defines the API requests and responses about a step's source files, authors, and code reviews."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from comity.node.client.step_schemas import SourceManifest
 if TYPE_CHECKING:
     StatementState: TypeAlias = Literal["counts", "ended", "withdrawn", "does not count"]
 else:
-    # The API promises any text, so that a later version can add a state.
+    # The API schema allows any string, so that a later version can add a state.
     StatementState = str
 
 

@@ -1,4 +1,7 @@
-"""The forms about copies of classed columns, contact data, and shapes of columns. They hold names and counts only."""
+"""Defines the API types for copies of classified columns, detected contact data, and column profiles.
+
+These types contain only names and counts, never values from a table.
+"""
 
 from __future__ import annotations
 
@@ -6,21 +9,27 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
 ANY_INPUT: Final = ""
-"""In `ComparedClass.read`: the columns with these keys have the class in every input."""
+"""The key in `ComparedClass.read` for the columns that have the class in every input."""
 REPLACED: Final = ""
-"""Stands for the class of a column that an obligation replaces by its name."""
+"""A placeholder class for a column whose values are replaced by an obligation that refers to the column by name."""
 SUPERSEDED: Final = "superseded"
-"""The only code of a `FailureRequest` if the work goes on under a second intent."""
+"""The only code in a `FailureRequest` when the work continues under a second intent."""
 
 ContactKind: TypeAlias = Literal["e-mail addresses", "telephone numbers", "IBANs", "card numbers"]
 ShapeType: TypeAlias = Literal["text", "whole", "fraction", "time", "boolean", "nested", "other"]
 
 FINDINGS_MAX: Final = 1_000
-"""The search of values stops counting a kind here, so this count means "at least". Each finding costs a check."""
+"""The number of matches of one kind at which the PII scan stops counting, because each match requires a check. A count
+equal to this value means "at least this many".
+"""
 SHAPE_ROWS: Final = 10_000
-"""Most rows from which a shape is taken. They show whether values repeat, in a few milliseconds for a column."""
+"""The maximum number of rows sampled for a column profile. This is enough to show whether values repeat, and takes a
+few milliseconds per column.
+"""
 LABELS_MAX: Final = 200
-"""A text with more different values is no list of labels. There are about so many countries."""
+"""The maximum number of distinct values for a text column to be treated as categorical. This is roughly the number of
+countries.
+"""
 PERSON_NAMES: Final = "names of persons"
 _NEARLY_ALL_RATIO: Final = 0.9
 _VALUE_LABELS: Final = {
@@ -112,7 +121,7 @@ class ColumnShape:
     """For text with few distinct values, a guess at what they represent, such as "postal addresses"."""
 
     def describe(self) -> str:
-        """Such as "text, nearly all distinct"."""
+        """Summarize the column's type and statistics in a phrase such as "text, nearly all distinct"."""
         description = _TYPE_LABELS[self.type]
         if self.digits > 1:
             description += f" with {self.digits} digits"
@@ -130,5 +139,8 @@ class ColumnShape:
 
 
 def describe_values(kind: str) -> str:
-    """Return the display name of a kind of values. The kinds themselves are part of the API, so they can't change."""
+    """Return the display name for a kind of detected value, such as "phone numbers" for `telephone numbers`.
+
+    Display names are separate because the kinds themselves are part of the API and can't change.
+    """
     return _VALUE_LABELS.get(kind, kind)

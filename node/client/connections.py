@@ -1,6 +1,7 @@
-"""The connections to a node: its Unix socket on this machine, or TLS for workers on other hosts and of other users.
+"""Connects to a node, either through its local Unix socket or over TLS.
 
-`WorkerAccess` has the three variables of a worker: address, token and CA certificate of the node.
+Workers use TLS because they run on other hosts or as other users. `WorkerAccess` holds a worker's three settings: the
+node's address, a token, and the node's CA certificate.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from comity.protocol.errors import ConfigError
 
 NODE_VARIABLE: Final = "COMITY_NODE"
 """Environment variable: the address of the node that a worker connects to, as printed by `comity worker issue`."""
-TOKEN_VARIABLE: Final = "COMITY_TOKEN"  # noqa: S105  # the name of a variable
+TOKEN_VARIABLE: Final = "COMITY_TOKEN"  # noqa: S105  # a variable name, not a secret
 """Environment variable: the token that a worker authenticates with, as printed by `comity worker issue`."""
 CA_VARIABLE: Final = "COMITY_CA"
 """Environment variable: the certificate that a worker uses to verify its node. Set it to either the certificate's text
@@ -40,38 +41,39 @@ WORKER_VARIABLES: Final = (NODE_VARIABLE, TOKEN_VARIABLE, CA_VARIABLE)
 HOME_VARIABLE: Final = "COMITY_HOME"
 """Environment variable: the node directory. Commands default to `~/.comity`."""
 WORKER_TIMEOUT_S: Final = 90.0
-"""The timeout of a worker's request, without the wait that the caller asks for. The largest request then needs half a
-megabit a second."""
+"""The timeout for a worker's request, excluding any wait that the caller specifies. Sending the largest request in this
+time requires 0.5 Mbit/s.
+"""
 CA_BYTES_MAX: Final = 1_048_576
-"""A bundle of the certificates that a system trusts has a quarter of that."""
+"""The maximum size of a CA file, which is four times the size of a system's trusted certificate bundle."""
 CONNECT_TIMEOUT_S: Final = 10.0
-"""The timeout to connect. A host that drops packets would otherwise cost the timeout of a request."""
+"""The connection timeout. Without it, a host that drops packets would block for the full request timeout."""
 _KEEPALIVE_S: Final = 15
-"""Seconds without data after which the system asks whether the other end of a connection still exists."""
+"""The idle time after which the operating system sends a TCP keepalive probe."""
 _QUEUE_PAUSE_S: Final = 0.01
 _PEM: Final = re.compile(r"-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", re.DOTALL)
 _BASE64: Final = re.compile(r"MI[A-Za-z0-9+/=\s]{62,}")
-"""Every certificate in DER begins with these letters."""
+"""Matches a bare base64-encoded DER certificate, which always starts with `MI`."""
 
 
 class NodeAddress(Protocol):
-    """A place where a node listens."""
+    """An address at which a node listens for API requests."""
 
     def create_connection(self, timeout_s: float) -> http.client.HTTPConnection:
-        """A connection for one request, which is not open yet."""
+        """Create an HTTP connection for a single request, without opening it yet."""
         ...
 
     def translate_error(self, exc: OSError, timeout_s: float) -> NodeError:
-        """The error that a failed connection stands for."""
+        """Convert a socket error to the matching `NodeError`."""
         ...
 
 
-# On this machine
+# Local connections
 
 
 @dataclass(frozen=True, slots=True)
 class UnixAddress:
-    """The Unix socket in a node's home."""
+    """The address of the Unix socket in a node directory."""
 
     path: Path
 
@@ -110,7 +112,7 @@ WORKER_ENVIRONMENT_HINT: Final = (
     " machine, as the user that runs the node. To test the worker's configuration, run `comity worker"
     " check`."
 )
-"""Cure for a command that needs a node's home, in the environment of a worker."""
+"""The hint shown when a command that needs the node directory is run in a worker's environment."""
 OTHER_USER_HINT: Final = (
     "Only the user that runs the node can read the node directory. To give this program its own token, run"
     " `comity worker issue` and set the environment variables that it prints."
@@ -133,7 +135,7 @@ class _UnixConnection(http.client.HTTPConnection):
                     connection.connect(str(self._path))
                     break
                 except BlockingIOError as exc:
-                    # The queue of the socket is full. Such a connect fails at once instead of waiting.
+                    # The socket's listen queue is full, in which case `connect` fails immediately instead of blocking.
                     if time.monotonic() > deadline:
                         raise TimeoutError from exc
                     time.sleep(_QUEUE_PAUSE_S)
@@ -143,12 +145,12 @@ class _UnixConnection(http.client.HTTPConnection):
         self.sock = connection
 
 
-# From elsewhere
+# Remote connections
 
 
 @dataclass(frozen=True, slots=True)
 class TlsAddress:
-    """The port of a node for workers. `context` trusts the node's CA alone."""
+    """The address of a node's TLS port for workers. `context` trusts only the node's CA."""
 
     host: str
     port: int
@@ -184,7 +186,7 @@ class TlsAddress:
 
 
 class _TlsConnection(http.client.HTTPSConnection):
-    """An HTTPS connection. It uses no proxy, and notices a host that has gone."""
+    """An HTTPS connection that uses no proxy, and that detects a dead host with TCP keepalive."""
 
     def __init__(self, host: str, port: int, context: ssl.SSLContext, timeout_s: float) -> None:
         super().__init__(host, port, timeout=min(CONNECT_TIMEOUT_S, timeout_s), context=context)
@@ -195,7 +197,7 @@ class _TlsConnection(http.client.HTTPSConnection):
         self.sock.settimeout(self._timeout_s)
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL"):
-            # macOS has another name for the first one.
+            # On macOS, `TCP_KEEPIDLE` is called `TCP_KEEPALIVE`.
             if hasattr(socket, name):
                 self.sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), _KEEPALIVE_S)
 
@@ -209,10 +211,10 @@ class WorkerAccess:
     ca: str = field(repr=False)
 
     def parse_address(self) -> TlsAddress:
-        """The address of the node.
+        """Parse the node's URL and CA certificate into a TLS address.
 
         Raises:
-            ConfigError: a value is not what it has to be.
+            `ConfigError`: if the URL or the certificate is invalid.
         """
         error_message = (
             f"{NODE_VARIABLE} must have the format https://HOST:PORT, got {self.node!r:.80}. Use the value"
@@ -233,10 +235,10 @@ class WorkerAccess:
 
 
 def read_worker_access(environment: Mapping[str, str] = os.environ) -> WorkerAccess | None:
-    """The access that the environment gives to a worker; None if it names no node for one.
+    """Read a worker's connection settings from environment variables, or return `None` if none of them is set.
 
     Raises:
-        ConfigError: a variable is missing, or the environment also names a home.
+        `ConfigError`: if only some of the variables are set, or if `COMITY_HOME` is also set.
     """
     variables = {name: environment.get(name, "").strip() for name in WORKER_VARIABLES}
     if not any(variables.values()):
@@ -257,10 +259,10 @@ def read_worker_access(environment: Mapping[str, str] = os.environ) -> WorkerAcc
 
 
 def _create_tls_context(ca: str) -> ssl.SSLContext:
-    """A context that trusts these certificates, and no others."""
+    """Create a TLS client context that trusts only the certificates specified by `ca`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    # An organization may name the authority that issues its certificates without the root above it.
+    # Let an organization specify the intermediate CA that issues its certificates, without the root CA.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         context.load_verify_locations(cadata=_load_ca_certificates(ca))
@@ -273,10 +275,10 @@ def _create_tls_context(ca: str) -> ssl.SSLContext:
 
 
 def _load_ca_certificates(ca: str) -> bytes:
-    """The certificates in DER, one after the other.
+    """Return the certificates specified by `ca` as concatenated DER.
 
-    The text is that of a PEM file, its path, or the base64 of one certificate. Files with variables and secrets of
-    Kubernetes change the ends of lines in different ways, so these do not matter.
+    `ca` is PEM text, the path to a PEM file, or a single base64-encoded certificate. Line endings are ignored, because
+    env files and Kubernetes secrets alter them in different ways.
     """
     if _BASE64.fullmatch(ca):
         return base64.b64decode(ca)

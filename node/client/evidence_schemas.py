@@ -1,4 +1,4 @@
-"""The forms of a step's evidence: its measurement, challenges, a device's quote, and the result of checking it."""
+"""Defines the API types for a step's evidence: measurements, challenges, hardware quotes, and check results."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ class StepMeasurement:
     def to_context_measurement(
         self, sources: Iterable[bytes] = (), *, with_lock: bool = True
     ) -> ContextMeasurement:
-        """The measurement as a record has it, with the digests of the sources of the outputs.
+        """Convert the measurement to the type used in signed records, adding the source digests of the step's outputs.
 
         Raises:
-            Refused: a digest is malformed.
+            `RequestRefusedError`: if a digest is malformed.
         """
         from comity.protocol.bodies.execution import ContextMeasurement
 
@@ -69,7 +69,7 @@ class ChallengesRequest:
 
 @dataclass(frozen=True, slots=True)
 class CoalitionChallenges:
-    """The inputs to the evidence binding that the process cannot determine itself, for one of the step's coalitions."""
+    """The challenges and other node-supplied values that a step must bind into its evidence for one coalition."""
 
     intent: str
     node_key: str

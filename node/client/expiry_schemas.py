@@ -1,4 +1,4 @@
-"""The forms about time: the things that end, such as credentials, and the problems of a node's health."""
+"""Defines the API types for expiring items, such as credentials, and for a node's health problems."""
 
 from __future__ import annotations
 
@@ -19,13 +19,17 @@ ExpiringItemKind: TypeAlias = Literal[
 ]
 _DAY_S: Final = 86_400
 EXPIRY_WARNING_S: Final = 14 * _DAY_S
-"""Steps and the node's health warn for so long before an end: time enough to renew, even over a holiday."""
+"""How long before an item expires that steps and the node's health check start to warn. This leaves time to renew the
+item even over a vacation.
+"""
 RENEWAL_WINDOW_S: Final = 30 * _DAY_S
-"""`comity renew` renews what ends so soon. The health warns of a certificate from then on."""
+"""`comity renew` renews items that expire within this time. The health check also starts to warn about a certificate at
+this point.
+"""
 SHORT_LIFETIME_S: Final = 7 * _DAY_S
-"""A shorter life is for one piece of work, or a program renews it. Nobody gets a notice."""
+"""An item with a shorter lifetime is meant for a single task or is renewed automatically, so it triggers no warning."""
 FREE_BYTES_MIN: Final = 64 * 1_048_576
-"""A node that cannot write stops. With less free space, a day of votes may not fit."""
+"""The minimum free disk space. With less, a day of votes may not fit, and a node that can't write stops."""
 FREE_BYTES_WARN: Final = 1_024 * 1_048_576
 
 
@@ -64,11 +68,18 @@ class ExpiringItem:
 
     @property
     def is_short_lived(self) -> bool:
-        """Whether its life is too short for a notice. No step runs without the node's certificate and credential."""
+        """Whether the item's lifetime is too short to warrant an expiry warning.
+
+        This is false for items that are renewed by default, because no step can run without the node's certificate and
+        credential.
+        """
         return self.ends - self.began < SHORT_LIFETIME_S and not self.is_default
 
     def is_due(self, now: int, within_s: int = EXPIRY_WARNING_S) -> bool:
-        """Whether it has ended, or ends soon. The first half of a short life gets no notice."""
+        """Check whether the item has expired or will expire within `within_s` seconds.
+
+        An item is never due during the first half of its lifetime.
+        """
         return self.ends - now <= min(within_s, (self.ends - self.began) // 2)
 
 

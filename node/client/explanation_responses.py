@@ -1,6 +1,7 @@
-"""Defines the JSON fields of `comity why`, and of the evaluation trace that shows how votes came about.
+"""Defines the JSON responses for `comity why` and for evaluation traces, which show how each vote was reached.
 
-As in `answers`, these types describe JSON, and the words below each field are also in the OpenAPI document.
+As in `node/client/responses.py`, these types describe JSON, and each field's docstring is published in the OpenAPI
+document.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from comity.node.client.responses import DecisionDetails, IntentDetails, ReasonE
 from comity.node.client.version_responses import InvalidatedVersionDetails, LaterProblem, VouchedData
 from comity.protocol.bodies.engine_media_types import EnforcementDetails
 
-# Why
+# Responses for `comity why`
 
 
 class WorkRecord(TypedDict):
@@ -199,7 +200,7 @@ class WhyResponse(TypedDict):
     """The reason and the fix, if the coalition cannot make decisions even while all nodes are running."""
 
 
-# Workings of votes
+# Evaluation traces of votes
 
 
 class EvaluationFinding(ReasonEntry):
@@ -449,7 +450,7 @@ class AppliedTransition(TypedDict):
 
 
 class OutcomeWithoutAdverse(TypedDict, total=False):
-    """The comparison with a judgement without adverse records."""
+    """The outcome that an evaluation would have had without adverse records, such as revocations."""
 
     without_adverse: EvaluatedOutcome
     """The outcome if there were no adverse records. Omitted if there are none."""
@@ -485,7 +486,7 @@ class EvaluatedAsset(OutcomeWithoutAdverse):
 
 
 class ComputedTrace(TypedDict, total=False):
-    """The evaluation trace of votes. Missing if this node cannot judge again."""
+    """The computed fields of an evaluation trace. They are omitted if this node cannot re-evaluate the votes."""
 
     epoch: int
     """The number of the configuration version. Omitted if this node cannot re-evaluate the vote."""

@@ -1,6 +1,7 @@
-"""The assets that a project makes, and the signs that one leaves: words in its name, group, folder or IO manager.
+"""Describes a project's assets, and detects likely exports from their name, group, folder, or IO manager.
 
-`comity init` proposes entries by them. Under a closed policy, they stop an asset that has no entry of its own.
+`comity init` uses the result to propose policy entries. Under a closed policy, an asset that looks like an export is
+blocked unless it has an entry of its own.
 """
 
 from __future__ import annotations
@@ -16,34 +17,36 @@ _EXPORT_KEYWORDS: Final = re.compile(
     r"(^|[^a-z])(exports?|exported|outbound|outgoing|released|s?ftp|reverse_?etl|open_?data|anonymi[sz]ed|deidentified"
     r"|(for|to)_partners?|partner_(drop|exports?|extracts?|feeds?|reports?|shares?)|weitergabe|anonymisiert)([^a-z]|$)"
 )
-"""These words can stop a step, so a new word belongs in `_EXPORT_FOLDER`: an upgrade must not halt a pipeline."""
+"""The keywords that mark an asset as an export. A match can block a step, so add new keywords to `_EXPORT_FOLDER`
+instead: an upgrade must not stop a pipeline.
+"""
 _EXPORT_FOLDER: Final = re.compile(
     r"(^|[^a-z])(extern(al)?|egress|outbox|deliverables?|data[_-]?shar(es?|ing)|reverse-etl)([^a-z]|$)"
 )
 """Words in a folder, group, or schema that affect only proposals and warnings."""
 _IMPORT_FOLDER: Final = re.compile(r"(^|[^a-z])(raw|staging|stg|sources?|landing|inbound|imports?)([^a-z]|$)")
-"""A folder such as `raw/external` contains data from outside, rather than for outside."""
+"""Keywords that mark incoming data. For example, `raw/external` contains imports rather than exports."""
 _REMOTE_STORE: Final = re.compile(
     r"S3|GCS|ADLS|Azure|BigQuery|Databricks|Redshift|Snowflake|Sheets|Http|(?<!file)://"
 )
-"""Classes and places of IO managers that write to another service."""
+"""Matches the class names and locations of IO managers that write to a remote service."""
 
 
 class ProjectAsset(msgspec.Struct, frozen=True):
-    """An asset that a project makes.
+    """An asset that a project materializes, with the metadata used to propose a policy for it.
 
     Attributes:
-        columns: all of its columns, in their order; empty if they are not known.
-        mentioned: texts that may be columns: those that dbt describes, or that the code of its function names.
-        published: whether Comity's IO manager copies it for partners.
-        store: the key, the class and the places of its IO manager; empty for the default one.
-        traced: whether its SQL or its definition says which columns each of its columns is made from.
-        tableless: whether Comity certainly gets no table or query from which it could drop a column.
+        columns: all of the asset's columns in order, or empty if they are unknown.
+        mentioned: possible column names, taken from dbt descriptions or from the code of the asset's function.
+        published: whether Comity's IO manager copies the asset to partners.
+        store: the key, class, and locations of the asset's IO manager, or empty for the default IO manager.
+        traced: whether the asset's SQL or definition shows which input columns each column is derived from.
+        tableless: whether it is certain that Comity receives no table or query from which it could drop a column.
         folder: the folder of a dbt model within its project.
         schema: the custom schema of a dbt model.
         file_writes: how a dbt model writes files, such as `COPY` or `external`.
         selected: the columns that a dbt model's SQL or YAML shows, with `*` if it may have more.
-        sources: by column, the input columns that it is derived from under another name.
+        sources: for each column, the differently named input columns that it is derived from.
     """
 
     asset: str
@@ -64,11 +67,15 @@ class ProjectAsset(msgspec.Struct, frozen=True):
 
     @property
     def all_columns(self) -> Sequence[str]:
-        """Its declared or selected columns; empty unless all are known."""
+        """The asset's declared or selected columns, or an empty sequence if the list may be incomplete."""
         return self.columns or (() if "*" in self.selected else self.selected)
 
     def find_export_reason(self, *, is_closed: bool = False) -> str:
-        """Why others probably get the data; empty if nothing says so. Only a closed policy looks at dbt's folders."""
+        """Return why the asset looks like an export, or an empty string if it doesn't.
+
+        The folder and schema of a dbt model are considered only if `is_closed` is set, meaning that the policy is
+        closed.
+        """
         folder = self.folder if is_closed else ""
         reason = detect_export(
             self.asset, group=self.group, folder=folder, store=self.store, published=self.published
@@ -92,9 +99,10 @@ def suggest_export(asset: str, *, group: str = "", folder: str = "", schema: str
 
 
 def find_remote_io_managers(stores: Sequence[Sequence[str]]) -> set[str]:
-    """The keys of the IO managers that write to another service, except one that keeps most of a project's assets.
+    """Return the keys of the IO managers that write to a remote service, except any that stores most assets.
 
-    Others may read there. That is only a reason to warn. `stores` has an entry for each asset, as `detect_export`.
+    Other parties may be able to read from such a service, but this justifies only a warning. `stores` has one entry for
+    each of the project's assets, in the format of the `store` argument of `detect_export`.
     """
     counts = Counter(store[0] for store in stores if store and _REMOTE_STORE.search(" ".join(store[1:])))
     return {key for key, count in counts.items() if 2 * count <= len(stores)}
@@ -103,13 +111,13 @@ def find_remote_io_managers(stores: Sequence[Sequence[str]]) -> set[str]:
 def detect_export(
     asset: str, *, group: str = "", folder: str = "", store: Sequence[str] = (), published: bool = False
 ) -> str:
-    """Why others probably get an asset's data; empty if nothing says so.
+    """Return why an asset looks like an export, or an empty string if it doesn't.
 
     Args:
-        asset: its name, without the member.
+        asset: the asset's name, without the member's domain.
         folder: the folder of a dbt model within its project.
-        store: the key, the class and the places of its IO manager.
-        published: whether Comity's store copies it for partners.
+        store: the key, class, and locations of the asset's IO manager.
+        published: whether Comity's IO manager copies the asset to partners.
     """
     if published:
         return "its IO manager copies it to partners"

@@ -1,6 +1,6 @@
-"""The forms about exports: the terms that a step applies, the columns that it notes, and the list for a review.
+"""Defines the API types for exports: the terms that a step applies, the columns it reports, and the review list.
 
-They hold names and counts, and never a value of a table.
+These types contain only names and counts, never values from a table.
 """
 
 from __future__ import annotations
@@ -12,11 +12,19 @@ from comity.node.client.column_schemas import ColumnShape
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 
 ExportKind: TypeAlias = Literal["unplaced", "unlisted", "listed", "any", "open"]
-"""From the strictest. `unplaced`: the asset seems to leave, and has no entry of its own. `unlisted`: its class is
-closed, and its entry has no `keep`. `any`: `keep = ["*"]`. `open`: it is `outgoing`, and its policy is not closed."""
+"""How a policy treats an export, ordered from strictest to most permissive.
+
+- `unplaced`: the asset looks like an export, but has no policy entry of its own.
+- `unlisted`: its data class is closed, and its entry has no `keep` allowlist.
+- `listed`: its entry has a `keep` allowlist.
+- `any`: its entry has `keep = ["*"]`.
+- `open`: its data class is `outgoing`, and its policy is not closed.
+"""
 EXPORT_KINDS: Final[tuple[ExportKind, ...]] = ("unplaced", "unlisted", "listed", "any", "open")
 ReaderStatus: TypeAlias = Literal["unknown", "none", "declared", "observed"]
-"""`declared` and `none` come from the asset's own code location. `observed`: a step elsewhere has read the asset."""
+"""What is known about an asset's downstream readers. `declared` and `none` are reported by the asset's own code
+location. `observed` means that a step elsewhere has read the asset.
+"""
 OUTGOING: Final = "outgoing"
 """The data class of exports."""
 REVIEW_COMMAND: Final = "comity policy review"
@@ -56,11 +64,14 @@ class ExportTerms:
 
     @property
     def has_allowlist(self) -> bool:
-        """Whether only the permit's columns may be written, in any letter case."""
+        """Whether only the columns listed in the permit may be written. Column names are matched case-insensitively."""
         return self.kind in ("unplaced", "unlisted", "listed")
 
     def format_review_commands(self, columns: list[str]) -> str:
-        """The commands, each in backticks, of the coalitions whose lists lack some of these columns."""
+        """Format the `comity policy review` command for each coalition whose policy does not list all of `columns`.
+
+        Each command is enclosed in backticks.
+        """
         commands = [
             review
             for review, listed_columns in self.decided.items()
@@ -106,7 +117,7 @@ class ReturnedColumns:
 
     @property
     def has_result(self) -> bool:
-        """Whether a step has reported on its result, as opposed to only on the asset's readers."""
+        """Whether a step has reported on the output that it returned, rather than only on the asset's readers."""
         return bool(self.columns or self.sign or self.is_unseen) or self.reader == "unknown"
 
 
@@ -148,7 +159,7 @@ class ExportState:
 
     @property
     def is_undecided(self) -> bool:
-        """Whether the rules in force leave something for the review."""
+        """Whether the export still needs a decision in `comity policy review` under the active policy."""
         if self.is_unseen:
             return self.kind in ("unplaced", "open")
         if self.is_fully_withheld:

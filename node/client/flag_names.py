@@ -1,6 +1,7 @@
-"""Matches the names of contact columns, and of flags about them such as `has_email`.
+"""Recognizes the names of contact columns, and of flags about them such as `has_email`.
 
-Only the kinds of data that the PII search detects are listed, because the search guards a flag whose type changes.
+The patterns cover only the kinds of data that the PII scan detects, because that scan is the safeguard if a flag column
+changes type and starts to contain real contact data.
 """
 
 from __future__ import annotations

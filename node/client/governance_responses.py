@@ -1,6 +1,7 @@
-"""Defines the JSON fields of coalitions, proposals, credentials, consents, releases, records and audit mode.
+"""Defines the JSON responses for coalitions, proposals, credentials, consents, releases, records, and audit mode.
 
-As in `answers`, these types describe JSON, and the words below each field are also in the OpenAPI document.
+As in `node/client/responses.py`, these types describe JSON, and each field's docstring is published in the OpenAPI
+document.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ if TYPE_CHECKING:
         "in force", "not yet", "expired", "revoked", "suspended", "replaced", "void"
     ]
 else:
-    # The API promises any text, so that a later version can add a state.
+    # The API schema allows any string, so that a later version can add a state.
     Validity = str
 
 
@@ -156,7 +157,7 @@ class PolicyPurpose(TypedDict):
 
 
 class PolicyContent(TypedDict, total=False):
-    """The content of a policy. Missing if this node does not hold the policy."""
+    """The content of a policy. These fields are omitted if this node does not have the policy."""
 
     name: str
     """The name of the policy."""
@@ -252,7 +253,7 @@ class CredentialTerms(TypedDict):
 
 
 class CredentialState(TypedDict):
-    """Whether a credential counts now."""
+    """The current validity of a credential."""
 
     state: Validity
     """`in force` (active), `not yet` (not yet valid), `expired`, `revoked`, `suspended`, `replaced` by another

@@ -1,7 +1,8 @@
-"""Defines the requests and answers for governed assets, copies, deletions, policy trials, proposals, invitations.
+"""Defines the API types for governed assets, releases, deletions, policy trials, proposals, and invitations.
 
-They ask which assets policy covers, and whether a member may get a copy of a version. They try the policies of a draft,
-and propose the next epoch. `governance_responses` has the answers for people who look.
+Clients use them to find out which assets a policy covers and whether a member may receive a copy of a version, to test
+draft policies, and to propose the next epoch. The responses for inspection commands are in
+`node/client/governance_responses.py`.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ class GovernedAssetsResponse:
 
 
 ALL_MEMBERS = "*"
-"""Stands for every other member, in a form: everybody who can read a shared location."""
+"""The recipient in a request that stands for all other members, meaning everyone who can read a shared location."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReleaseRequest:
-    """A version written by your organization, and the member (or `EVERYBODY`) that would receive a copy."""
+    """A version written by your organization, and the member (or `ALL_MEMBERS`) that would receive a copy."""
 
     actuation: str
     member: str
@@ -47,7 +48,10 @@ class ReleaseRequest:
 
 
 def list_copy_refusal_codes(causes: Iterable[CodedReason]) -> list[str]:
-    """The codes of a refused copy. One of them begins with `copy_`, which tells it from a refused step."""
+    """Return the sorted cause codes for a refused copy, adding `copy_undecided` if none starts with `copy_`.
+
+    The `copy_` prefix is what distinguishes a refused copy from a refused step.
+    """
     codes = {cause.code for cause in causes}
     return sorted(codes if any(code.startswith("copy_") for code in codes) else {*codes, "copy_undecided"})
 
@@ -119,8 +123,8 @@ class ReleaseResponse:
     `approvals` lists the authority classes whose approval the policy requires, whether or not they have approved.
     `withheld` lists the version's data classes that the policy does not release to the member. `causes` explains what
     is missing and how to resolve it. `record` is the ID of the release record, if any. `sidecar` is the base64-encoded
-    sidecar to store next to a copy that is made now. `kept` has the same meaning as `digests` in `RetainedVersions`; if it
-    is null, the store changes nothing. `old` is the previous version, if the store should delete its copy.
+    sidecar to store next to a copy that is made now. `kept` has the same meaning as `digests` in `RetainedVersions`; if
+    it is null, the store changes nothing. `old` is the previous version, if the store should delete its copy.
     """
 
     allowed: bool

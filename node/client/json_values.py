@@ -1,4 +1,4 @@
-"""Converts forms and the bodies of records to JSON values: bytes become hex, and internal fields are left out."""
+"""Converts API types and record bodies to JSON values, encoding bytes as hex and omitting internal fields."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ if TYPE_CHECKING:
 
 
 def to_json_value(value: object) -> Any:
-    """Any form as JSON values. Bytes become hex. Absent fields, salts and `critical` are left out."""
+    """Recursively convert a struct or collection to JSON-compatible values.
+
+    Bytes are encoded as hex. Struct fields that are `None`, and the fields `salt` and `critical`, are omitted.
+    """
     match value:
         case bytes():
             return value.hex()
@@ -38,7 +41,7 @@ execution_mode_to_json: Final[Callable[[ExecutionModePrediction], ExecutionModeE
 
 
 def to_permitted_part(output: PermittedOutput) -> PermittedPart:
-    """A permitted output for people, without the keys of columns: only the bridge can use those."""
+    """Convert a permitted output to JSON for display, omitting fields such as column keys that only steps can use."""
     part = msgspec.to_builtins(output)
     del part["withheld_keys"], part["values"], part["classed"], part["ended"], part["unbound"], part["copied"]
     del part["exempt"], part["export"]

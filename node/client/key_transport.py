@@ -1,6 +1,6 @@
-"""Wraps and unwraps the keys of sealed versions for transport (HPKE, RFC 9180), and defines the requests for them.
+"""Encrypts the keys of sealed versions for transport with HPKE (RFC 9180), and defines the requests for those keys.
 
-Spec: docs/spec/sealing.md.
+See docs/spec/sealing.md.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import SealedFileHeader
 
 KeysByHeader: TypeAlias = dict[SealedFileHeader, bytes]
-"""The key for each heading that a file may have."""
+"""The decryption key for each header that a sealed file may have."""
 
 _HPKE_INFO: Final = b"comity keys v1"
 _Pairs: TypeAlias = list[tuple[SealedFileHeader, bytes]]
@@ -70,10 +70,10 @@ class SealedVersions:
 
 
 def import_crypto_module(module: str = "cobblestone") -> Any:
-    """A module of `cryptography` that only sealing needs.
+    """Import a submodule of `cryptography` that is needed only for sealed assets.
 
     Raises:
-        ConfigError: the installed release lacks it.
+        `ConfigError`: if the installed version of `cryptography` does not have the module.
     """
     try:
         return importlib.import_module(f"cryptography.{module}")
@@ -90,10 +90,10 @@ def _create_hpke_suite() -> Any:
 
 
 def wrap_keys(keys: KeysByHeader, recipient: bytes) -> bytes:
-    """Encrypt keys for the process that has the private half of a public key.
+    """Encrypt `keys` to the X25519 public key `recipient`, so that only the holder of its private key can read them.
 
     Raises:
-        ConfigError: as `ciphers`, or the key is not usable.
+        `ConfigError`: if `cryptography` is too old, or if `recipient` is not a valid key.
     """
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 
@@ -107,7 +107,11 @@ def wrap_keys(keys: KeysByHeader, recipient: bytes) -> bytes:
 
 
 class KeyUnwrapper:
-    """A fresh private key, which never leaves its process. Raises: ConfigError: as `ciphers`."""
+    """An ephemeral X25519 key pair for receiving wrapped keys. The private key never leaves the process.
+
+    Raises:
+        `ConfigError`: if `cryptography` is too old.
+    """
 
     def __init__(self) -> None:
         from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
@@ -117,7 +121,11 @@ class KeyUnwrapper:
         self.public = self._private.public_key().public_bytes_raw()
 
     def unwrap(self, wrapped: bytes) -> KeysByHeader:
-        """Raises: ConfigError: the keys were wrapped for another process, or were changed."""
+        """Decrypt keys that `wrap_keys` encrypted to this object's public key.
+
+        Raises:
+            `ConfigError`: if the keys were encrypted for another process or have been modified.
+        """
         from cryptography.exceptions import InvalidTag
 
         try:

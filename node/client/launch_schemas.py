@@ -1,8 +1,8 @@
-"""The forms of a launch: the questions of the launch gate before a run, and while the run is held.
+"""Defines the requests that the launch gate sends before a run starts and while it is held, and their responses.
 
-If a run is permitted only in part, it ends, and runs for the permitted parts replace it. Their ids follow from the id
-of the first run. Orchestrators choose ids at random, so no other run gets such an id. A false tag can therefore not
-make another run a replacement.
+If only part of a run is permitted, the run is stopped and replaced by continuation runs for the permitted parts. The
+IDs of those runs are derived from the original run's ID. Orchestrators choose IDs at random, so no other run has such
+an ID, and a forged tag can't make another run pass as a continuation.
 """
 
 from __future__ import annotations
@@ -21,13 +21,17 @@ from comity.node.client.step_schemas import (
 )
 
 LAUNCH_STEPS_MAX: Final = 256
-"""The number of steps of one launch that the node asks for. The others ask when they begin."""
+"""The maximum number of steps in one launch for which the node requests votes. The other steps request them when they
+start.
+"""
 LAUNCH_LATER_STEPS_MAX: Final = 64
-"""The number of steps of one launch that the node explains. Each costs one judgement."""
+"""The maximum number of steps in one launch whose decisions the node predicts. Each prediction costs one evaluation."""
 RUNS_PER_REQUEST_MAX: Final = 256
-"""The number of held runs in one question: one page of an orchestrator's queue."""
+"""The maximum number of held runs in one request, which is one page of an orchestrator's queue."""
 CONTINUATIONS_MAX: Final = 1_024
-"""The number of runs that can replace one run, for its parts and over time. Each time less work is left."""
+"""The maximum number of runs that can replace one run, across all of its parts and over time. Each continuation leaves
+less work to do.
+"""
 _NAMESPACE: Final = uuid.uuid5(uuid.NAMESPACE_URL, "urn:comity:continued-run")
 
 
@@ -137,12 +141,12 @@ class AbandonRunResponse:
 
 
 def compute_continuation_id(run: str, part: int = 0) -> str:
-    """The id of a run that replaces another run. `part` counts from 0."""
+    """Derive the ID of a run that replaces the run `run`. `part` is the zero-based index of the replacement."""
     return str(uuid.uuid5(_NAMESPACE, f"{run}/{part}"))
 
 
 def is_continuation(run: str, first: str) -> bool:
-    """Whether a run replaces another run."""
+    """Check whether the run ID `run` belongs to one of the runs that replace the original run `first`."""
     return any(compute_continuation_id(first, part) == run for part in range(CONTINUATIONS_MAX))
 
 

@@ -1,4 +1,7 @@
-"""Encodes the filters and the page of a list as the query of a request. `node/views/paging.py` applies them."""
+"""Defines the filters and pagination for the API's lists, and encodes them as a query string.
+
+The node applies them in `node/views/paging.py`.
+"""
 
 from __future__ import annotations
 
@@ -7,28 +10,29 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 NEXT_PAGE_HEADER: Final = "Comity-Next"
-"""The header of an answer that leaves entries out: the value of `before` for the next page."""
+"""The response header that contains the `before` value for the next page, if more entries remain."""
 REMAINING_COUNT_HEADER: Final = "Comity-Left-Out"
-"""The header that says how many entries are left out, if the node has counted them."""
+"""The response header that contains the number of remaining entries, if the node counted them."""
 REMAINING_COUNT_MAX: Final = 10_000
-"""The node counts no further. One more than this number means that more entries are left out."""
+"""The number of remaining entries at which the node stops counting. A count one higher than this means "more than this
+many".
+"""
 LIMIT_MAX: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True)
 class ListFilter:
-    """The wanted entries. Empty fields choose nothing.
+    """The filters and page size for a list request. Empty fields don't filter anything.
 
     Attributes:
-        since: only entries from this time on, in seconds since 1970.
-        before: only entries before this time, or the value of `NEXT` of the page before.
-        asset: only entries about an asset that matches this pattern. Own assets need no member.
-        data_class: only entries about assets of this data class; in a list of credentials, those with this class of
-            authority.
-        outcome: only entries with this outcome, standing or state, as the list shows it.
-        person: only entries of this person or agent: the whole SPIFFE id, or its end.
-        member: only entries of this member.
-        limit: the most entries in one answer; 0 for the usual number.
+        since: include only entries at or after this time, in Unix seconds.
+        before: include only entries before this time, or before the previous page's `NEXT_PAGE_HEADER` value.
+        asset: include only entries for assets that match this pattern. Your own assets need no member prefix.
+        data_class: include only entries for assets with this data class, or only credentials with this authority class.
+        outcome: include only entries with this outcome, status, or state, as shown in the list.
+        person: include only entries for this person or agent, specified by SPIFFE ID or by a suffix of that ID.
+        member: include only entries for this member.
+        limit: the maximum number of entries per response, or 0 for the default.
     """
 
     since: int = 0
@@ -41,7 +45,7 @@ class ListFilter:
     limit: int = 0
 
     def to_query_string(self) -> str:
-        """The query of a request; empty if everything is wanted."""
+        """Encode the filters as a URL query string with a leading `?`, or return an empty string if none is set."""
         fields = {"class" if name == "data_class" else name: value for name, value in asdict(self).items()}
         filters = {name: value for name, value in fields.items() if value}
         return f"?{urllib.parse.urlencode(filters, errors='surrogateescape')}" if filters else ""
@@ -53,8 +57,8 @@ class ListPage:
 
     Attributes:
         next: the value to pass as `ListFilter.before` to get the remaining entries. Empty if there are none.
-        left_out: the number of remaining entries, capped at `REMAINING_COUNT_MAX` + 1. It is 0 if there are none or the node
-            did not count them.
+        left_out: the number of remaining entries, capped at `REMAINING_COUNT_MAX` + 1. It is 0 if there are none or the
+            node did not count them.
     """
 
     rows: list[Any]

@@ -1,11 +1,13 @@
-"""Finds a project's rules and state folder, and starts its developer's node (`COMITY_LOCAL`), a coalition of one.
+"""Finds a project's rules and state directory, and starts its local development node (`COMITY_LOCAL`).
 
-A missing node never starts one. There has to be a sign of development: `dagster dev`, a notebook, or
-`COMITY_LOCAL=1`. In a cluster only that variable counts, and a container that Dagster has launched never starts one.
-The program that founds the coalition and runs the node is `comity.node.local_node`.
+A local node is the only member of its coalition. It is never started merely because no node is configured. There must
+also be an indication of development: `dagster dev`, a notebook, or `COMITY_LOCAL=1`. In a cluster, only that variable
+counts, and a container launched by Dagster never starts a local node. The program that creates the coalition and runs
+the node is `comity.node.local_node`.
 
-Each project has a folder of its own in the user's state folder, because a project may be read-only and keys must not
-get into images. The folder has a home for the project without rules, and one for the project with rules.
+Each project has its own directory under the user's state directory, because the project may be read-only and keys must
+not end up in container images. That directory contains two node directories: one for use while the project has no
+rules, and one for use with rules.
 """
 
 from __future__ import annotations
@@ -31,23 +33,23 @@ from comity.protocol.errors import ConfigError
 LOCAL_VARIABLE: Final = "COMITY_LOCAL"
 """Environment variable: set to 1 to start a local development node when no other node is configured."""
 DEV_VARIABLE: Final = "DAGSTER_IS_DEV_CLI"
-"""`dagster dev` sets it for all its processes."""
+"""The variable that `dagster dev` sets in all of its processes."""
 LAUNCHED_VARIABLE: Final = "DAGSTER_RUN_JOB_NAME"
-"""Dagster's launchers and executors set it in the containers that they start."""
+"""The variable that Dagster's launchers and executors set in the containers that they start."""
 CLUSTER_VARIABLES: Final = ("KUBERNETES_SERVICE_HOST", "ECS_CONTAINER_METADATA_URI_V4")
-"""Kubernetes and ECS set them in every container, also in a developer's workspace."""
+"""The variables that Kubernetes and ECS set in every container, including a developer's workspace."""
 RULES_FOLDER: Final = "comity"
 POLICY_FILE: Final = "policy.toml"
-"""The file in the rules folder by which a project has rules."""
+"""A project has rules if its rules folder contains this file."""
 LOCAL_ENVIRONMENT: Final = "preview/local"
 EXTERNAL_DOMAIN: Final = "outside.local.test"
-"""The domain of assets that a project only reads. No policy of a local node covers it."""
+"""The domain of assets that a project only reads. A local node's policies never cover this domain."""
 START_TIMEOUT_S: Final = 60.0
-"""Until the node answers. It needs about two seconds on a machine that does nothing else."""
+"""How long to wait for the node to respond after starting it. Startup takes about two seconds on an idle machine."""
 POLL_INTERVAL_S: Final = 0.05
 LOG_BYTES_MAX: Final = 1_048_576
 _PROJECT_FILE: Final = ".comity-local"
-"""The file beside the homes that names the project."""
+"""The file next to the node directories that contains the project's path."""
 _ACTIVE_DIGEST_FILE: Final = "rules.sha256"
 _REPORT_BYTES_MAX: Final = 65_536
 _NEEDS_REVIEW: Final = re.compile(rb'(?m)^(?:(?!//).)*@needs\s*\(\s*"[^"]*\b(?:code_review|voucher)\b')
@@ -55,9 +57,9 @@ _NEEDS_REVIEW: Final = re.compile(rb'(?m)^(?:(?!//).)*@needs\s*\(\s*"[^"]*\b(?:c
 
 @dataclass(frozen=True, slots=True)
 class LocalNode:
-    """The local node of a project, whose folder has the rules in `comity/`, or could have them.
+    """The local development node for the project directory `project`, whose rules (if any) are in `comity/`.
 
-    Unless it is `ruled`, everything is in audit mode.
+    If `ruled` is false, all assets are in audit mode.
     """
 
     project: Path
@@ -65,7 +67,7 @@ class LocalNode:
 
     @property
     def state_dir(self) -> Path:
-        """The folder of the project in the user's state folder."""
+        """The project's own directory under the user's state directory."""
         return get_state_root() / hashlib.sha256(os.fsencode(self.project)).hexdigest()[:12]
 
     @property
@@ -74,7 +76,7 @@ class LocalNode:
 
     @property
     def data_dir(self) -> Path:
-        """The data that the project makes under its rules."""
+        """The directory for the data that the project writes while its rules apply."""
         return self.state_dir / "data"
 
     @property
@@ -87,11 +89,11 @@ class LocalNode:
 
     @property
     def samples_dir(self) -> Path:
-        """The made-up rows that stand for partners' assets."""
+        """The directory of sample rows that stand in for partners' assets."""
         return self.rules_dir / "samples"
 
     def format_startup_message(self) -> str:
-        """The sentences for the log of the step that starts the node."""
+        """Return the message that a step logs when it starts the local node."""
         if self.ruled:
             return (
                 f"Starting a local node with the rules in {self.rules_dir}. This is a preview, and its data is"
@@ -103,7 +105,11 @@ class LocalNode:
         )
 
     def format_skipped_rules_notice(self) -> str:
-        """The sentence for the step that starts the node or brings new rules into force, if a rule needs a review."""
+        """Return a notice that the local node skips rules that require a code review or voucher, or an empty string.
+
+        The notice is returned only if the project has such a rule and the node is about to start or to load changed
+        rules.
+        """
         with contextlib.suppress(OSError, ConfigError):
             is_new = self.ruled and (
                 self.read_active_digest() != self.compute_rules_digest() or not is_listening(self.home)
@@ -118,10 +124,10 @@ class LocalNode:
         return ""
 
     def compute_rules_digest(self) -> str:
-        """The digest of the files with the rules. A change of it brings the rules into force anew.
+        """Hash the project's `.toml` and `.cedar` rule files. The node reloads the rules when this digest changes.
 
         Raises:
-            ConfigError: a file cannot be read.
+            `ConfigError`: if a file cannot be read.
         """
         digest = hashlib.sha256()
         if self.ruled:
@@ -134,7 +140,7 @@ class LocalNode:
         return digest.hexdigest()
 
     def read_active_digest(self) -> str:
-        """The digest of the rules by which the node decides; empty before it has any."""
+        """Return the digest of the rules that the node has loaded, or an empty string if it has not loaded any yet."""
         try:
             return (self.home / _ACTIVE_DIGEST_FILE).read_text()
         except OSError:
@@ -144,21 +150,22 @@ class LocalNode:
         (self.home / _ACTIVE_DIGEST_FILE).write_text(digest)
 
     def start(self) -> None:
-        """Have the node run under the rules that the project has now. It may run already.
+        """Ensure that the node is running with the project's current rules, starting it if necessary.
 
         Raises:
-            ConfigError: the rules have an error, which is named with its file and line; or the node does not start.
+            `ConfigError`: if the rules contain an error (reported with its file and line), or if the node fails to
+                start.
         """
         if self.read_active_digest() != self.compute_rules_digest() or not is_listening(self.home):
             self._spawn_if_needed("start")
-        # `find_latest_local_node` looks at the time.
+        # `find_latest_local_node` uses this file's modification time.
         (self.home / _ACTIVE_DIGEST_FILE).touch()
 
     def resume(self) -> None:
-        """Have the node run under the rules that it has, for work that has begun and for questions.
+        """Ensure that the node is running, without loading changed rules, for queries and work already in progress.
 
         Raises:
-            ConfigError: the node does not start.
+            `ConfigError`: if the node fails to start.
         """
         if not is_listening(self.home):
             self._spawn_if_needed("resume")
@@ -167,34 +174,35 @@ class LocalNode:
         try:
             self.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
             with _acquire_start_lock(self.state_dir / "start.lock", self.log_path) as lock:
-                # Another process may have started it meanwhile.
+                # Another process may have started the node while this one waited for the lock.
                 if not is_listening(self.home) or (
                     action == "start" and self.read_active_digest() != self.compute_rules_digest()
                 ):
-                    # Under the lock: the program of another process must not find this file empty.
+                    # Write while holding the lock, so that a node spawned by another process never finds this file
+                    # empty.
                     (self.state_dir / _PROJECT_FILE).write_text(str(self.project))
                     self._spawn(action, lock)
         except OSError as exc:
             raise ConfigError(f"Cannot start the local node in {self.state_dir}: {exc}") from exc
 
     def _spawn(self, action: str, lock: int) -> None:
-        """Run `comity.node.local_node`, and wait until it reports that the node answers, or an error."""
+        """Run `comity.node.local_node` in a subprocess, and wait until it reports that the node is ready or has failed."""
         if self.log_path.exists() and self.log_path.stat().st_size > LOG_BYTES_MAX:
             self.log_path.unlink()
         argv = (sys.executable, "-P", "-m", "comity.node.local_node", action, str(self.home), str(lock))
         with (
             self.log_path.open("ab") as log,
-            # It leaves the node to a child of its own, and ends at once.
-            subprocess.Popen(  # noqa: S603  the words are ours
+            # The subprocess runs the node in a child of its own and exits immediately.
+            subprocess.Popen(  # noqa: S603  the arguments are not user input
                 argv,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=log,
                 cwd=self.state_dir,
                 env={name: value for name, value in os.environ.items() if not name.startswith("COMITY_")},
-                # Neither Ctrl-C nor the end of this process ends the node.
+                # Keep the node running after Ctrl-C and after this process exits.
                 start_new_session=True,
-                # If this process is killed, the other ones wait until the program has done its work.
+                # Pass on the lock, so that if this process is killed, other processes still wait for startup to finish.
                 pass_fds=(lock,),
             ) as process,
         ):
@@ -212,12 +220,12 @@ class LocalNode:
 
 
 def is_listening(home: Path) -> bool:
-    """Whether a node listens on the socket of a home."""
+    """Check whether a node is listening on the Unix socket in the node directory `home`."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         try:
             probe.connect(str(home / "node.sock"))
         except BlockingIOError:
-            # Its queue is full.
+            # The node is listening, but its listen queue is full.
             return True
         except OSError:
             return False
@@ -226,8 +234,8 @@ def is_listening(home: Path) -> bool:
 
 @contextlib.contextmanager
 def _acquire_start_lock(path: Path, log: Path) -> Generator[int, None, None]:
-    """Hold the lock of those who start the node. Yields its file descriptor."""
-    # Every command imports this module, and Windows has no fcntl.
+    """Acquire the file lock that serializes starting the local node, and yield its file descriptor."""
+    # Imported lazily, because every command imports this module and Windows has no `fcntl`.
     import fcntl
 
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -249,13 +257,14 @@ def _acquire_start_lock(path: Path, log: Path) -> Generator[int, None, None]:
         os.close(descriptor)
 
 
-# Which project, and whether there may be a node
+# Finding the project, and deciding whether a local node may start
 
 
 def is_development(environment: Mapping[str, str], *, notebook: bool = False) -> bool:
-    """Whether a local node may start: with `COMITY_LOCAL=1`, or outside clusters under `dagster dev` or in a notebook.
+    """Check whether the process is in a development environment, in which a local node may be started.
 
-    It never may in a container that Dagster has launched.
+    This is the case if `COMITY_LOCAL=1` is set, or if the process runs under `dagster dev` or in a notebook outside a
+    cluster. It is never the case in a container launched by Dagster.
     """
     in_cluster = any(map(environment.get, CLUSTER_VARIABLES))
     is_hinted = bool(environment.get(DEV_VARIABLE) or notebook) and not in_cluster
@@ -263,15 +272,15 @@ def is_development(environment: Mapping[str, str], *, notebook: bool = False) ->
 
 
 def find_local_node_for_code(code: Path) -> LocalNode:
-    """The local node of a project, by the folder of its code.
+    """Return the local node of the project whose source code is in the directory `code`.
 
-    The rules are beside the code, or in a folder above it, up to the root of the repository or of the Python project.
+    Rules are searched for in that directory and its parents, up to the root of the repository or Python project.
     """
     code = code.resolve()
     ancestors = [code, *code.parents]
     root_markers = (".git", "pyproject.toml")
     roots = (i for marker in root_markers for i, folder in enumerate(ancestors) if (folder / marker).exists())
-    # Folders further up may belong to somebody else.
+    # Stop at the project root, because directories above it may belong to someone else.
     root = next(roots, 1 if (code / "__init__.py").is_file() else 0)
     for folder in ancestors[: root + 1]:
         if (folder / RULES_FOLDER / POLICY_FILE).is_file():
@@ -280,7 +289,7 @@ def find_local_node_for_code(code: Path) -> LocalNode:
 
 
 def find_local_node_by_directory(home: Path) -> LocalNode | None:
-    """The local node with this home; None if the home is that of another node."""
+    """Return the local node whose node directory is `home`, or `None` if `home` does not belong to a local node."""
     try:
         project = Path((home.parent / _PROJECT_FILE).read_text())
     except (OSError, ValueError):
@@ -289,7 +298,7 @@ def find_local_node_by_directory(home: Path) -> LocalNode | None:
 
 
 def find_latest_local_node(folder: Path) -> LocalNode | None:
-    """The local node that was used last, of the project that a folder is in. None if that project has none."""
+    """Return the most recently used local node of the project that contains `folder`, or `None` if there is none."""
     folder = folder.resolve()
     current = find_local_node_for_code(folder)
     candidates: list[tuple[int, float, LocalNode]] = []
@@ -298,7 +307,7 @@ def find_latest_local_node(folder: Path) -> LocalNode | None:
             node = find_local_node_by_directory(marker.parent)
             if node is None:
                 continue
-            # Code may lie below the root of a repository, and have its rules there.
+            # The code and its rules may be in a subdirectory of the repository root.
             is_below = (folder / ".git").exists() and node.project.is_relative_to(folder)
             has_other_rules = current.ruled and node.project != current.project
             contains_folder = folder.is_relative_to(node.project) and not has_other_rules
@@ -310,10 +319,10 @@ def find_latest_local_node(folder: Path) -> LocalNode | None:
 
 
 def get_state_root() -> Path:
-    """The folder of all local nodes of this user.
+    """Return the directory that contains the state of all of this user's local nodes.
 
     Raises:
-        ConfigError: the user has no home directory.
+        `ConfigError`: if the user has no home directory.
     """
     xdg_state_home = os.environ.get("XDG_STATE_HOME", "")
     try:

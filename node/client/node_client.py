@@ -1,8 +1,11 @@
-"""`NodeClient`, for steps, commands and scripts: reads the token file, and calls the local API with timeouts.
+"""Defines `NodeClient`, which steps, commands, and scripts use to call a node's local API.
 
-It speaks HTTP/1.1 with JSON over the node's Unix socket, with one connection for each request. So threads and forked
-processes share nothing. It needs only the standard library, msgspec and `comity.protocol`, which `comity` without
-extras has. Forms that no step needs are imported by their methods, because each step may be a new process.
+The client reads its token from a file and sends JSON over HTTP/1.1 on the node's Unix socket, with timeouts. Each
+request uses its own connection, so threads and forked processes share no state.
+
+The client depends only on the standard library, msgspec, and `comity.protocol`, so it works without any extras. Types
+that steps don't need are imported inside the methods that use them, because every step may be a new process that pays
+the import cost.
 """
 
 from __future__ import annotations
@@ -141,21 +144,24 @@ Role: TypeAlias = Literal["bridge", "operator", "reader"]
 ListName: TypeAlias = Literal[
     "credentials", "decisions", "intents", "releases", "revocations", "transitions", "waiting"
 ]
-"""The lists of the API that have pages."""
+"""The names of the API's paginated lists."""
 
 KEYS_WAIT_S: Final = 300.0
-"""The node asks each writer of a step in turn, and gives each twenty seconds."""
+"""The additional time allowed for a key request. The node contacts the writers of a step's inputs one at a time, and
+waits 20 seconds for each.
+"""
 RESPONSE_BYTES_MAX: Final = 16 * 1_048_576
-"""The size of one answer. The largest is a page of decisions with their workings."""
+"""The maximum size of a response. The largest response is a page of decisions with their evaluation traces."""
 TOKEN_BYTES_MAX: Final = 4_096
 WAIT_S_MAX: Final = 600.0
-"""How long the node keeps one request open (`StepRequest.wait_s`)."""
+"""The longest time for which the node keeps a request open (see `StepRequest.wait_s`)."""
 TIMEOUT_S: Final = 30.0
-"""The timeout of a request, without the wait that the caller asks for."""
+"""The timeout for a request, excluding any wait that the caller specifies."""
 
 REPEATS_HEADER: Final = "Comity-Repeats"
-"""The header of a request that repeats another one: how many seconds ago that one was sent. The node then answers with
-the record that it may have written meanwhile."""
+"""The HTTP header that marks a request as a retry. Its value is the number of seconds since the original request was
+sent. If the node has already written a record for the original request, it responds with that record.
+"""
 _SOCKET_NAME: Final = "node.sock"
 _TOKENS_NAME: Final = "tokens"
 _SETTINGS_NAME: Final = "node.toml"
@@ -178,7 +184,7 @@ class NodeClient:
                 " node directory."
             )
         self.socket_path = Path(socket_path)
-        """The node's socket; an empty path if the client is that of a worker."""
+        """The path of the node's Unix socket, or an empty path for a worker's client."""
         self.timeout_s = timeout_s
         self._address: NodeAddress = UnixAddress(self.socket_path)
         self._token = token
@@ -197,7 +203,8 @@ class NodeClient:
         """
         path = Path(home) / _TOKENS_NAME / role
         if role == "reader" and not path.exists() and path.with_name("operator").exists():
-            # An operator may also look. So a lost token stops nobody until the node starts again and makes it.
+            # The operator role can also read, so a lost reader token doesn't block anyone before the node recreates it
+            # at its next start.
             path = path.with_name("operator")
         if not path.parent.exists() and not (Path(home) / _SETTINGS_NAME).exists():
             remedy = (
@@ -237,7 +244,7 @@ class NodeClient:
         except ConfigError as exc:
             raise ConfigError(f"{path}: {exc}") from exc
         client._token_file = path
-        # The commands of an operator know what to do without a node.
+        # Operator commands handle a stopped node themselves, so they don't restart a local node.
         client._local_node = find_local_node_by_directory(Path(home)) if role != "operator" else None
         return client
 
@@ -256,7 +263,7 @@ class NodeClient:
     def with_coalition(self, coalition: str) -> NodeClient:
         """Return a client scoped to one coalition, by name or ID. This never affects who decides on a step."""
         client = copy.copy(self)
-        client._coalition = coalition  # noqa: SLF001  # an object of this class
+        client._coalition = coalition  # noqa: SLF001  # an instance of this class
         return client
 
     @property
@@ -267,16 +274,16 @@ class NodeClient:
     def __repr__(self) -> str:
         return f"NodeClient({str(self._address)!r})"
 
-    # Bridge
+    # Methods for the bridge role
 
     def submit_step(self, form: StepRequest) -> StepResponse:
-        """Submit a step's intent, or reuse a matching one. Wait up to `form.wait_s` seconds for a decision."""
+        """Submit a step's intent, or reuse a matching one. Wait up to `request.wait_s` seconds for a decision."""
         from comity.node.client.step_schemas import StepResponse
 
         return self._post("/v1/steps", form, StepResponse, wait_s=form.wait_s)
 
     def get_step(self, intent: str, wait_s: float = 0.0) -> StepResponse:
-        """Get an intent's status, waiting up to `wait_s` seconds for the step to be able to proceed or to end."""
+        """Get an intent's status, waiting up to `wait_s` seconds until the step can either proceed or stop."""
         from comity.node.client.step_schemas import StepResponse
 
         query = f"?wait_s={wait_s:g}" if wait_s else ""
@@ -319,7 +326,7 @@ class NodeClient:
         return self._post("/v1/reads", replace(form, knows_salts=True), ReadResponse)
 
     def submit_launch(self, form: LaunchRequest) -> LaunchResponse:
-        """Request decisions on a run's steps before launching it, waiting up to `form.wait_s` seconds."""
+        """Request decisions on a run's steps before launching it, waiting up to `request.wait_s` seconds."""
         from comity.node.client.launch_schemas import LaunchResponse
 
         return self._post("/v1/launches", form, LaunchResponse, wait_s=form.wait_s)
@@ -371,7 +378,7 @@ class NodeClient:
         return self._post("/v1/publications", form, GovernanceSummary)
 
     def report_refusal(self, form: RefusalRequest) -> RefusalResponse:
-        """Report why the pipeline integration refused a step without a vote, so that `why` can show it."""
+        """Report why the pipeline integration refused a step without a vote, so that `comity why` can show it."""
         from comity.node.client.step_schemas import RefusalResponse
 
         return self._post("/v1/refusals", form, RefusalResponse)
@@ -460,7 +467,7 @@ class NodeClient:
         query = "&".join(f"{name}=true" for name, is_set in options.items() if is_set)
         return self._get(f"/v1/partner-assets?{query}".removesuffix("?"), list[PartnerAsset])
 
-    # Reader
+    # Methods for the reader role
 
     def get_status(self) -> NodeStatus:
         """Get the node's status, as shown by `comity node status`."""
@@ -623,7 +630,7 @@ class NodeClient:
         """Create a single-use sign-in link for the web UI, with this client's role."""
         return self._request_json("/v1/page-links", {})
 
-    # Operator
+    # Methods for the operator role
 
     def publish_verification(self, form: VerificationRequest) -> VerificationResponse:
         """Publish a verification result for a version. The node signs it on behalf of your organization."""
@@ -676,8 +683,8 @@ class NodeClient:
     def _get(self, path: str, response_type: type[T], wait_s: float = 0.0) -> T:
         return _decode_response(self._request_bytes("GET", path, None, wait_s), response_type)
 
-    def _request_json(self, path: str, request: object = None) -> T:  # type: ignore[type-var]  # the caller says which type
-        """Send a form, or ask for what is at a path. The answer has plain values, whose types are not checked."""
+    def _request_json(self, path: str, request: object = None) -> T:  # type: ignore[type-var]  # the caller chooses the type
+        """POST `request` to `path`, or GET `path` if `request` is `None`, and return the JSON response unvalidated."""
         body = msgspec.json.encode(request) if request is not None else None
         response: T = _decode_untyped_json(self._request_bytes("GET" if body is None else "POST", path, body))
         return response
@@ -707,7 +714,7 @@ class NodeClient:
         bytes_max: int = RESPONSE_BYTES_MAX,
         first_sent_ago_s: float | None = None,
     ) -> tuple[bytes, http.client.HTTPMessage]:
-        """Send a request. If a local node has ended, start it, and send the request again."""
+        """Send a request and return the response body and headers. If a local node has stopped, restart it and retry."""
         try:
             return self._send_request(method, path, body, wait_s, bytes_max, first_sent_ago_s)
         except NodeNotRunningError:
@@ -725,9 +732,10 @@ class NodeClient:
         bytes_max: int,
         first_sent_ago_s: float | None,
     ) -> tuple[bytes, http.client.HTTPMessage]:
-        """Send one request. All errors of other libraries are translated here.
+        """Send one HTTP request and return the response body and headers, converting all failures to `NodeError`.
 
-        `retry_age_s` is how many seconds ago the same request was sent first, if its answer was lost.
+        If this request is a retry after a lost response, `first_sent_ago_s` is the number of seconds since the first
+        attempt.
         """
         if not 0.0 <= wait_s <= WAIT_S_MAX:
             raise InvalidRequestError(
@@ -758,7 +766,7 @@ class NodeClient:
         if response.status != http.client.OK:
             problem = parse_error_response(response.status, data)
             if isinstance(problem, InvalidTokenError) and self._token_file is not None:
-                # Only the client knows the file of the token.
+                # Add the token file's path to the hint, because only the client knows it.
                 hint = f"{self._token_file}: {HINTS[problem.default_code]}"
                 raise InvalidTokenError(problem.message, code=problem.code, hint=hint)
             raise problem
@@ -834,7 +842,7 @@ class NodeClient:
 
 
 def _quote_url_part(text: str, safe: str = "") -> str:
-    # A typed name may be in an old encoding. The node then does not know the name.
+    # A name typed by the user may be in a legacy encoding. Pass its bytes through, and the node reports it as unknown.
     return urllib.parse.quote(text, safe=safe, errors="surrogateescape")
 
 
@@ -853,13 +861,17 @@ def _read_bounded(response: http.client.HTTPResponse, bytes_max: int, deadline: 
             raise TimeoutError
         parts.append(part)
     if response.length:
-        # http.client ends a read(amount) at the end of the stream without saying that bytes are missing.
+        # `read(amount)` in `http.client` returns normally at the end of the stream even if bytes are missing.
         raise InvalidResponseError(f"The node's response is truncated ({response.length} bytes are missing).")
     return b"".join(parts)
 
 
 def _decode_response(data: bytes, response_type: type[T]) -> T:
-    """Read an answer. Unknown fields are ignored. A missing field, or one of another type, is an error."""
+    """Decode a JSON response as `response_type`, ignoring unknown fields.
+
+    Raises:
+        `InvalidResponseError`: if a field is missing or has the wrong type.
+    """
     try:
         return msgspec.json.decode(data, type=response_type)
     except (msgspec.DecodeError, RecursionError) as exc:

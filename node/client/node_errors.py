@@ -1,4 +1,4 @@
-"""Maps a node's HTTP errors to the client's exceptions (`NodeError`), with hints and whether a retry can help."""
+"""Defines the node client's exceptions, and maps HTTP errors to them with a hint and a `retryable` flag."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class NodeNotRunningError(NodeUnreachableError):
 
 
 class NodeStartingError(NodeNotRunningError):
-    """Nothing listens on the node's socket yet, because the node is starting. It has the code of its base class."""
+    """The node is still starting and is not listening on its socket yet. The error code is `node_not_running`."""
 
 
 class NodeTimeoutError(NodeUnreachableError):
@@ -143,7 +143,7 @@ HINTS: Final[dict[str, str]] = {
 
 
 def parse_error_response(status: int, data: bytes) -> NodeError:
-    """The error that an answer with another status than 200 describes."""
+    """Build the matching `NodeError` from the status and body of a non-200 HTTP response."""
     try:
         problem = msgspec.json.decode(data, type=ErrorResponse)
     except (msgspec.DecodeError, RecursionError):

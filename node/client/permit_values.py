@@ -1,4 +1,7 @@
-"""The forms and size limits of the pseudonym keys and lists that a step gets. No record, log or variable has them."""
+"""Defines the API types and size limits for the pseudonym keys and filter lists that a permitted step receives.
+
+These values never appear in a record, a log, or an environment variable.
+"""
 
 from __future__ import annotations
 
@@ -9,22 +12,24 @@ from typing import Final
 from comity.protocol.decision_inputs.masked_columns import MaskedColumn, UpstreamMasking
 
 LIST_HASH_BYTES: Final = 16
-"""Bytes of the hash of one entry of a list."""
+"""The size of the hash of one filter list entry."""
 LIST_ENTRIES_MAX: Final = 500_000
-"""Entries of a list."""
+"""The maximum number of entries in a filter list."""
 VALUES_BYTES_MAX: Final = 64 * 1_048_576
-"""The answer of the node. It holds three of the longest lists in base64, each entry in two spellings."""
+"""The maximum size of the node's response. It fits three lists of the maximum length in base64, with two spellings of
+each entry.
+"""
 KEY_ID_BYTES: Final = 8
 
 
 def compute_pseudonym_key_id(key: bytes) -> bytes:
-    """The name of a key in records. Equal names mean that pseudonyms join."""
+    """Return the ID by which records refer to a pseudonym key. Pseudonyms with the same key ID can be joined."""
     return hashlib.sha256(b"comity key id" + key).digest()[:KEY_ID_BYTES]
 
 
 @dataclass(frozen=True, slots=True)
 class PermitValuesRequest:
-    """A permitted intent."""
+    """A request for the pseudonym keys and filter lists of a permitted intent."""
 
     intent: str
 
@@ -59,7 +64,7 @@ class PermitValues:
     """Warnings about inputs whose pseudonyms may not match in a join."""
 
     def for_output(self, asset: str) -> PermitValues:
-        """The same for one output."""
+        """Return a copy of these values in which `earlier` contains only the entry for the output `asset`."""
         return replace(
             self, earlier={name: masking for name, masking in self.earlier.items() if name == asset}
         )

@@ -1,8 +1,8 @@
 # pyright: reportPrivateUsage=false
-# ruff: noqa: SLF001  # these functions are a part of the client
-"""Sends the requests of pooled queries to the node, and decrypts a sealed file of figures.
+# ruff: noqa: SLF001  # these functions extend the client
+"""Sends pooled query requests to the node, and decrypts sealed files of aggregates.
 
-Each request raises `NodeError` if the node refuses, or does not answer.
+Each request raises `NodeError` if the node refuses it or does not respond.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from comity.protocol.pooling.display_tables import DisplayTable
 from comity.protocol.pooling.files import AggregatesFile
 
 TABLE_READ_WAIT_S: Final = 600.0
-"""The time in which a site reads an offered table."""
+"""The time allowed for a site to read an offered table."""
 PARTNER_WAIT_S: Final = 60.0
-"""The time in which the node asks partners for an answer or for records."""
+"""The time allowed for the node to request a site response or records from partners."""
 
 
 def list_offered_tables(client: NodeClient) -> list[OfferedTable]:
@@ -79,10 +79,10 @@ def get_aggregates(client: NodeClient, version: str) -> DisplayTable:
 
 
 def decrypt_aggregates_file(file: AggregatesFile, key: bytes | None) -> AggregatesFile:
-    """A sealed file in clear.
+    """Decrypt a sealed file of pooled query aggregates, and verify the content against the file's digest.
 
     Raises:
-        DecodeError: there is no key, or the file is cut or changed.
+        `DecodeError`: if the key is missing or wrong, or if the file is truncated or modified.
     """
     from cryptography.exceptions import InvalidTag
 

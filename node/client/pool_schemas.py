@@ -1,4 +1,4 @@
-"""The forms and answers of the local API for pooled queries."""
+"""Defines the local API's requests and responses for pooled queries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Defines `RequestRefusedError`, the node's API error with a stable code; parses ids in forms, and shortens lists in messages."""
+"""Defines the node's API error, `RequestRefusedError`, with helpers for parsing IDs and formatting messages."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from comity.protocol.errors import ComityError
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
 NAME_BYTES_MAX: Final = 1_024
-"""The size of a name that `why` is asked about: an asset with its partition."""
+"""The maximum size of a name passed to `comity why`, such as an asset with its partition."""
 LISTED_NAMES_MAX: Final = 16
-"""Names of one kind that a message lists."""
+"""The maximum number of names that a message includes in one list."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,8 +24,8 @@ class ErrorResponse:
     hint: str = ""
 
 
-class RequestRefusedError(ComityError):  # noqa: N818  # it is an answer, not a fault
-    """The node refuses a local request. The refusal becomes a `ErrorResponse` with an HTTP status."""
+class RequestRefusedError(ComityError):  # noqa: N818  # a normal response, not a fault
+    """The node refused a local API request. The API returns this error as an `ErrorResponse` with an HTTP status."""
 
     def __init__(self, code: str, message: str, status: int = 409, hint: str = "") -> None:
         super().__init__(message)
@@ -51,12 +51,12 @@ def format_clause(*parts: str) -> str:
 def build_not_found_error(
     record_id: bytes, kind: str, expected: str, missing_message: str, hint: str
 ) -> RequestRefusedError:
-    """The refusal if an id does not belong to a record of the wanted kind.
+    """Build the 404 error for an ID that does not refer to a record of the expected kind.
 
     Args:
-        kind: the kind of the record that this node holds under the id; empty if it holds none.
-        wanted: the wanted kind, with its article.
-        otherwise: the message if this node holds no such record.
+        kind: the kind of the record that this node has for the ID, or an empty string if it has none.
+        expected: the expected kind with its article, such as "an intent".
+        missing_message: the message to use if this node has no record with the ID.
     """
     short_id = record_id.hex()[:16]
     if not kind:
@@ -68,10 +68,10 @@ def build_not_found_error(
 
 
 def parse_hex_id(text: str, field_name: str) -> bytes:
-    """Read a record id, a digest or a key in a form. `what` names it in the error.
+    """Parse a hex record ID, digest, or key from a request. `field_name` identifies the value in the error message.
 
     Raises:
-        Refused: `form_invalid`.
+        `RequestRefusedError`: with the code `form_invalid` if `text` is not a hex string of the right length.
     """
     try:
         value = bytes.fromhex(text)
@@ -85,5 +85,5 @@ def parse_hex_id(text: str, field_name: str) -> bytes:
 
 
 def format_truncated_list(names: Sequence[str]) -> str:
-    """The first names of a list, for a message. Dots stand for the others."""
+    """Join the first `LISTED_NAMES_MAX` names with commas, and append an ellipsis if there are more."""
     return ", ".join(names[:LISTED_NAMES_MAX]) + (", ..." if len(names) > LISTED_NAMES_MAX else "")

@@ -1,4 +1,4 @@
-"""Defines the forms of a cause, a need or an obligation, and of the governance state of a version."""
+"""Defines the API types for a cause, need, or obligation, and for a version's governance state."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class CodedReason:
     """A human-readable description, generated from the code and its parameters."""
 
     def describe(self) -> str:
-        """The sentence. Without one, the code with its parameters, and the rule that says it."""
+        """Return the human-readable message or, if there is none, the code with its parameters and originating rule."""
         parameters_text = ", ".join(f"{name} {value}" for name, value in sorted(self.parameters.items()))
         text = f"{self.code} ({parameters_text})" if parameters_text else self.code
         return self.message or (f"{text}, from the rule {self.rule}" if self.rule else text)

@@ -1,10 +1,10 @@
-"""Defines the JSON fields of intents, approvals, votes, decisions and `comity node status`.
+"""Defines the JSON responses for intents, approvals, votes, decisions, and `comity node status`.
 
-These types describe JSON. The node's views build it, and the client, the commands and the web page read it as it
-comes. The words below each field are also in the OpenAPI document and in docs/reference/json.md. The modules beside
-this one have the answers about versions, reasons and governance, `forms` the requests and answers of a code location.
+The node's views build this JSON, and the client, the CLI, and the web UI read it without converting it. Each field's
+docstring is published in the OpenAPI document and in docs/reference/json.md. Sibling modules define the responses about
+versions, reasons, and governance, and `node/client/step_schemas.py` defines the requests and responses that steps use.
 
-Digests and ids are lower-case hex, times whole seconds since 1970, and records are in base64.
+Digests and IDs are lowercase hex, times are integer Unix seconds, and records are base64-encoded.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
         "counts", "withdrawn", "expired", "of something else", "does not count"
     ]
 else:
-    # The API promises any text, so that a later version can add a state.
+    # The API schema allows any string, so that a later version can add a state.
     ApprovalState = str
 
 IntentStatus: TypeAlias = Literal[
@@ -282,7 +282,7 @@ class IntentVotesAndDeclines(IntentVotes):
 
 
 class OwnIntentFields(TypedDict, total=False):
-    """Facts that only the node of the requester has. A partner's intent has none of them but `outcome`."""
+    """The fields of an intent that only the requester's node knows. A partner's intent has only `outcome`."""
 
     outcome: StepOutcome
     """The outcome of the latest decision or vote. For a partner's intent, only decisions are reported."""
@@ -423,7 +423,7 @@ class CastVote(TypedDict):
 
 
 class PermitGovernance(TypedDict, total=False):
-    """The terms of a permit for the data that it allows."""
+    """The governance state that a permit assigns to its outputs."""
 
     governance: list[dict[str, Any]]
     """The governance state that each output will have. Present only for permits."""

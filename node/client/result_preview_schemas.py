@@ -1,4 +1,7 @@
-"""The forms of `comity release show`: an officer's request to see a waiting result, the answers, the runner's job."""
+"""Defines the types behind `comity release show`, with which an approver previews a result that awaits approval.
+
+They include the API request, its responses, and the job that the node sends to its runner process.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,9 @@ from comity.node.client.responses import RequestFact
 from comity.protocol.exchange.sealing import SealedFileHeader
 
 PREVIEW_CLAIM: Final = "looked"
-"""The claim by which a person asks for the rows of a version (`observed`). The node keeps it only if it shows them."""
+"""The claim in the signed `observed` record with which a person requests a version's rows. The node stores the record
+only if it shows the rows.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +60,7 @@ class ResultPreviewSection(msgspec.Struct):
 
 
 class VersionContent(msgspec.Struct, frozen=True):
-    """The content of a version, as its record has it."""
+    """A version's digest, size, format, row count, and columns, as stated in its materialization record."""
 
     generation: int
     digest: str
@@ -64,11 +69,14 @@ class VersionContent(msgspec.Struct, frozen=True):
     rows: int
     columns: list[str]
     shared_file: str = ""
-    """The path at which the node keeps the version if its asset is shared."""
+    """The path at which the node stores the version's file, if the asset is shared."""
 
 
 class ResultPreviewJob(msgspec.Struct, frozen=True, tag="Look"):
-    """Show an own version. `before` is the last approved one, and `person` the column that names persons."""
+    """A job that tells the runner process to build a preview of one of this organization's versions.
+
+    `before` is the last approved version, and `person` is the column that identifies people.
+    """
 
     asset: str
     partition: str

@@ -1,4 +1,4 @@
-"""Says whether a retry can help against a cause. Each cause declares that in `node/messages/causes.json`."""
+"""Looks up whether a retry can resolve a cause, as declared in `node/messages/causes.json`."""
 
 from __future__ import annotations
 
@@ -9,9 +9,12 @@ from pathlib import Path
 
 @cache
 def _load_retry_flags() -> dict[tuple[str, str], bool | None]:
-    """By family and code. The file is read only when an error is asked about."""
+    """Load the `retryable` flag of every cause from `causes.json`, keyed by cause family and code.
+
+    The file is read once, the first time that an error needs its flag.
+    """
     causes = json.loads((Path(__file__).parent.parent / "messages" / "causes.json").read_bytes())
-    # Among the causes of a refusal, one that only defers says nothing about a retry.
+    # A refusal can include a cause that merely defers. Such a cause has no bearing on whether to retry.
     return {
         (cause["family"], cause["code"]): None if cause.get("effect") == "defers" else cause.get("retryable")
         for cause in causes
@@ -19,7 +22,10 @@ def _load_retry_flags() -> dict[tuple[str, str], bool | None]:
 
 
 def get_retry_flag(code: str, *families: str) -> bool | None:
-    """The declaration of the first of these families that has the code; None if it neither refuses nor stops."""
+    """Return whether the cause `code` is retryable, according to the first of `families` that defines the code.
+
+    Return `None` if the code is unknown, or if the cause neither refuses nor stops a step.
+    """
     return next(
         (_load_retry_flags()[family, code] for family in families if (family, code) in _load_retry_flags()),
         None,

@@ -1,6 +1,7 @@
-"""Defines the jobs for runners of queries, looks and offers; spawns such a process and sends it jobs over a pipe.
+"""Defines the jobs that a node sends to its runner, and starts that subprocess and talks to it over a pipe.
 
-The runner is a program in `steps/agent_queries`. It passes statements to its sandbox in the same way.
+The runner, which is in `steps/agent_queries`, executes agent queries, result previews, and work on tables offered for
+pooled queries. It uses the same mechanism to pass SQL statements to its sandbox.
 """
 
 from __future__ import annotations
@@ -34,13 +35,18 @@ from comity.protocol.pooling.terms import TableTerms
 from comity.protocol.serialization.identifiers import sha256
 
 RESULT_BYTES_MAX: Final = 64 * 1_048_576
-"""Far more than the rows of an answer take. A sandbox that an agent has taken over must not fill the memory."""
+"""The maximum size of a job result, which is far more than its rows need. The limit stops a sandbox that an agent has
+compromised from exhausting memory.
+"""
 POLL_INTERVAL_S: Final = 0.02
-"""Time between two looks at whether a job is still wanted."""
+"""The interval between checks for whether a job has been canceled."""
 
 
 class RunnerSettings(msgspec.Struct, frozen=True):
-    """The settings of `[agents]` with absolute paths. `folder` is for the extracts, and ends with the runner."""
+    """The `[agents]` settings for the runner process, with absolute paths.
+
+    `folder` contains the extracts, and exists only as long as the runner does.
+    """
 
     home: str
     folder: str
@@ -51,23 +57,27 @@ class RunnerSettings(msgspec.Struct, frozen=True):
 
     @property
     def cancel_marker_path(self) -> Path:
-        """A file that exists while the job under way is cancelled."""
+        """The path of a marker file that exists while the current job is canceled."""
         return Path(f"{self.folder}.cancelled")
 
 
 def get_sealed_extracts_folder(extracts: Path, *, create: bool = True) -> Path:
-    """The folder that takes the place of a home's `extracts` for sealed data. Raises as `prepare_memory_folder`."""
+    """Return the in-memory folder that replaces a node directory's `extracts` folder for sealed data.
+
+    This raises the same errors as `prepare_memory_folder`.
+    """
     return prepare_memory_folder(create=create) / f"extracts-{sha256(os.fsencode(extracts)).hex()[:16]}"
 
 
 class ExtractTableSpec(msgspec.Struct, frozen=True):
-    """One table of an extract.
+    """One table of an extract, which is the policy-restricted copy of the data that a query runs against.
 
     Attributes:
-        asset: the whole id. `path` is its name at its writer.
-        met: the obligations under which all of these versions were made.
-        columns: the columns that the records name.
-        met_groups: as `met`, for groups over several columns. A runner of an earlier release would skip them in `met`.
+        asset: the fully qualified asset ID. `path` is the asset's name within its writer's organization.
+        met: the obligations that had already been applied when all of these versions were created.
+        columns: the columns listed in the versions' records.
+        met_groups: like `met`, but for groups over several columns. Older runners would skip these if they were in
+            `met`.
     """
 
     asset: str
@@ -80,27 +90,27 @@ class ExtractTableSpec(msgspec.Struct, frozen=True):
 
 
 class PermittedStep(msgspec.Struct, frozen=True):
-    """A step, and the answer that permits it."""
+    """A step's request, together with the response that permits it."""
 
     form: StepRequest
     answer: StepResponse
 
 
 class ParseJob(msgspec.Struct, frozen=True, tag="Parse"):
-    """Find the tables that a statement names."""
+    """A runner job that finds the tables referenced by a SQL statement."""
 
     sql: str
 
 
 class QueryJob(msgspec.Struct, frozen=True, tag="Run"):
-    """Run a statement over an extract.
+    """A runner job that executes a SQL statement against an extract.
 
     Attributes:
-        names: each name of a table in the statement, in its parts, with the asset that it stands for.
-        rows: the most rows of the answer. With 0, only the columns and their sources are wanted.
-        rows_bytes: their most bytes as JSON.
-        make: if it is given, the result becomes a version under this permit.
-        outdated: intents whose extracts serve no further query, and are deleted.
+        names: each table name in the statement, split into its parts, with the asset that it refers to.
+        rows: the maximum number of rows to return. If 0, only the columns and their sources are returned.
+        rows_bytes: the maximum size of the returned rows, as JSON.
+        make: if set, the result is stored as a new asset version under this permit.
+        outdated: the intents whose extracts are no longer needed by any query, and are to be deleted.
     """
 
     sql: str
@@ -114,7 +124,7 @@ class QueryJob(msgspec.Struct, frozen=True, tag="Run"):
 
 
 class TableToDescribe(msgspec.Struct, frozen=True):
-    """One partition of a table with the id of its version, and what policy would permit of the table."""
+    """One partition of a table whose column types are needed, with its version ID and what the policy would permit."""
 
     table: ExtractTableSpec
     version: str
@@ -123,21 +133,22 @@ class TableToDescribe(msgspec.Struct, frozen=True):
 
 
 class DescribeJob(msgspec.Struct, frozen=True, tag="Describe"):
-    """Find the types of the columns of as many tables as a few seconds allow."""
+    """A runner job that finds the column types of as many tables as it can within a few seconds."""
 
     tables: list[TableToDescribe]
 
 
 class OfferedData(msgspec.Struct, frozen=True):
-    """The table behind an offer.
+    """The data behind a table that a site offers for pooled queries.
 
     Attributes:
-        asset: the id under which rules see it. `table` has its versions, unless it is a file.
-        is_governed: whether a policy covers that id. Otherwise no record names the table or its further columns.
-        stamp: differs when the data do.
-        purpose: the only purpose of the offer's coalition; otherwise empty.
-        memory, key: the file with the rows behind earlier answers, and the key by which rows are hashed.
-        cut: the name of the offer's data cut in the memory; empty if it has none.
+        asset: the asset ID under which rules see the data. `table` lists its versions, unless the data is a file.
+        is_governed: whether a policy covers that ID. If not, no record mentions the table or its additional columns.
+        stamp: a value that changes whenever the data changes.
+        purpose: the purpose of the offer's coalition if it has only one, and otherwise empty.
+        memory: the response history file, which tracks the rows that earlier responses were based on.
+        key: the key with which rows are hashed.
+        cut: the name of the offer's data cut in the response history, or empty if it has none.
     """
 
     form: OfferRequest
@@ -153,7 +164,10 @@ class OfferedData(msgspec.Struct, frozen=True):
 
 
 class CheckOfferJob(msgspec.Struct, frozen=True, tag="CheckOffer"):
-    """Compare an offered table with its terms. With `new_cut`, its data cut is made of the present rows."""
+    """A runner job that validates an offered table against its table definition.
+
+    With `new_cut`, the job also makes a data cut from the current rows.
+    """
 
     data: OfferedData
     least_group: int
@@ -162,7 +176,10 @@ class CheckOfferJob(msgspec.Struct, frozen=True, tag="CheckOffer"):
 
 
 class RebuildHistoryJob(msgspec.Struct, frozen=True, tag="Recall"):
-    """Fill a new memory with the answers that the table would now give to earlier questions. Nothing leaves."""
+    """A runner job that builds a new response history by rerunning earlier pooled queries on the current table.
+
+    No data is sent to other members.
+    """
 
     data: OfferedData
     questions: list[str]
@@ -170,7 +187,10 @@ class RebuildHistoryJob(msgspec.Struct, frozen=True, tag="Recall"):
 
 
 class SiteResponseJob(msgspec.Struct, frozen=True, tag="MakeAnswer"):
-    """Make a generation of the asset that answers a question. With `let_go`, earlier answers hold nothing back."""
+    """A runner job that computes a site's response to a pooled query and writes it as a new version of `asset`.
+
+    With `let_go`, no aggregates are withheld on account of earlier responses.
+    """
 
     data: OfferedData
     question: str
@@ -186,7 +206,10 @@ class SiteResponseJob(msgspec.Struct, frozen=True, tag="MakeAnswer"):
 
 
 class RecordResponseJob(msgspec.Struct, frozen=True, tag="Remember"):
-    """Compare an answer with those that have left since it was made, and remember it. It is about to leave."""
+    """A runner job that adds a pooled query response to the response history just before the response is sent.
+
+    The job first compares the response with any others that were sent since it was computed.
+    """
 
     data: OfferedData
     digest: str
@@ -206,16 +229,19 @@ Job: TypeAlias = (
 
 
 class JobResult(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The answer to any job. If `code` is set, the job has failed.
+    """The result of any runner job. If `code` is set, the job failed.
+
+    The fields from `misfits` onward describe an offered table and its response to a pooled query.
 
     Attributes:
-        detail: the words of the database, for the agent. `private` is for people, and may name files.
-        types: by asset and column.
-        context, walls: the measurement of the runner, and what confines its sandbox.
-        worn: whether the sandbox is to be replaced, because it is near a limit. From a runner: it has not done the job,
-            because its project is outdated, and a new runner has to do it.
+        detail: the database's error message, for the agent.
+        private: error details for people only, which may include file names.
+        types: the column types, keyed by asset and then by column.
+        context: the measurement of the runner process.
+        walls: the mechanisms that confine the runner's sandbox.
+        worn: from a sandbox, whether it is near a limit and should be replaced. From a runner, whether it skipped the
+            job because its project is outdated, so that a new runner must run the job.
         bytes_exceeded: the size limit at which the rows were truncated, or 0.
-        misfits and all later fields: about an offered table, and its answer.
     """
 
     code: str = ""
@@ -247,7 +273,7 @@ class JobResult(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class JobProcessError(ComityError):
-    """A program gave no answer. It was ended, and the next job starts it again."""
+    """A job's subprocess returned no result. The process has been stopped, and the next job restarts it."""
 
     def __init__(self, message: str, *, late: bool = False) -> None:
         super().__init__(message)
@@ -255,17 +281,21 @@ class JobProcessError(ComityError):
 
 
 class JobProcess:
-    """A program that answers each line of JSON with one line. It is started by the first job. One thread uses it."""
+    """A subprocess that reads one JSON job per line and writes one JSON result per line.
+
+    The first job starts the process. Only one thread may run jobs on it.
+    """
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         self._command, self._environment = command, environment
         self._process: subprocess.Popen[bytes] | None = None
 
     def run_job(self, job: object, timeout_s: float, is_canceled: Callable[[], bool]) -> JobResult:
-        """Give the program a job. The program is ended as soon as `is_stopped` says so.
+        """Send a job to the subprocess and wait for the result. Kill the process as soon as `is_canceled` returns true.
 
         Raises:
-            ProgramEndedError: it cannot be started, has ended, is late or stopped, or gives no such answer.
+            `JobProcessError`: if the process fails to start, exits, times out, is canceled, or returns an invalid
+                result.
         """
         try:
             line = self._send_and_receive(msgspec.json.encode(job), timeout_s, is_canceled)
@@ -279,7 +309,7 @@ class JobProcess:
     def _send_and_receive(self, line: bytes, timeout_s: float, is_canceled: Callable[[], bool]) -> bytearray:
         if self._process is None or self._process.poll() is not None:
             self.close()
-            self._process = subprocess.Popen(  # noqa: S603  # our own program
+            self._process = subprocess.Popen(  # noqa: S603  # the command is Comity's own
                 self._command,
                 bufsize=0,
                 stdin=subprocess.PIPE,
@@ -312,14 +342,14 @@ class JobProcess:
         return received
 
     def kill(self) -> None:
-        """End the program. Any thread may call this."""
+        """Kill the subprocess. This is safe to call from any thread."""
         process = self._process
         if process is not None and process.poll() is None:
             with contextlib.suppress(OSError):
                 os.kill(process.pid, signal.SIGKILL)
 
     def close(self) -> int | None:
-        """End the program, and return its exit status."""
+        """Kill the subprocess and return its exit status, or `None` if there is no process."""
         self.kill()
         process, self._process = self._process, None
         if process is None:

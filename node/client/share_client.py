@@ -1,6 +1,9 @@
 # pyright: reportPrivateUsage=false
-# ruff: noqa: SLF001  # these functions are a part of the client
-"""Sends the requests about shares to the node. Each raises `NodeError` if the node refuses, or does not answer."""
+# ruff: noqa: SLF001  # these functions extend the client
+"""Sends the node the requests for managing shares and transferring shared files.
+
+Each request raises `NodeError` if the node refuses it or does not respond.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,9 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.file_ranges import FileRangeHeader, parse_file_range_response
 
 TRANSFER_WAIT_S: Final = 570.0
-"""The time for a range on a slow link, or for the digest of a large file. The node notices a silent writer sooner."""
+"""The time allowed for transferring a byte range over a slow link, or for hashing a large file. The node detects an
+unresponsive writer sooner than this.
+"""
 
 
 def list_shares(client: NodeClient) -> list[ShareState]:
@@ -34,7 +39,7 @@ def update_share(client: NodeClient, request: ShareRequest) -> list[ShareState]:
 
 
 def upload_file_part(client: NodeClient, data: bytes, **query: str | int) -> bool:
-    """Give the node a part of a new version's file. Returns whether it has kept the part."""
+    """Upload part of a new version's file to the node for sharing, and return whether the node stored the part."""
     response = client._request_bytes("POST", f"/v1/shared-files?{urlencode(query)}", data, TRANSFER_WAIT_S)
     return _decode_response(response, FilePartResponse).kept
 

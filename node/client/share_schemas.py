@@ -1,4 +1,4 @@
-"""The forms about shares: the operator's note and list, a writer's files, and the versions that a step fetches."""
+"""Defines the types for `comity share`: share settings and status, file uploads, and downloads from partners."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TRANSFER_BROKEN: Final = "transfer_broken"
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """The node's note that it gives the versions of an own asset to some members of a coalition."""
+    """The node's stored setting that one of its organization's assets is shared with certain members of a coalition."""
 
     asset: str
     """The fully qualified asset ID."""
@@ -24,7 +24,7 @@ class Share:
     is_restricted: bool = False
     """Whether the recipients were chosen with `--to`, so that passing the data on needs the owner's consent."""
     partitioning: Partitioning | None = None
-    """The partitioning that the step reported with the newest version; None if it is unknown."""
+    """The partitioning that the step reported with the latest version, or `None` if it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,9 +1,9 @@
-"""Defines a step's requests and answers in the local API: intent, permit, start, read, record, check, explain.
+"""Defines the local API's requests and responses for steps: submit, start, read, record, check, and explain.
 
-These are plain dataclasses. The client reads and writes them, and the server makes its OpenAPI document from them.
-`answers` and the modules beside it have the answers for people who look.
+These types are plain dataclasses. The client encodes and decodes them, and the server generates its OpenAPI document
+from them. The responses for inspection commands are in `node/client/responses.py` and its sibling modules.
 
-Digests and record ids are lower-case hex with 64 characters. Times are whole seconds since 1970. Records are in
+Digests and record IDs are 64 lowercase hex characters, times are integer Unix seconds, and records are encoded in
 standard base64.
 """
 
@@ -28,12 +28,16 @@ from comity.protocol.exchange.partitioning import Partitioning
 
 OutcomeName: TypeAlias = Literal["execute", "restrict", "defer", "refuse"]
 StepOutcome: TypeAlias = Literal["execute", "restrict", "defer", "refuse", "held", "ungoverned"]
-"""`ungoverned`: no policy covers the step. `held`: too few members are connected; the node asks again by itself."""
+"""A step's outcome. `ungoverned` means that no policy covers the step. `held` means that too few members are connected,
+and the node will retry automatically.
+"""
 
 ADDITIONAL_PARTITIONS_MAX: Final = 256
-"""The number of further partitions in one start. They take the node some tenths of a second."""
+"""The maximum number of additional partitions in one start request. The node handles this many in a few tenths of a
+second.
+"""
 SOURCE_FILES_MAX: Final = 20_000
-"""The number of files in the sources of one step. Their paths and digests fill half of a request."""
+"""The maximum number of source files for one step. The paths and digests of this many files fill half of a request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,10 +159,11 @@ class SourceManifest:
     """The indexes in `lists` for each asset, keyed by the asset name used in its output."""
 
     def compute_digests(self, assets: Iterable[str]) -> dict[str, bytes]:
-        """The digests of the sources of some assets. Assets without lists are left out.
+        """Compute the source code digest of each of `assets`, skipping assets that have no file lists.
 
         Raises:
-            Refused: `form_invalid`.
+            `RequestRefusedError`: with the code `form_invalid` if an index or digest is invalid, or if there are too
+                many files.
         """
         from comity.protocol.decision_inputs.code_reviews import compute_source_digest, hash_file_list
 
@@ -187,7 +192,7 @@ class SourceManifest:
         }
 
     def select_assets(self, assets: Iterable[str]) -> SourceManifest:
-        """The form for some of its assets."""
+        """Return a copy of the manifest that contains only `assets` and the file lists that they use."""
         indexes_by_asset = {name: self.assets[name] for name in assets if name in self.assets}
         new_indexes = {
             index: new
@@ -305,11 +310,11 @@ class PermittedOutput:
 
     @property
     def has_allowlist(self) -> bool:
-        """Whether `columns` are an export's list. They count in any letter case, and an empty list allows none."""
+        """Whether `columns` is an export's allowlist, which is case-insensitive and allows no columns if it is empty."""
         return self.export is not None and self.export.has_allowlist
 
     def filter_allowed_columns(self, names: Iterable[str]) -> list[str]:
-        """The names of a table's columns that may be written."""
+        """Return the column names in `names` that the permit allows the step to write."""
         if self.has_allowlist:
             return filter_listed_columns(names, self.columns)
         if self.withheld_keys:
@@ -319,7 +324,7 @@ class PermittedOutput:
         return [name for name in names if name in permitted or (allows_any and not permitted)]
 
     def find_columns_to_profile(self, names: list[str]) -> list[str]:
-        """The columns of an export that nobody has decided on, and whose shape the node lacks."""
+        """Return the export columns in `names` that the policy neither keeps nor withholds and that lack a profile."""
         if self.export is None or self.export.kind == "any":
             return []
         allowlist = self.columns if self.has_allowlist else []
@@ -341,8 +346,9 @@ class PartitionReference:
 
 
 PredictedOutcome: TypeAlias = Literal["execute", "restrict", "confirm", "defer", "refuse"]
-"""The outcome that the node foresees. `restrict`: a part is permitted. `confirm`: only a person's approval is
-missing."""
+"""The outcome that the node predicts. `restrict` means that part of the output is permitted. `confirm` means that only
+a person's approval is missing.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -431,7 +437,10 @@ class StepResponse:
 
     @property
     def waiting_reasons(self) -> list[CodedReason]:
-        """The reasons why an undecided step waits, for people: declined approvals, needs, and why vouchers lack."""
+        """The reasons to show for why an undecided step is waiting.
+
+        They consist of declined approvals, unmet requirements, and the causes that explain a missing voucher.
+        """
         return [
             *self.declined_approvals,
             *self.needs,
@@ -440,7 +449,7 @@ class StepResponse:
 
     @property
     def declined_approvals(self) -> list[CodedReason]:
-        """The causes that name who declined to approve."""
+        """The causes that report who declined to approve the step."""
         return [cause for cause in self.causes if cause.code == "approval_declined"]
 
     # Aliases for the names in earlier releases.
@@ -524,7 +533,8 @@ class ReadRequest:
     """The version's environment, if `intent` is empty. Defaults to the environment of runs that specify no credential.
     """
     knows_salts: bool = False
-    """Set by `NodeClient.verify_input`. Older clients cannot verify a salted version and receive an error that explains this.
+    """Set by `NodeClient.verify_input`. Older clients cannot verify a salted version and receive an error that explains
+    this.
     """
     fetched: bool = False
     """Whether the data is a file fetched from the writer's node."""

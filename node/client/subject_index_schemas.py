@@ -1,4 +1,7 @@
-"""Requests and answers about the indexes of subjects. None of them contains a subject."""
+"""Defines the API types for data subject indexes, which track the people that an asset version contains.
+
+None of these types contains a data subject's identifier.
+"""
 
 from __future__ import annotations
 

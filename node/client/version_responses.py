@@ -1,9 +1,10 @@
-"""Defines the JSON fields of lineage, uses, withheld rows, invalidated versions, `comity adopt` and `comity exec`.
+"""Defines the JSON responses for lineage, asset uses, withheld rows, invalidated versions, and version reports.
 
-Reports for and against a version are here too. `dagster_bridge/adoption.py` and `steps/exec/governed_process.py` write
-the reports of the two commands, which make versions.
+It also defines the reports of `comity adopt` and `comity exec`, two commands that create versions. Those reports are
+written by `dagster_bridge/adoption.py` and `steps/exec/governed_process.py`.
 
-As in `answers`, these types describe JSON, and the words below each field are also in the OpenAPI document.
+As in `node/client/responses.py`, these types describe JSON, and each field's docstring is published in the OpenAPI
+document.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from comity.protocol.bodies.engine_media_types import EnforcementDetails
 from comity.protocol.decision_inputs.execution_modes import ExecutionMode
 
 InvalidationState: TypeAlias = Literal["barred", "marked", "quarantined", "rolled_back"]
-"""`barred`: nobody uses the version until the report against it is withdrawn. Its writer has not taken it back."""
+"""The state of an invalidated or tainted version. `barred` means that the writer has not withdrawn the version, but
+that no one can use it until the report against it is withdrawn.
+"""
 
 
 class VersionGovernance(TypedDict):
@@ -94,7 +97,7 @@ class WithheldPage(TypedDict):
 
 
 class VersionPermitFields(EnforcementDetails, total=False):
-    """How the permit allowed a version. Missing if this node does not hold permit and intent."""
+    """The terms under which the permit allowed a version. Omitted unless this node has the permit and the intent."""
 
     mode: str
     """`execute` or `restrict`. Omitted if this node does not have the permit."""
@@ -155,7 +158,7 @@ class VouchedData(TypedDict):
 
 
 class VersionContextFields(TypedDict, total=False):
-    """Facts from other records than that of the version. They are missing if this node does not hold the record."""
+    """Facts about a version that come from other records. Each is omitted if this node does not have that record."""
 
     foreign: PredecessorVersion
     """The same content in the predecessor coalition, if the organization has linked it."""
@@ -599,9 +602,15 @@ OutputState: TypeAlias = Literal[
     "not_in_place",
     "ungoverned",
 ]
-"""`kept_apart`: the result is where no reader of the asset looks. `taken_away`: a dry run verified and deleted it.
-`unanswered`: the node did not say whether it has recorded it. `not_in_place`: the node has, and the disk refused it.
-The next process that reads or makes the asset finishes these two."""
+"""What happened to an output of `comity exec`.
+
+- `kept_apart`: the result is stored where the asset's readers don't see it.
+- `taken_away`: a dry run verified the result and then deleted it.
+- `unanswered`: the node did not confirm whether it recorded the result.
+- `not_in_place`: the node recorded the result, but a disk error prevented it from being put in place.
+
+The next process that reads or writes the asset completes an `unanswered` or `not_in_place` output.
+"""
 
 
 class ExecOutput(TypedDict):

@@ -1,4 +1,5 @@
-"""A coalition's files: drafts, signs and joins `coalition.toml`, reads and checks policies, serves invitations.
+"""Manages a coalition's files: drafting, signing, and joining `coalition.toml`, reading policies, and invitations.
 
-Begin with `coalition_file`, which reads and writes it; `founding` drafts and signs.
+Start with `node/coalition/coalition_file.py`, which reads and writes `coalition.toml`.
+`node/coalition/epoch_signing.py` drafts and signs it.
 """

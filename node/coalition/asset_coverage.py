@@ -1,7 +1,7 @@
-"""Keeps `reach.json`, the note of the assets that a coalition decides on, if a node has several coalitions.
+"""Maintains `reach.json`, the coverage file that lists the assets that a coalition makes decisions on.
 
-The note is kept apart from the coalition's file and its store.
-If one of these is damaged, the note says which steps have to wait. Without a note, all steps wait.
+The file is maintained only if the node has several coalitions. It is separate from the coalition file and the store so
+that, if either of those is corrupted, the node can still tell which steps must wait. Without it, all steps wait.
 """
 
 from __future__ import annotations
@@ -26,13 +26,15 @@ if TYPE_CHECKING:
     from comity.node.core.core import CoalitionCore
 
 COVERAGE_BYTES_MAX: Final = 16_777_216
-"""Some hundred thousand names of assets."""
+"""The maximum size of the coverage file, which fits several hundred thousand asset names."""
 HEADS_READ_MAX: Final = 200_000
-"""Partitions that are read to find the assets of one domain. If there are more, the whole domain counts."""
+"""The maximum number of partitions to read when listing a domain's assets. If there are more, the entire domain is
+treated as covered.
+"""
 
 
 def read_coverage_file(home: NodeDirectory) -> CoalitionCoverage | None:
-    """The note of a coalition; None if it is missing or damaged."""
+    """Read the assets that a coalition covers from its `reach.json`, or return `None` if it is missing or corrupted."""
     try:
         return msgspec.json.decode(
             read_file(home.governed_assets_file, COVERAGE_BYTES_MAX)[0], type=CoalitionCoverage
@@ -42,13 +44,21 @@ def read_coverage_file(home: NodeDirectory) -> CoalitionCoverage | None:
 
 
 def write_coverage_file(home: NodeDirectory, coverage: CoalitionCoverage) -> None:
-    """Raises: ConfigError: the note cannot be written."""
+    """Write the assets that a coalition covers to its `reach.json`, unless the content is unchanged.
+
+    Raises:
+        `ConfigError`: if the file cannot be written.
+    """
     if coverage != read_coverage_file(home):
         write_file(home.governed_assets_file, msgspec.json.encode(coverage, order="deterministic"))
 
 
 def load_coverage(home: NodeDirectory) -> CoalitionCoverage:
-    """The reach of a coalition that is not open: its note, and what its file adds if that can be read."""
+    """Return the assets covered by a coalition that the node has not loaded.
+
+    The result is the content of `reach.json`, extended with the policies in the coalition file if that file is
+    readable.
+    """
     coverage = read_coverage_file(home)
     with suppress(ConfigError):
         return _merge_coalition_file(coverage, home, read_coalition_file(home.coalition))
@@ -75,17 +85,17 @@ def _merge_coalition_file(
 
 
 class CoverageFileUpdater:
-    """Keeps the note of an open coalition up to date. It runs in the worker's thread."""
+    """Keeps `reach.json`, the list of assets that a loaded coalition covers, up to date. Runs on the worker thread."""
 
     def __init__(self, home: NodeDirectory) -> None:
         self._home = home
         self._coverage: CoalitionCoverage | None = None
 
     def sync_with_policies(self, core: CoalitionCore) -> None:
-        """Note the policies in force, if the home has several coalitions.
+        """Update `reach.json` to match the coalition's active policies, if the node has several coalitions.
 
         Raises:
-            ConfigError: the note cannot be written.
+            `ConfigError`: if the file cannot be written.
         """
         governance = core.record_set.get_governance()
         if governance is None or not self._home.has_multiple_coalitions:
@@ -96,7 +106,7 @@ class CoverageFileUpdater:
         )
         if self._coverage is not None and replace(self._coverage, assets=frozenset()) == coverage:
             return
-        # Only the note knows the assets of previews.
+        # Keep the assets that are already listed, because preview assets are known only from this file.
         previous = read_coverage_file(self._home)
         assets = set(previous.assets or ()) if previous is not None else set[str]()
         members = (epoch.members.get(core.identity.member) for epoch in core.record_set.chain)
@@ -111,10 +121,10 @@ class CoverageFileUpdater:
         )
 
     def add_assets(self, assets: Iterable[str]) -> None:
-        """Note own assets before their versions are stored.
+        """Add this organization's `assets` to the coalition's `reach.json`. Call this before storing their versions.
 
         Raises:
-            ConfigError: the note cannot be written.
+            `ConfigError`: if the file cannot be written.
         """
         coverage = self._coverage
         if coverage is not None and (new := {asset for asset in assets if not coverage.may_govern(asset)}):

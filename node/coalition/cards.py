@@ -1,8 +1,8 @@
-"""Reads, writes and checks `card.toml`, the public card of a node, and warns of an address that two nodes have.
+"""Reads, writes, and validates `card.toml`, a node's public card, and warns if two nodes share an address.
 
-An organization gives its card to the others when it founds or joins a coalition.
-A card has no secret and proves nothing. The organization's signature under the epoch is the proof. Every member
-compares the cards when it signs the coalition file.
+An organization sends its card to the others when it creates or joins a coalition. A card contains no secrets and proves
+nothing by itself. The proof is the organization's signature on the epoch, and every member compares the cards when it
+signs the coalition file.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from comity.protocol.serialization.toml_values import (
 )
 
 CARD_BYTES_MAX: Final = 16_384
-"""A few keys and addresses."""
+"""The maximum size of a card, which contains only a few keys and addresses."""
 _FILE_HEADER: Final = """\
 # The public card that identifies a Comity node. It contains no secrets. Send it to whoever drafts the coalition.
 # To change the addresses, run `comity node start --address HOST:PORT`.
@@ -42,12 +42,15 @@ _KEY: Final = TomlFormat(f"a supported public key: {KEY_DESCRIPTION}", parse_pub
 
 @dataclass(frozen=True, slots=True)
 class Card:
-    """An organization with one node, as the other members need to know it. The file has the same keys in this order.
+    """The public details that other members need about an organization and one of its nodes.
+
+    The keys of `card.toml` are the same as these fields, in the same order.
 
     Attributes:
-        namespaces: the domains in which the organization writes assets; its own is among them.
+        namespaces: the domains in which the organization writes assets, including its own domain.
         organization_key: the key that signs epochs and certificates.
-        addresses: multiaddresses at which others reach the node. Empty if the node only dials others.
+        addresses: the multiaddresses at which others can reach the node. Empty if the node makes only outbound
+            connections.
     """
 
     member: Annotated[MemberId, TomlFormat("a lowercase domain name")]
@@ -66,23 +69,35 @@ class Card:
 
 
 def format_card(card: Card) -> str:
-    """The text of a card, from which `read_card` reads the same."""
+    """Serialize a card to the TOML text that `read_card` reads."""
     lines = (f"{field.name} = {format_toml_value(getattr(card, field.name))}\n" for field in fields(card))
     return f"{_FILE_HEADER}\n{''.join(lines)}"
 
 
 def write_card(path: Path, card: Card) -> None:
-    """Raises: ConfigError: it cannot be written."""
+    """Write a card to `path` as TOML.
+
+    Raises:
+        `ConfigError`: if the file cannot be written.
+    """
     write_file(path, format_card(card).encode(), mode=WORLD_READABLE)
 
 
 def read_card(path: Path) -> Card:
-    """Raises: ConfigError: the file is missing or no valid card. The message names file, line and key."""
+    """Read and validate the card file at `path`.
+
+    Raises:
+        `ConfigError`: if the file is missing or is not a valid card. The message includes the file, line, and key.
+    """
     return _build_card(read_toml(path, CARD_BYTES_MAX))
 
 
 def parse_card(text: str) -> Card:
-    """Raises: ConfigError: as `read_card`."""
+    """Parse and validate the TOML text of a card.
+
+    Raises:
+        `ConfigError`: if the text is not a valid card.
+    """
     return _build_card(parse_toml(text, CARD_BYTES_MAX, "the card"))
 
 
@@ -104,11 +119,11 @@ def _build_card(document: TomlDocument) -> Card:
 
 
 def check_card_addresses(cards: Sequence[Card], members: Sequence[MemberEntry] = ()) -> list[FileWarning]:
-    """Warnings about the addresses of nodes, each in the form of `comity policy lint`.
+    """Return lint-style warnings about duplicate node addresses and about members that can't reach each other.
 
     Args:
-        members: the present members of the coalition that the cards are to enter. Then `check_epoch_policies` of the
-            draft says who cannot meet.
+        members: the current members of the coalition that the cards will join. If there are any, unreachable members
+            are not reported here, because `check_epoch_policies` reports them for the draft.
     """
     warnings: list[FileWarning] = []
     nodes_by_address = {
@@ -129,7 +144,7 @@ def check_card_addresses(cards: Sequence[Card], members: Sequence[MemberEntry] =
 
 
 def require_distinct_members(cards: list[Card]) -> None:
-    """Raises: ConfigError: two cards are of the same organization."""
+    """Raise `ConfigError` if two of the cards belong to the same organization."""
     seen: set[str] = set()
     for card in cards:
         if card.member in seen:

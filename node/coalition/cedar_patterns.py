@@ -1,4 +1,7 @@
-"""Writes the `pattern` of an `[[assets]]` entry as a condition in Cedar, whose star also matches slashes."""
+"""Translates the `pattern` of an `[[assets]]` policy entry to a Cedar condition.
+
+The translation is not direct, because Cedar's `*` wildcard also matches slashes.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,17 @@ from comity.protocol.serialization.name_escaping import split_asset_name
 def build_entry_condition(
     entry: AssetRule, earlier: Sequence[AssetRule], id_expression: str, prefix: str = ""
 ) -> str:
-    """The clauses of a rule for the assets of an entry, among those of its data class.
+    """Build the Cedar `when` and `unless` clauses that select a policy entry's assets from those of its data class.
 
-    The rule never misses such an asset. It can meet another asset only if a part of the pattern stands twice in that
-    asset's name.
+    The clauses never miss one of the entry's assets. They can match another asset only if a segment of the pattern
+    appears twice in that asset's name.
 
     Args:
-        name: the expression for the asset's id.
-        below: stands before each pattern.
+        id_expression: the Cedar expression for the asset's ID.
+        prefix: text to prepend to each pattern.
     """
     others = [other.pattern for other in earlier if is_class_within(other.data_class, entry.data_class)]
-    # An agent's extract has the replaced values already. Row filters get a rule of their own for it.
+    # Exclude agent extracts, whose values have already been replaced. Row filters get a separate rule for extracts.
     others += [f"*/{EXTRACTS}/**"] if entry.pattern.endswith("**") and not prefix else []
     unless = (
         f"\nunless {{ {_build_strict_match(prefix + other, id_expression)} }}"
@@ -40,7 +43,10 @@ def _format_comparison(parts: Sequence[str], id_expression: str) -> str:
 
 
 def _build_strict_match(pattern: str, id_expression: str) -> str:
-    """True only for assets of the pattern: no single star stands for two parts."""
+    """Build a Cedar expression that is true only for assets that match `pattern`, with no false positives.
+
+    The expression rules out IDs in which a single `*` would span more than one path segment.
+    """
     parts = split_asset_name(pattern)
     end = len(split_asset_name(pattern.rstrip("*/"))) - 1 if parts[-1] == "**" else len(parts)
     longer = ([*parts[:index], "*", *parts[index:]] for index in range(end) if parts[index] == "*")
@@ -55,7 +61,10 @@ def _build_strict_match(pattern: str, id_expression: str) -> str:
 
 
 def _build_inclusive_match(pattern: str, id_expression: str) -> str:
-    """True for all assets of the pattern. Below `**`, its words can stand again."""
+    """Build a Cedar expression that is true for every asset that matches `pattern`, with no false negatives.
+
+    This includes IDs in which the pattern's literal segments appear again in the part that `**` matches.
+    """
     parts = split_asset_name(pattern)
     if parts[-1] != "**" or "*" not in parts:
         return _build_strict_match(pattern, id_expression)

@@ -1,17 +1,18 @@
-"""Reads and writes `coalition.toml`, the one file with which an organization joins, and checks that its parts fit.
+"""Reads and writes `coalition.toml`, the single file needed to join a coalition, and checks its consistency.
 
-It contains:
-- the records that make the coalition: epochs, node certificates, taxonomy, policies;
-- the epoch that is still being signed, if there is one;
-- the addresses at which the members' nodes are reached. Nobody signs them here.
+The file contains:
 
-The list of members is there for people. A file is rejected if its list of members differs from the records.
+- The records that define the coalition: epochs, node certificates, the taxonomy, and policies.
+- The draft epoch that is still being signed, if there is one.
+- The addresses of the members' nodes, which are not signed in this file.
 
-A file goes through three states. *Gathering*: candidates only, no coalition yet. *Draft*: an epoch record exists and
-members add their signatures. *Founded*: the newest epoch is pinned. A founded coalition's file may also hold the draft
-of the next epoch, and candidates for it.
+The list of members is included for human readers, and a file is rejected if that list differs from the records.
 
-Nothing here verifies a signature. Code that reads the file has to verify every record.
+A file goes through three states. In the *gathering* state, there are only candidates and no coalition yet. In the
+*draft* state, an epoch record exists and members are adding their signatures. In the *founded* state, the latest epoch
+is pinned. A founded coalition's file may also contain a draft of the next epoch, and candidates for it.
+
+This module does not verify signatures. Code that reads the file must verify every record.
 """
 
 from __future__ import annotations
@@ -75,11 +76,11 @@ from comity.protocol.serialization.toml_values import (
 )
 
 COALITION_BYTES_MAX: Final = 8 * 1_048_576
-"""A coalition of 13 with a hundred epochs and its policies takes some 2 MiB."""
+"""The maximum file size. A coalition with 13 members, 100 epochs, and its policies needs about 2 MiB."""
 CANDIDATES_MAX: Final = 2 * MEMBERS_MAX
-"""Members of the newest epoch and of its successor."""
+"""The maximum number of member entries, which allows for the members of both the latest epoch and its successor."""
 NODES_MAX: Final = 64
-"""Nodes of one member."""
+"""The maximum number of nodes per member."""
 TRANSPORT_KEY_BYTES: Final = 32
 _FILE_HEADER: Final = """\
 # A Comity coalition file. It contains no secrets. Send it to each organization that joins the coalition.
@@ -102,9 +103,9 @@ def _read_record(value: Any) -> SignedRecord:
 
 @dataclass(frozen=True, slots=True)
 class NodeEntry:
-    """A node of a member, as other nodes reach it.
+    """A member's node, with the keys and addresses that other nodes use to connect to it.
 
-    `addresses` are multiaddresses; a node without one only dials out.
+    `addresses` are multiaddresses. A node that has none makes only outbound connections.
     """
 
     node: Annotated[SpiffeId, TomlFormat("a SPIFFE ID")]
@@ -115,7 +116,7 @@ class NodeEntry:
 
 @dataclass(frozen=True, slots=True)
 class MemberEntry:
-    """An organization: what an epoch says of it, and its nodes."""
+    """An organization in a coalition file: its ID, keys, and namespaces as listed in an epoch, and its nodes."""
 
     id: Annotated[MemberId, TomlFormat("a lowercase domain name")]
     keys: Annotated[
@@ -136,13 +137,13 @@ class CoalitionFile:
     """The contents of a `coalition.toml`.
 
     Attributes:
-        made: when the file was written, in whole seconds since 1970.
-        members: members and candidates, in the order of their ids.
-        records: governance records in the order of their ids, epochs among them.
-        draft: the epoch record that members still sign, with the signatures so far.
+        made: when the file was written, in Unix seconds.
+        members: the members and candidates, sorted by ID.
+        records: the governance records, including epochs, sorted by ID.
+        draft: the epoch record that members are still signing, with the signatures collected so far.
 
     Raises:
-        ConfigError: the parts do not fit each other.
+        `ConfigError`: if the contents are inconsistent.
     """
 
     name: str
@@ -163,43 +164,43 @@ class CoalitionFile:
 
     @property
     def epochs(self) -> tuple[SignedRecord, ...]:
-        """The chain from the genesis on; empty before the genesis is signed by all."""
+        """The chain of epoch records, oldest first. It is empty until all members have signed the first epoch."""
         return tuple(sorted(self.get_records_by_kind("epoch"), key=lambda record: record.header.number))
 
     @property
     def coalition(self) -> bytes | None:
-        """The coalition's id, which a draft of the genesis has already."""
+        """The coalition's ID, which is available as soon as the first epoch is drafted, or `None` before that."""
         if self.epochs:
             return self.epochs[0].id
         return self.draft.id if self.draft is not None else None
 
     @property
     def latest_epoch_or_draft(self) -> SignedRecord | None:
-        """The draft, else the newest epoch that all have signed."""
+        """The draft epoch if there is one, and otherwise the latest fully signed epoch."""
         return self.draft or next(reversed(self.epochs), None)
 
     @property
     def current_members(self) -> dict[str, Member]:
-        """The members of the newest epoch that all have signed, by their ids; none before the founding."""
+        """The members of the latest fully signed epoch, keyed by ID. Empty until the coalition has been created."""
         return {
             member.id: member for record in self.epochs[-1:] for member in decode_body(record, Epoch).members
         }
 
     def get_member_keys(self, member: str) -> tuple[PublicKey, ...]:
-        """The keys of an organization in the epoch in force; empty if it is not a member."""
+        """Return an organization's keys in the current epoch, or an empty tuple if it is not a member."""
         entry = self.current_members.get(member)
         return entry.keys if entry is not None else ()
 
     def build_roots(self, number: int | None = None) -> Roots:
-        """The roots that an outsider pins to verify the decisions of this coalition.
+        """Build the roots that a third party pins in order to verify this coalition's decisions.
 
-        Everything in the roots is signed, so every member writes the same ones, at any time.
+        The roots contain only signed data, so every member produces identical roots at any time.
 
         Args:
-            number: the epoch to pin; by default the newest one that all members have signed.
+            number: the epoch to pin. Defaults to the latest epoch that all members have signed.
 
         Raises:
-            ConfigError: the coalition is not founded, or has no such epoch.
+            `ConfigError`: if the coalition has not been created yet, or has no epoch with that number.
         """
         if not self.epochs:
             raise ConfigError(
@@ -229,14 +230,14 @@ _FILE_SCHEMA: Final = {
     "members": Field(tuple[MemberEntry, ...]),
     "records": Field({kind.name: _RECORDS for kind in KINDS.values() if kind.log == "governance"}),
 }
-"""The keys of the file. Records are under the names of their kinds."""
+"""The TOML keys of the file. Records are grouped under the names of their kinds."""
 
 
-# Whether the parts fit
+# Consistency checks
 
 
 def _iter_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
-    """Yield the problems of a file, each with the key where it is."""
+    """Yield each inconsistency in a coalition file as a TOML key and a message."""
     for name, value, expected_type in (("name", file.name, ShortText), ("made", file.made, Timestamp)):
         if not matches_type(value, expected_type):
             yield (name,), f"invalid value {value!r:.80}"
@@ -311,7 +312,10 @@ def _iter_member_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
 
 
 def _describe_unlisted_member(member_id: str, others: list[str]) -> tuple[KeyPath, str]:
-    """`others` are the listed names that the epoch record lacks. One of them may be a misspelling of the member."""
+    """Return the TOML key and message for a member that is in the epoch record but not in the file's member list.
+
+    `others` are the listed names that are not in the epoch record. One of them may be a misspelling of `member_id`.
+    """
     matches = difflib.get_close_matches(member_id, others, n=1)
     if matches:
         return ("members", matches[0]), f"{matches[0]} is not in the epoch record; did you mean {member_id}?"
@@ -334,7 +338,7 @@ def _iter_node_problems(file: CoalitionFile, entry: MemberEntry, node: NodeEntry
                 yield f"{node.node}: {address!r} must be written as {parse_dial_address(address)}"
         except ValueError as exc:
             yield f"{node.node}: {exc}"
-    # Earlier certificates may be for earlier keys of the node. A key without a certificate is reported elsewhere.
+    # Older certificates may be for the node's previous keys. A key without any certificate is reported elsewhere.
     certified: set[bytes] = set()
     for record in file.get_records_by_kind("node_certificate"):
         body = decode_body(record, NodeCertificate)
@@ -348,18 +352,26 @@ def _iter_node_problems(file: CoalitionFile, entry: MemberEntry, node: NodeEntry
 
 
 def read_coalition_file(path: Path) -> CoalitionFile:
-    """Raises: ConfigError: the file is missing, longer than `COALITION_BYTES_MAX`, malformed or inconsistent."""
+    """Read and parse the `coalition.toml` at `path`, without verifying signatures.
+
+    Raises:
+        `ConfigError`: if the file is missing, larger than `COALITION_BYTES_MAX`, malformed, or inconsistent.
+    """
     return _parse_coalition_file_cached(read_file(path, COALITION_BYTES_MAX)[0], str(path))
 
 
 @lru_cache(maxsize=2)
 def _parse_coalition_file_cached(data: bytes, source: str) -> CoalitionFile:
-    """A running node reads the same file again each time that it learns something of the coalition."""
+    """Parse a coalition file and cache the result, because a running node rereads it after every coalition update."""
     return parse_coalition_file(data, source)
 
 
 def parse_coalition_file(text: str | bytes, source: str = "coalition.toml") -> CoalitionFile:
-    """Raises: ConfigError: as `read_coalition_file`. The message names the text by `source`."""
+    """Parse the text of a `coalition.toml`, without verifying signatures. `source` labels the text in errors.
+
+    Raises:
+        `ConfigError`: if the text is larger than `COALITION_BYTES_MAX`, malformed, or inconsistent.
+    """
     document = parse_toml(text, COALITION_BYTES_MAX, source)
     document.require_kind(COALITION)
     values = document.read(_FILE_SCHEMA)
@@ -382,7 +394,7 @@ def parse_coalition_file(text: str | bytes, source: str = "coalition.toml") -> C
             draft=values.get("draft"),
         )
     except InconsistentConfigError as exc:
-        # The file has members by their position in the list, not by their id.
+        # The error's key identifies a member by ID, but the TOML document identifies it by list index.
         candidate_keys = (
             ("members", i) for i, entry in enumerate(members) if exc.key == ("members", entry.id)
         )
@@ -392,7 +404,7 @@ def parse_coalition_file(text: str | bytes, source: str = "coalition.toml") -> C
 
 
 def _require_matching_ids(document: TomlDocument, values: Mapping[str, Any], file: CoalitionFile) -> None:
-    """Check that the ids and the epoch number that the file states agree with its records."""
+    """Check that the coalition ID, epoch ID, and epoch number stated in the file match the file's records."""
     newest = file.epochs[-1] if file.epochs else None
     expected_values = {
         "coalition": file.coalition,
@@ -413,7 +425,7 @@ def _require_matching_ids(document: TomlDocument, values: Mapping[str, Any], fil
 
 
 def format_coalition_file(file: CoalitionFile) -> str:
-    """The text of a `coalition.toml`, from which `parse_coalition_file` reads the same."""
+    """Serialize a coalition file to the TOML text that `parse_coalition_file` reads."""
     lines = [
         _FILE_HEADER,
         f"name = {quote_toml_string(file.name)}",
@@ -451,10 +463,10 @@ def format_coalition_file(file: CoalitionFile) -> str:
 
 
 def write_coalition_file(path: Path, file: CoalitionFile, *, replace: bool = True) -> None:
-    """Write a `coalition.toml`, in the place of an older one.
+    """Write a `coalition.toml` to `path`, replacing any existing file by default.
 
     Raises:
-        ConfigError: it is longer than `COALITION_BYTES_MAX`, or cannot be written; or one is there already and
+        `ConfigError`: if the file would exceed `COALITION_BYTES_MAX`, cannot be written, or already exists and
             `replace` is false.
     """
     data = format_coalition_file(file).encode()

@@ -1,7 +1,7 @@
-"""Proposes whether an export keeps or withholds each column, from its name and the shape of its values.
+"""Proposes whether an export should keep or withhold each column, based on its name and value profile.
 
-A wrong `withhold` costs the reviewer one change, and a wrong `keep` lets data leave. So names count more widely here
-than in `personal_column_names`, whose guesses stop steps.
+A wrong `withhold` costs the reviewer one edit, whereas a wrong `keep` exports data. This module therefore matches names
+more broadly than `node/coalition/personal_column_names.py` does, because the guesses there can block steps.
 """
 
 from __future__ import annotations
@@ -15,13 +15,15 @@ from comity.node.client.column_schemas import LABELS_MAX, PERSON_NAMES, ColumnSh
 from comity.node.coalition.personal_column_names import detect_personal_columns
 
 ROWS_MIN: Final = 50
-"""Fewer values do not show whether a text is a label that repeats, or belongs to one person."""
+"""The minimum sample size. With fewer values, a repeating label can't be told apart from text that is specific to a
+person.
+"""
 _LONG_DIGITS: Final = 7
-"""Telephone, account and insurance numbers have at least so many digits."""
+"""Phone, account, and insurance numbers have at least this many digits."""
 _ACCOUNT_DIGITS: Final = 9
-"""A date such as 20260131 is shorter."""
+"""The number of digits that suggests an account number. A date such as 20260131 is shorter."""
 _BIRTH_YEARS_MIN: Final = 25
-"""The dates of birth of adults span more years than this, and the dates of a business seldom do."""
+"""Adults' dates of birth span more than this many years, whereas business dates rarely do."""
 
 _WORDS: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_A-Za-z]+")
 _PERSON_NOUNS: Final = (
@@ -46,7 +48,8 @@ _TEXT_COLUMN_PATTERNS: Final[Mapping[str, str]] = {
     "a postal address": r"(.* )?(\w*address|addr|adresse|street)( line)?",
     "free text": r"(.* )?(comments?|notes?|remarks?|message|memo|feedback)",
 }
-"""The names of texts that are withheld even if they repeat, as first names do in a table of orders."""
+"""Name patterns for text columns that are withheld even if their values repeat, as first names do in a table of orders.
+"""
 _ANY_TYPE_COLUMN_PATTERNS: Final[Mapping[str, str]] = {
     "a person's ID": rf"(.* )?({_PERSON_NOUNS}) ?(id|key|no|nr|num|number|code|ref|uuid)",
     "a key that identifies the row": r"(row |record )?(u?id|[ug]uid)|serial (no|number)",
@@ -55,22 +58,27 @@ _ANY_TYPE_COLUMN_PATTERNS: Final[Mapping[str, str]] = {
     "a precise location": r"(.* )?(lat|lon|lng|latitude|longitude|geohash)",
     "a secret": r"(.* )?(password|passwd|pwd|secret|token|pin|cvv|cvc|api key)( hash)?",
 }
-"""The names that count for numbers and times too."""
+"""Name patterns that apply to columns of any type, including numbers and times."""
 _FLAG_VALUES_MAX: Final = 3
-"""Yes, no and unknown, as 1, 0 and 2. The wider names do not count for such a column."""
+"""The maximum number of distinct values in an integer flag column, such as 1, 0, and 2 for yes, no, and unknown. This
+module's broader name patterns don't apply to flags.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ColumnProposal:
     decision: Literal["keep", "withhold", "plain", "undecided"]
     reason: str
-    """A few words that follow the decision, such as "it is personal"."""
+    """A short explanation that is shown after the decision, such as "it is personal"."""
 
 
 def propose_column_decisions(
     asset: str, shapes: Sequence[ColumnShape], personal: Collection[str]
 ) -> dict[str, ColumnProposal]:
-    """A proposal for each column. `personal` has the columns with that class, in any letter case."""
+    """Propose whether to keep or withhold each column of an export, and return the proposals by column name.
+
+    `personal` lists the columns that already have the class `personal`. They are matched case-insensitively.
+    """
     classified = {name.casefold() for name in personal}
     personal_by_name = detect_personal_columns(asset, [shape.name for shape in shapes])
     proposals: dict[str, ColumnProposal] = {}
@@ -113,7 +121,7 @@ def _propose_from_values(shape: ColumnShape) -> ColumnProposal:
     if shape.type in ("text", "other"):
         return _propose_for_text(shape)
     if not shape.rows and shape.type != "boolean":
-        # pandas gives an empty column a numeric type, whatever it will contain.
+        # pandas gives an empty column a numeric type regardless of what it will later contain.
         return ColumnProposal("undecided", "it has been empty in every run so far")
     if shape.type == "whole":
         return _propose_for_integers(shape)
@@ -137,7 +145,7 @@ def _propose_for_text(shape: ColumnShape) -> ColumnProposal:
 
 
 def _is_non_person_label(shape: ColumnShape) -> bool:
-    """Whether the name of a column explains why its values are words in capitals, as those of cities are."""
+    """Check whether a column's values resemble people's names but its name indicates something else, such as cities."""
     words = " ".join(_WORDS.findall(shape.name)).lower()
     return (
         shape.resembles == PERSON_NAMES
@@ -160,7 +168,7 @@ def _propose_for_integers(shape: ColumnShape) -> ColumnProposal:
 
 
 def _looks_like_row_number(shape: ColumnShape) -> bool:
-    """Whether no number repeats, although they are so short that measured values would."""
+    """Check whether an integer column is unique even though its values are so short that measurements would repeat."""
     if shape.rows < ROWS_MIN:
         return False
     if shape.distinct < shape.rows:

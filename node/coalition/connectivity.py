@@ -1,7 +1,8 @@
-"""Warns if members cannot reach each other for lack of addresses, or if they all depend on one relay.
+"""Warns if members can't reach each other for lack of addresses, or if they all depend on a single relay.
 
-Two nodes meet if one can dial the other, or if both reach a third that relays. Drafts derive that from the published
-addresses. A running node adds what it has seen (`comity.node.views.connectivity`).
+Two nodes can communicate if one can connect to the other, or if both can reach a third node that relays. For a draft,
+this is derived from the published addresses. A running node adds what it has observed (see
+`comity.node.views.connectivity`).
 """
 
 from __future__ import annotations
@@ -20,18 +21,18 @@ ADD_ADDRESS_COMMAND: Final = "comity node start --address HOST:PORT"
 
 @dataclass(frozen=True, slots=True)
 class MemberConnectivity:
-    """How the members of a coalition reach each other.
+    """A summary of which members of a coalition can reach each other.
 
     Attributes:
-        apart: the pairs that cannot meet.
-        depends_on: the only member that can be dialled, if others meet through it; else empty.
+        unreachable_pairs: the pairs of members that can't reach each other.
+        depends_on: the only member that accepts connections, if other members relay through it. Otherwise empty.
     """
 
     unreachable_pairs: tuple[tuple[str, str], ...] = ()
     depends_on: str = ""
 
     def describe_unreachable_pairs(self) -> str:
-        """The pairs that cannot meet, in words."""
+        """Describe the pairs of members that can't reach each other, for use in a message."""
         affected = {member for pair in self.unreachable_pairs for member in pair}
         if len(self.unreachable_pairs) == len(affected) * (len(affected) - 1) // 2:
             return f"{join_member_names(affected)} can't reach each other"
@@ -43,7 +44,10 @@ def compute_connectivity(
     dialable: AbstractSet[str],
     without_relay_support: AbstractSet[str] = frozenset(),
 ) -> MemberConnectivity:
-    """Derive who meets. `earlier` are the members that run a release which neither relays nor uses a relay."""
+    """Determine which members can reach each other, given the `dialable` members that accept connections.
+
+    `without_relay_support` lists the members whose Comity version can neither act as a relay nor use one.
+    """
     dialable = dialable & members
     pairs = tuple(combinations(sorted(members - dialable), 2))
     unreachable = tuple(
@@ -57,12 +61,12 @@ def compute_connectivity(
 
 
 def find_dialable_members(addresses: Mapping[str, Sequence[str]]) -> frozenset[str]:
-    """The members with an address at which other machines can dial them."""
+    """Return the members that publish an address that is reachable from other machines."""
     return frozenset(member for member, published in addresses.items() if not all(map(is_local, published)))
 
 
 def check_connectivity(addresses: Mapping[str, Sequence[str]]) -> list[FileWarning]:
-    """Warnings about a coalition, from the published addresses of each of its members."""
+    """Return warnings if, given their published addresses, members can't reach each other or depend on one relay."""
     connectivity = compute_connectivity(addresses.keys(), find_dialable_members(addresses))
     if connectivity.unreachable_pairs:
         reason = ", because no member has an address"
@@ -88,6 +92,6 @@ def check_connectivity(addresses: Mapping[str, Sequence[str]]) -> list[FileWarni
 
 
 def join_member_names(members: Iterable[str]) -> str:
-    """Names in a sentence."""
+    """Join member names in sorted order as an English list, such as "a, b, and c"."""
     *first, last = sorted(members)
     return f"{', '.join(first)}{',' if first[1:] else ''} and {last}" if first else last

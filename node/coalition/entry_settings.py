@@ -1,4 +1,4 @@
-"""Compiles the lines of an `[[assets]]` entry, such as `mask`, into Cedar rules and classes of columns."""
+"""Compiles the settings of an `[[assets]]` entry, such as `mask`, into Cedar rules and column classes."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ _SUPPRESSED_WARNINGS: Final = (
     "name_unpublished",
     "columns_optional",
 )
-"""Warnings that would be about the generated conditions. The entry has its own warnings."""
+"""Lint warnings that would refer to the generated rule conditions. The entry itself gets its own warnings."""
 _HINTS: Final = {"persons_not_counted": 'add distinct = "COLUMN" to this setting'}
 _SIZE_ERROR_MESSAGES: Final = {
     "rule_too_long": (
@@ -108,14 +108,17 @@ _SIZE_ERROR_MESSAGES: Final = {
 
 
 def build_default_rules(assets: Sequence[AssetRule]) -> str:
-    """The rules of a policy that names no Cedar file."""
+    """Build the default Cedar rules for a policy that doesn't specify a Cedar file."""
     has_outgoing = any(is_class_within(entry.data_class, "outgoing") for entry in assets)
     return BASE_RULES + (PERSONAL_RULE if has_outgoing else "")
 
 
 @dataclass(frozen=True, slots=True)
 class EntrySetting:
-    """One key of an entry. `values` has each column or class as it is written, with what the line says of it."""
+    """One setting of an `[[assets]]` entry, such as `mask` or `drop`.
+
+    `values` maps each column or class, as written in the file, to the value that the setting specifies for it.
+    """
 
     position: int
     verb: str
@@ -136,12 +139,13 @@ class EntrySetting:
 
 @dataclass(slots=True)
 class CompiledSettings:
-    """The lines of a policy file, and the parts of the policy that follow from them.
+    """The entry settings of a policy file, such as `mask`, and the rules and asset entries compiled from them.
 
     Attributes:
-        written: the rules that come before `rules`.
-        by_start: the line behind each rule, by the number of the rule's first line in the policy's whole text.
-        patterns: the pattern of each rule's entry, by the rule's id.
+        source_rules: the handwritten or default Cedar rules, which precede the generated `rules`.
+        by_start_line: the setting that produced each rule, keyed by the rule's first line number in the policy's full
+            Cedar text.
+        patterns: the pattern of each rule's entry, keyed by rule ID.
     """
 
     document: TomlDocument
@@ -163,11 +167,16 @@ class CompiledSettings:
         )
 
     def lint_generated_rules(self, policy: Policy) -> None:
-        """Note the lint's warnings about the lines. Raises: ConfigError: it has found an error in one."""
+        """Lint the rules that were generated from entry settings, and add any warnings to `warnings`.
+
+        Raises:
+            `ConfigError`: if the linter finds an error in a setting.
+        """
         problems = list(parse_rules(policy.rules).problems if self.by_start_line else ())
         text, entries = policy.rules.split("\n"), policy.list_entries()
         first = {setting.position: at for at, setting in reversed(self.by_start_line.items())}
-        # The lint takes time for each pair of a rule and an entry, and these rules have one entry.
+        # Lint time grows with the number of (rule, entry) pairs, so lint each generated rule against only its own
+        # entry.
         if not problems:
             for start, end in pairwise([*sorted(first.values()), len(text) + 1]):
                 rules = "\n" * (start - 1) + "\n".join(text[start - 1 : end - 1])
@@ -194,7 +203,10 @@ class CompiledSettings:
         more: str = "",
         name_prefix: str = "",
     ) -> None:
-        """Add a rule on the entry that comes next. Without obligations it drops columns."""
+        """Generate a Cedar rule for one setting of the entry that is being compiled.
+
+        If `obliges` is empty, the rule drops columns. Otherwise, the rule imposes those obligations.
+        """
         name = "-".join(
             [setting.verb, *re.findall("[a-z0-9_]+", AssetName.from_id(entry.pattern).path.lower())]
         )[:58]
@@ -227,10 +239,12 @@ def _lint_entry_rules(rules: str, entry: AssetRule) -> tuple[LintProblem, ...]:
 def compile_entry_settings(
     document: TomlDocument, entries: Sequence[AssetEntry], assets: Sequence[AssetRule], source_rules: str
 ) -> CompiledSettings:
-    """Compile the lines of all entries. `assets` are the entries without their lines.
+    """Compile the settings of all `[[assets]]` entries, such as `mask`, into Cedar rules and column classes.
+
+    `assets` contains the same entries as `entries`, without their settings applied.
 
     Raises:
-        ConfigError: naming the line and the cause.
+        `ConfigError`: if a setting is invalid. The message gives the line and the reason.
     """
     output = CompiledSettings(document, source_rules)
     for position, (entry, asset) in enumerate(zip(entries, assets, strict=True)):
@@ -268,14 +282,15 @@ class _EntryCompiler:
             self._require_classes_unused(
                 setting, self._dropped.intersection(setting.classes), include_settings=False
             )
-        # No rule drops a class of this name. An export with a list lifts that rule instead.
+        # Rename the class so that no rule drops it. An export with an allowlist overrides the drop rule instead.
         renamed = (
             name for setting in replacing for name in setting.classes if not has_allowlist(self._entry)
         )
         self._renamed = {name: f"{name}_replaced" for name in renamed if name in self._dropped}
         for setting in (setting for setting in self._settings if setting.verb != "drop"):
             obligations = list(self._iter_obligations(setting))
-            # An agent may read a version that is older than a filter, or than its list.
+            # Filters also apply to an agent's extracts, because an agent may read a version that predates the filter or
+            # its filter list.
             name_prefixes = ("",) if setting.verb in REPLACEMENT_SETTINGS else ("", f"*/{EXTRACTS}/")
             for name_prefix, first in product(
                 name_prefixes, range(0, len(obligations), _OBLIGATIONS_PER_RULE_MAX)
@@ -309,7 +324,7 @@ class _EntryCompiler:
                     )
 
     def _assign_column_class(self, name: str, column_class: str) -> None:
-        """Give a class to a name, in `columns` if they list it."""
+        """Assign a class to a column name or wildcard, and update any matching columns in the entry's `columns`."""
         entry, key = self._entry, compute_policy_column_key(name)
         is_wildcard = name.startswith(WILDCARD)
         listed = {
@@ -335,7 +350,7 @@ class _EntryCompiler:
         self._result.add_rule(setting, self._entry, (), f"when {{ {tests} }}\n")
 
     def _exempt_columns_from_drop(self, setting: EntrySetting) -> None:
-        """Take from the replaced columns the classes for which the entry would drop them."""
+        """Reclassify the columns that a setting transforms as `plain`, if their classes would get them dropped."""
         for name in map(escape_column_name, setting.columns if self._dropped else ()):
             listed = (
                 column.name
@@ -356,7 +371,7 @@ class _EntryCompiler:
     def _require_classes_unused(
         self, setting: EntrySetting, classes: set[str], *, include_settings: bool
     ) -> None:
-        """Refuse to take a class away by which a filter, or a rule with a condition, finds its columns."""
+        """Reject removing a class from a column if a row filter or a conditional rule selects columns by that class."""
         filters = re.findall(
             rf"(?:{'|'.join(ROW_FILTERS)}) *\([^)]*\bclass *= *(\w+)", self._result.source_rules
         )
@@ -374,7 +389,7 @@ class _EntryCompiler:
             raise self._document.build_error(
                 setting.key, f"{text}. List the columns by name in the filter instead."
             )
-        # A mask leaves no value to protect.
+        # A masked column has no original values left to protect.
         if setting.verb == "mask":
             return
         for name in sorted(classes):
@@ -390,7 +405,10 @@ class _EntryCompiler:
                 raise self._document.build_error(setting.key, f"{text}. {fix}")
 
     def _find_conditional_rules(self, column_class: str) -> set[str]:
-        """The written rules that withhold a class from only some uses of the entry's assets, such as an agent's."""
+        """Return the IDs of the source rules that withhold a column class from only some uses of the entry's assets.
+
+        An example is a rule that applies only when an agent reads the asset.
+        """
         asset = build_example_asset_ids(self._entry.pattern)[0]
         on_write, on_read = (
             AssetProtections.from_rules(self._result.source_rules, self._entry, name, [column_class])
@@ -446,13 +464,13 @@ class _EntryCompiler:
     def _build_obligation_parameters(
         self, setting: EntrySetting, value: str | int | GeneralizationSpec | ListEntry | None
     ) -> dict[str, Parameter]:
-        """The parameters of an obligation that do not name columns."""
+        """Build the parameters of a setting's obligation, except for those that select columns."""
         if value is None or (value == "" and setting.verb == "mask"):
             return {}
         if setting.verb in ("mask", "min_count") and isinstance(value, int):
             return {"value" if setting.verb == "mask" else "least": value}
         if setting.verb == "mask":
-            # Coalitions of earlier editions know only `value`.
+            # Coalitions on earlier editions support only the `value` parameter.
             is_word = re.fullmatch(r"[A-Za-z*#?][\w*#?@./-]*", str(value), re.ASCII)
             return {"value": str(value)} if is_word else {"text": escape_mask_text(str(value))}
         if setting.verb in REPLACEMENT_SETTINGS and isinstance(value, str):
@@ -497,7 +515,10 @@ def _explain_invalid_name(name: str, verb: str) -> str:
 
 
 def _format_obligation(code: str, parameters: Mapping[str, Parameter]) -> str:
-    """An obligation in the syntax of `@obliges`. A text of digits would be read as an integer there."""
+    """Format an obligation in the syntax of the `@obliges` annotation.
+
+    A string that consists of digits is escaped, because it would otherwise be parsed as an integer.
+    """
 
     def escape_value(value: Parameter) -> str:
         if isinstance(value, int):

@@ -1,8 +1,7 @@
-"""The node's side of `comity coalition propose`, `proposals` and `withdraw`, with a summary of each proposed epoch.
+"""Handles `comity coalition propose`, `proposals`, and `withdraw` on the node, and summarizes proposed epochs.
 
-A member withdraws its own proposal, and declines that of another.
-People sign the draft in a file, as every epoch. The nodes pass it on with the signatures that it has. All
-functions run on the core.
+A member can withdraw its own proposal or decline another member's proposal. As with every epoch, people sign the draft
+in a file. The nodes then forward the draft with the signatures that it has so far. All functions run on the core.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ if TYPE_CHECKING:
 
 
 PARTS_LISTED_MAX: Final = 3
-"""Changed parts of the policies that a proposal names."""
+"""The maximum number of changed rules, assets, and purposes that a proposal's summary lists."""
 _BALLOT_CHANGE_MESSAGES: Final = {
     True: "future changes need signatures from a quorum instead of from all members",
     False: "future changes need signatures from all members instead of from a quorum",
@@ -50,11 +49,11 @@ _BALLOT_CHANGE_MESSAGES: Final = {
 
 
 def propose_epoch(core: CoalitionCore, request: ProposalRequest) -> EpochProposal:
-    """Take a draft with its signatures, and pass it on to the other members.
+    """Accept a draft epoch with its signatures, and forward it to the other members.
 
     Raises:
-        Refused: it could not follow the newest epoch, or somebody else than its author says until when it is proposed,
-            or the reason is not a code.
+        `RequestRefusedError`: if the draft is not a valid successor of the latest epoch, a member other than its author
+            sets its deadline, or the reason is free text instead of a code.
     """
     _require_reason_code(request.reason)
     draft, *others = (_decode_base64_record(text) for text in (request.draft, *request.records))
@@ -84,10 +83,10 @@ def propose_epoch(core: CoalitionCore, request: ProposalRequest) -> EpochProposa
 
 
 def withdraw_or_decline_proposal(core: CoalitionCore, draft: bytes, reason: str) -> EpochProposal:
-    """Withdraw a proposal of this organization, or decline one of another member.
+    """Withdraw this organization's epoch proposal, or decline another member's proposal.
 
     Raises:
-        Refused: there is no such proposal, or the reason is not a code.
+        `RequestRefusedError`: if the proposal doesn't exist, or the reason is free text instead of a code.
     """
     _require_reason_code(reason)
     proposal = _get_open_draft(core, draft)
@@ -97,7 +96,7 @@ def withdraw_or_decline_proposal(core: CoalitionCore, draft: bytes, reason: str)
 
 
 def list_proposals(core: CoalitionCore) -> list[EpochProposal]:
-    """All proposals of the next epoch, the oldest first."""
+    """List all proposals for the next epoch, oldest first."""
     return [
         summarize_proposal(core, draft)
         for draft in sorted(core.epoch_chooser.drafts, key=lambda d: d.started)
@@ -105,7 +104,7 @@ def list_proposals(core: CoalitionCore) -> list[EpochProposal]:
 
 
 def summarize_proposal(core: CoalitionCore, draft: EpochDraft) -> EpochProposal:
-    """A proposal, with who has signed it, and who has declined."""
+    """Summarize an epoch proposal, including which members have signed it and which have declined it."""
     newest, status = core.record_set.newest_epoch, read_proposal(core.record_set, draft.verified)
     body, own_member = draft.verified.body, core.identity.member
     signed = list_signing_members(draft.record, newest.body, body)
@@ -136,14 +135,20 @@ def summarize_proposal(core: CoalitionCore, draft: EpochDraft) -> EpochProposal:
 
 
 def _list_awaited_members(newest: EpochState, ballots: BallotTracker) -> list[str]:
-    """The members that have taken no part in ballots yet, if the others have begun one and are too few."""
+    """List the members that have not yet taken part in a ballot on the next epoch.
+
+    The list is empty unless other members have started a ballot and are too few to form a quorum.
+    """
     absent = [member for member in newest.members if ballots.get_member_state(member).last < 0]
     taking_part = len(newest.members) - len(absent)
     return absent if 0 < taking_part < newest.quorum else []
 
 
 def _describe_policy_changes(core: CoalitionCore, before: Epoch, after: Epoch) -> str:
-    """Name the first parts of the policies that differ; empty if this node does not hold all policies yet."""
+    """Return a short text that lists the first few rules, assets, and purposes that differ between two epochs.
+
+    The text is empty if this node has not received all of the policies yet.
+    """
     old, new = _collect_policy_parts(core, before), _collect_policy_parts(core, after)
     if old is None or new is None:
         return ""
@@ -153,7 +158,10 @@ def _describe_policy_changes(core: CoalitionCore, before: Epoch, after: Epoch) -
 
 
 def _collect_policy_parts(core: CoalitionCore, epoch: Epoch) -> dict[str, object] | None:
-    """The rules, assets and purposes of an epoch by their names, as `comity coalition show` names them."""
+    """Return an epoch's rules, assets, and purposes, keyed by the names that `comity coalition show` uses.
+
+    Returns `None` if this node doesn't have all of the epoch's policies.
+    """
     parts: dict[str, object] = {}
     for digest in epoch.policies:
         record = core.record_set.find_by_body_digest("policy", digest)
@@ -172,7 +180,10 @@ def _collect_policy_parts(core: CoalitionCore, epoch: Epoch) -> dict[str, object
 def _have_records_changed(
     core: CoalitionCore, kind: str, before: tuple[bytes, ...], after: tuple[bytes, ...]
 ) -> bool:
-    """Whether records of governance say something else. A draft signs them anew, so their digests always differ."""
+    """Check whether the policy or taxonomy records of two epochs differ in content.
+
+    Comparing digests is not enough, because a draft signs these records again, which always changes their digests.
+    """
     old, new = (
         [core.record_set.find_by_body_digest(kind, digest) for digest in digests]
         for digests in (before, after)
@@ -184,7 +195,7 @@ def _have_records_changed(
 
 
 def _summarize_epoch_changes(core: CoalitionCore, before: Epoch, after: Epoch) -> list[ProposedChange]:
-    """Summarize the changes of an epoch. `comity coalition show` has every rule."""
+    """Summarize the changes between two epochs. `comity coalition show` lists the individual rules."""
     old, new = ({member.id: member for member in epoch.members} for epoch in (before, after))
     changes = [("joins", name, f"{name} joins") for name in sorted(new.keys() - old.keys())]
     changes += [("leaves", name, f"{name} leaves") for name in sorted(old.keys() - new.keys())]
@@ -231,7 +242,10 @@ def _get_open_draft(core: CoalitionCore, draft: bytes) -> EpochDraft:
 
 
 def _require_reason_code(reason: str) -> None:
-    """Refuse free text. It may be about a person, and no node ever erases the record."""
+    """Reject a reason that is free text instead of a code.
+
+    Free text could contain personal data, and no node ever deletes the record that stores the reason.
+    """
     if reason:
         require_valid_code("the reason", reason)
 

@@ -1,7 +1,7 @@
-"""Drafts a coalition's first epoch, adds members' signatures to any draft, and signs the certificates of nodes.
+"""Drafts a coalition's first epoch, adds members' signatures to any draft, and signs node certificates.
 
-Members pass a draft on in the coalition file. Each member checks it (`verifying`), and signs it with its organization's
-key.
+Members pass the draft to each other in the coalition file. Each member checks it (see
+`node/coalition/file_verification.py`) and signs it with its organization key.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 CERTIFICATE_DAYS: Final = 365
-"""How long the certificate of a node is valid by default."""
+"""The default validity period of a node certificate."""
 CLOCK_SKEW_S: Final = 3_600
-"""A certificate is valid from this long before it is signed, because the clocks of the members differ."""
+"""A certificate is backdated by this much to allow for clock skew between members."""
 
 
 # Drafting
@@ -60,15 +60,15 @@ def draft_genesis(
     founded_from: bytes | None = None,
     edition: Edition = NEWEST_EDITION,
 ) -> CoalitionFile:
-    """Draft a coalition: its genesis, signed by the author alone, with taxonomy and policies.
+    """Draft a new coalition: its first epoch, signed only by `identity`, together with the taxonomy and policies.
 
     Args:
-        founded_from: the newest epoch of another coalition that this one succeeds.
-        author: signs for the organization of one of the cards, without a coalition.
-        quorum: votes that a certificate needs, if more than floor(2n/3)+1 are wanted.
+        founded_from: the latest epoch of another coalition that this coalition succeeds.
+        identity: the signing identity of one of the cards' organizations, not yet bound to a coalition.
+        quorum: the number of votes that a decision needs, if it should be more than floor(2n/3)+1.
 
     Raises:
-        ConfigError: the parts do not make an epoch; the message says why.
+        `ConfigError`: if the arguments don't form a valid epoch. The message explains why.
     """
     entries = tuple(sorted((card.to_member_entry() for card in cards), key=lambda entry: entry.id))
     min_quorum = compute_quorum_size(len(entries)) if entries else 0
@@ -105,7 +105,7 @@ def draft_genesis(
 
 
 def list_signature_suites(members: Iterable[Member]) -> tuple[str, ...]:
-    """The suites of an epoch: that of the nodes, and those of the members' keys."""
+    """Return the signature suites that an epoch must list: Ed25519 for nodes, plus those of the members' keys."""
     return tuple(sorted({ED25519, *(key.suite for member in members for key in member.keys)}))
 
 
@@ -133,7 +133,7 @@ def sign_policy_records(
     now: int,
     number: int,
 ) -> tuple[SignedRecord, ...]:
-    """The records of the taxonomy and the policies that an epoch names, signed by the author of its draft."""
+    """Sign the taxonomy and policy records that a draft epoch references, as the organization that drafts it."""
     records = [
         identity.create_presalted_record("policy", entry.policy, now, name=entry.name, number=number)
         for entry in policies
@@ -166,7 +166,11 @@ def compute_policy_digests(policies: Sequence[NamedPolicy]) -> tuple[bytes, ...]
 
 
 def decode_epoch(record: SignedRecord) -> Epoch:
-    """Raises: ConfigError: the record is not an epoch record."""
+    """Decode the body of an epoch record.
+
+    Raises:
+        `ConfigError`: if the record is not an epoch record.
+    """
     try:
         return decode_body(record, Epoch)
     except DecodeError as exc:
@@ -179,15 +183,15 @@ def decode_epoch(record: SignedRecord) -> Epoch:
 def sign_draft(
     file: CoalitionFile, identity: SigningIdentity, card: Card, now: int, *, days: int = CERTIFICATE_DAYS
 ) -> CoalitionFile:
-    """Add an organization's signature to the draft, and its node's certificate. Signing twice changes nothing.
+    """Add an organization's signature and its node's certificate to a coalition file's draft.
 
-    Once all have signed, the draft is an epoch of the file.
+    Signing a second time changes nothing. Once all members have signed, the draft becomes one of the file's epochs.
 
     Args:
-        author: the organization's author; its coalition is that of the file.
+        identity: the organization's signing identity. Its coalition is taken from the file.
 
     Raises:
-        ConfigError: the organization is not in the draft, or has other keys there; or the draft begins later than now.
+        `ConfigError`: if the draft omits the organization, lists different keys for it, or starts in the future.
     """
     coalition = file.coalition
     if coalition is None:
@@ -221,10 +225,11 @@ def sign_draft(
 
 
 def require_epoch_started(body: Epoch, number: int, now: int) -> None:
-    """Refuse an epoch that begins later than this machine's time: until then nothing could be decided under it.
+    """Reject an epoch that starts in the future by this machine's clock, since it could decide nothing until then.
 
     Raises:
-        ConfigError: naming both times.
+        `ConfigError`: if the epoch starts more than `VOTE_REQUEST_AHEAD_S` seconds after `now`. The message states both
+            times.
     """
     if body.started > now + VOTE_REQUEST_AHEAD_S:
         raise ConfigError(
@@ -237,10 +242,11 @@ def require_epoch_started(body: Epoch, number: int, now: int) -> None:
 def sign_node_certificate(
     identity: SigningIdentity, card: Card, now: int, *, days: int, number: int
 ) -> SignedRecord:
-    """Sign the organization's certificate that the keys of a card belong to its node.
+    """Sign a certificate in which the organization states that the keys on `card` belong to its node.
 
     Raises:
-        ConfigError: the card has one key for both purposes, so the part that holds connections could sign records.
+        `ConfigError`: if the card uses one key for both transport and signing, which would let the networking code sign
+            records.
     """
     if card.transport_key == card.node_key.value:
         raise ConfigError(
@@ -261,7 +267,10 @@ def sign_node_certificate(
 def find_node_certificate(
     records: Iterable[SignedRecord], node: str, key: PublicKey, now: int = INT_MAX
 ) -> SignedRecord | None:
-    """The newest certificate of a node for a key, by its number. One that begins after `now` comes last."""
+    """Return the highest-numbered certificate for a node and key, or `None` if there is none.
+
+    A certificate that becomes valid only after `now` is chosen only if there is no other.
+    """
     decoded = ((r, decode_body(r, NodeCertificate)) for r in records if r.header.kind == "node_certificate")
     ranks = {
         r: (body.not_before <= now, r.header.number)
@@ -272,9 +281,9 @@ def find_node_certificate(
 
 
 def _find_reusable_certificate(file: CoalitionFile, card: Card, now: int) -> SignedRecord | None:
-    """The certificate in the file that fits the card and is valid for at least another month; None if there is none.
+    """Return the file's certificate for `card` if it is valid for at least another 30 days, and otherwise `None`.
 
-    A certificate by a key that the organization has dropped is not valid.
+    A certificate signed with a key that the organization has since removed is not valid.
     """
     certificate = find_node_certificate(file.records, card.node, card.node_key)
     signers = set(map(compute_key_id, file.get_member_keys(card.member)))
@@ -306,9 +315,9 @@ def add_node_to_members(members: tuple[MemberEntry, ...], card: Card) -> tuple[M
 
 
 def finalize_draft_if_signed(file: CoalitionFile) -> CoalitionFile:
-    """The file, with its draft among the epochs if the draft has all required signatures.
+    """Return the coalition file with its draft moved into the epochs, if the draft has all required signatures.
 
-    A draft that needs a ballot also stays a draft until the file has the commits that chose it.
+    A draft that requires a ballot remains a draft until the file also contains the ballot's commit records.
     """
     draft = file.draft
     if (
@@ -321,34 +330,34 @@ def finalize_draft_if_signed(file: CoalitionFile) -> CoalitionFile:
 
 
 def requires_ballot(draft: SignedRecord) -> bool:
-    """Whether the members' nodes choose an epoch in a ballot, after a quorum has signed it."""
+    """Check whether the members' nodes must choose a draft epoch in a ballot after a quorum has signed it."""
     return decode_epoch(draft).certificate == "ballot"
 
 
 def _has_ballot_commits(file: CoalitionFile, draft: SignedRecord) -> bool:
-    """Whether the file has the commits of a ballot for its draft."""
+    """Check whether the coalition file contains the commit records showing that a ballot chose `draft`."""
     commits = file.get_records_by_kind("commit")
     if not any(draft.id in commit.header.subject for commit in commits):
         return False
     try:
         newest = verify_epoch_chain(file.epochs, commits)[-1]
     except (VerificationError, DecodeError):
-        # The command that uses the file verifies it, and says the reason.
+        # The command that uses the file verifies it and reports the error.
         return False
     return bool(select_quorum_commits(newest, draft.id, commits))
 
 
 def list_signing_members(record: SignedRecord, *epochs: Epoch) -> list[str]:
-    """The members of some epochs that have signed a record, in the order of their ids."""
+    """Return the sorted IDs of the members of `epochs` that have signed `record`."""
     keys = {signature.key for signature in record.signatures}
     members = (member for epoch in epochs for member in epoch.members)
     return sorted({member.id for member in members if not keys.isdisjoint(map(compute_key_id, member.keys))})
 
 
 def list_missing_signers(file: CoalitionFile) -> tuple[str, ...]:
-    """The members that have not signed the draft, as long as it lacks signatures.
+    """Return the members that have not signed the draft epoch, or nothing once it has enough signatures.
 
-    If a quorum is enough, some of these members need not sign.
+    If a quorum is enough, not all of the returned members need to sign.
     """
     if file.draft is None:
         return ()
@@ -376,7 +385,7 @@ def _require_listed_key(file: CoalitionFile, identity: SigningIdentity, draft: S
 
 
 def _is_member_leaving(file: CoalitionFile, identity: SigningIdentity) -> bool:
-    """Whether an organization is a member of the newest epoch, with this key, and not of the draft."""
+    """Check whether the signing organization is in the latest epoch with this key, but is not in the draft epoch."""
     if file.draft is None or not file.epochs:
         return False
     is_in_draft = identity.member in {member.id for member in decode_epoch(file.draft).members}

@@ -1,7 +1,8 @@
-"""The data of `comity coalition show` and `sign`: a file's members, missing signatures, rules and drafted changes.
+"""Builds the data that `comity coalition show` and `comity coalition sign` display about a coalition file.
 
-Rules and classification are those of one epoch, found by the digests that the epoch names. The file also keeps those of
-earlier epochs, for votes of their time. They are not shown here.
+This includes the members, missing signatures, rules, and the changes in a draft. The rules and classification are those
+of a single epoch, looked up by the digests that the epoch lists. The file also retains the policies of earlier epochs,
+for the votes cast under them, but those are not shown.
 """
 
 from __future__ import annotations
@@ -47,10 +48,10 @@ JsonObject = dict[str, Any]
 
 
 def summarize_coalition_status(file: CoalitionFile) -> JsonObject:
-    """The members of a coalition and the signatures that are missing, after every record of the file is verified.
+    """Verify every record in a coalition file, and summarize its members and missing signatures as JSON.
 
     Raises:
-        ConfigError: a record does not verify.
+        `ConfigError`: if a record fails verification.
     """
     _, status = verify_coalition_file(file)
     newest = file.latest_epoch_or_draft
@@ -83,7 +84,10 @@ def summarize_coalition_status(file: CoalitionFile) -> JsonObject:
 
 
 def _count_required_signatures(file: CoalitionFile) -> int:
-    """A quorum of the newest epoch if it has ballots, else all its members; 0 without a draft or an epoch."""
+    """Return how many current members must sign the draft epoch, or 0 if there is no draft or no earlier epoch.
+
+    A quorum is enough if the latest epoch uses ballots. Otherwise, all of its members must sign.
+    """
     if file.draft is None or not file.epochs:
         return 0
     before = decode_epoch(file.epochs[-1])
@@ -95,7 +99,7 @@ def _count_required_signatures(file: CoalitionFile) -> int:
 
 
 def _list_missing_required_signers(file: CoalitionFile) -> list[str]:
-    """The members of the draft that have to sign it themselves, whoever else has signed."""
+    """List the members that have not signed the draft and whose signatures are required no matter who else signs."""
     if file.draft is None or not file.epochs:
         return []
     return [
@@ -130,7 +134,7 @@ def _summarize_members(
 
 
 def summarize_epoch(file: CoalitionFile, epoch: SignedRecord) -> JsonObject:
-    """The rules of one epoch of a file: taxonomy, policies with their rules and classification, quorum, engines."""
+    """Summarize one epoch as JSON: its members, quorum, engines, taxonomy, and policies."""
     body = decode_epoch(epoch)
     count = len(body.members)
     return {
@@ -153,7 +157,7 @@ def summarize_epoch(file: CoalitionFile, epoch: SignedRecord) -> JsonObject:
 
 
 def list_missing_policy_records(file: CoalitionFile, epoch: SignedRecord) -> list[str]:
-    """The taxonomy and the policies that an epoch names and the file does not hold."""
+    """Describe each taxonomy or policy record that an epoch references but the coalition file does not contain."""
     return [
         f"{kind} {digest.hex()[:16]} for epoch {epoch.header.number}"
         for kind, digest in decode_epoch(epoch).list_taxonomy_and_policies()
@@ -162,18 +166,18 @@ def list_missing_policy_records(file: CoalitionFile, epoch: SignedRecord) -> lis
 
 
 def _find_record_by_body_digest(file: CoalitionFile, kind: str, digest: bytes) -> SignedRecord | None:
-    """The record with that body. If there are several, it is the one with the smallest id, because they are sorted."""
+    """Return the record of the given kind whose body has `digest`, or `None`. If several match, the smallest ID wins."""
     return next((r for r in file.get_records_by_kind(kind) if r.header.body.digest == digest), None)
 
 
 def _list_policy_records(file: CoalitionFile, body: Epoch) -> list[SignedRecord]:
-    """The policies that an epoch names, in its order."""
+    """List the policy records that an epoch references, in the epoch's order, skipping any that the file lacks."""
     records = (_find_record_by_body_digest(file, "policy", digest) for digest in body.policies)
     return [record for record in records if record is not None]
 
 
 def get_epoch_policies(file: CoalitionFile, epoch: SignedRecord) -> dict[str, Policy]:
-    """The policies of an epoch that the file holds, by their names."""
+    """Return the policies of an epoch that the coalition file contains, keyed by name."""
     return {
         record.header.name: _decode_record_body(record, Policy)
         for record in _list_policy_records(file, decode_epoch(epoch))
@@ -181,7 +185,7 @@ def get_epoch_policies(file: CoalitionFile, epoch: SignedRecord) -> dict[str, Po
 
 
 def get_epoch_taxonomy(file: CoalitionFile, epoch: SignedRecord) -> Taxonomy | None:
-    """The taxonomy of an epoch, if the file holds it."""
+    """Return an epoch's taxonomy, or `None` if the coalition file does not contain it."""
     record = _find_record_by_body_digest(file, "taxonomy", decode_epoch(epoch).taxonomy)
     return _decode_record_body(record, Taxonomy) if record is not None else None
 
@@ -266,7 +270,7 @@ def _summarize_rule(parsed_rule: ParsedRule, sentences: Mapping[str, str]) -> Js
 
 
 def _describe_need_or_obligation(requirement: Need | Obligation) -> str:
-    """Say in words what a rule asks for. If there is no sentence for it, give its code and parameters."""
+    """Describe a rule's need or obligation in plain text, falling back to its code and parameters."""
     parameters = requirement.parameters
     message = (format_need if isinstance(requirement, Need) else format_obligation)(
         requirement.code, parameters
@@ -291,7 +295,7 @@ def _summarize_column_classes(columns: Iterable[ColumnClass]) -> list[JsonObject
 
 
 def _summarize_export(export: Export) -> JsonObject:
-    """The lines of an export, by their names in `policy.toml`."""
+    """Return an export's settings as JSON, using the key names from `policy.toml`."""
     return {
         "keep": ["*"] if export.any_column else list(export.columns),
         "keep_personal": list(export.personal),
@@ -302,20 +306,21 @@ def _summarize_export(export: Export) -> JsonObject:
     }
 
 
-# Changes by a draft
+# Changes in a draft
 
 
 def list_draft_changes(file: CoalitionFile) -> list[JsonObject]:
-    """The changes from the newest epoch to the draft of a file; empty if there is no draft, or no epoch before it."""
+    """List the changes from a coalition file's latest epoch to its draft, or nothing if either one is missing."""
     if file.draft is None or not file.epochs:
         return []
     return diff_epochs(summarize_epoch(file, file.epochs[-1]), summarize_epoch(file, file.draft))
 
 
 def diff_epochs(before: JsonObject, after: JsonObject) -> list[JsonObject]:
-    """The differences between two epochs: `what`, `name`, `change` (added, removed, changed), `before`, `after`.
+    """List the differences between two epoch summaries returned by `summarize_epoch`.
 
-    Rules are compared by their ids. Bodies have a fresh salt each time, so their digests say nothing here.
+    Each difference has the keys `what`, `name`, `change` (added, removed, or changed), `before`, and `after`. Rules are
+    matched by ID. Digests can't be compared, because every record body gets a new salt.
     """
     rows = _diff_entries("member", "member", before["members"], after["members"])
     for what in ("ballots", "quorum", "publishers", "engines"):
@@ -332,7 +337,7 @@ def diff_epochs(before: JsonObject, after: JsonObject) -> list[JsonObject]:
             rows += _diff_policies(old[name], policy)
         else:
             rows.append(_build_change("policy", name, "added", "", policy["text"]))
-    # They hold for all policies, so a new or a removed policy must not hide them.
+    # Recognitions and tables apply across all policies, so adding or removing a policy must not hide changes to them.
     recognitions = ([row for policy in side.values() for row in policy["recognises"]] for side in (old, new))
     rows += _diff_entries("recognition", "coalition", *(reversed(entries) for entries in recognitions))
     tables = ([table for policy in side.values() for table in policy["tables"]] for side in (old, new))
@@ -353,7 +358,7 @@ def _diff_policies(old: JsonObject, new: JsonObject) -> list[JsonObject]:
     rows += _diff_entries("asset", "pattern", old["assets"], new["assets"], prefix=f"{name}/")
     order = [[rule["pattern"] for rule in policy["assets"]] for policy in (old, new)]
     if sorted(order[0]) == sorted(order[1]) and order[0] != order[1]:
-        # The first rule whose pattern matches an asset holds for it.
+        # Order matters, because an asset uses the first entry whose pattern matches it.
         rows.append(_build_change("order of assets", name, "changed", order[0], order[1]))
     rows += _diff_entries("purpose", "name", old["purposes"], new["purposes"], prefix=f"{name}/")
     for what in (
@@ -379,7 +384,10 @@ def _diff_entries(
     prefix: str = "",
     text: str = "",
 ) -> list[JsonObject]:
-    """Entries that one of two lists lacks, or that are not equal. `text` names the part that is compared, if one is."""
+    """List the entries that were added, removed, or changed between `old` and `new`, matching them by `key_field`.
+
+    If `compared_field` is set, only that field of each entry is compared.
+    """
     old_by_key, new_by_key = (
         {entry[key_field]: entry for entry in old},
         {entry[key_field]: entry for entry in new},

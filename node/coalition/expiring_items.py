@@ -1,7 +1,8 @@
-"""Lists everything that ends: certificates, credentials, tokens, offers, consents, waivers, agreements, code reviews.
+"""Lists what can expire: certificates, credentials, tokens, offers, consents, waivers, agreements, and reviews.
 
-Functions of the core. `views/health.py` makes problems of them, `views/expiry_warnings.py` warns steps, and
-`maintenance/expiry_renewal.py` signs successors.
+These functions operate on a coalition's core. `node/views/health.py` reports the items as health problems,
+`node/views/expiry_warnings.py` warns steps about them, and `node/maintenance/expiry_renewal.py` signs their
+replacements.
 """
 
 from __future__ import annotations
@@ -54,21 +55,21 @@ from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, has_body_type
 
 EXPIRING_RECORD_TYPES: Final = (NodeCertificate, Credential, Transition, Offer, ReferenceValues, Endorsement)
-"""The forms of governance records that have an end."""
+"""The types of governance records that can expire."""
 SUBJECTS_CACHE_S: Final = 600
-"""Seconds for which the assets and their code are not read again. That takes three records for each asset."""
+"""How long the assets and their code digests are cached. Computing them reads three records per asset."""
 STATEMENTS_LISTED_MAX: Final = 1_000
-"""The organization's newest statements about code, which `comity renew` finds by their ids."""
+"""The number of the organization's most recent code statements that `comity renew` can find by ID."""
 _Revocations: TypeAlias = dict[tuple[PublicKey, str], int]
-"""By key and realm: when one of its credentials was last revoked, in any coalition."""
+"""The latest time at which a credential was revoked in any coalition, by the holder's key and environment."""
 _SUBJECT_KINDS: Final = ("agent", "automation", "person")
 
 
 def list_expiring_items(core: CoalitionCore, *, for_renewal: bool = False) -> list[ExpiringItem]:
-    """The endings of this organization in a coalition, and of its assets' code, the earliest first.
+    """List this organization's expiring items in a coalition, including reviews of its assets' code, soonest first.
 
     Args:
-        for_renewal: whether each has its record, and reviews of other code are listed, too.
+        for_renewal: whether to attach each item's signed record, and to also list reviews of other code.
     """
     member, record_set = core.identity.member, core.record_set
     assets_by_subject = _map_subjects_to_assets(core)
@@ -102,9 +103,10 @@ def list_expiring_items(core: CoalitionCore, *, for_renewal: bool = False) -> li
 
 
 def find_earliest_credential_expiries(core: CoalitionCore, now: int) -> dict[str, int]:
-    """The first end of a credential that somebody has to renew, by the kind of its subject; 0 if there is none.
+    """Return the earliest expiry time of any credential that needs renewal, for each kind of holder, or 0 if none.
 
-    A credential counts after its end, too. A short one counts only when it is due, or an alert would begin at once.
+    Credentials that have already expired are included. A short-lived credential is included only once it is due,
+    because it would otherwise trigger an alert as soon as it is issued.
     """
     kinds = {record.id.hex(): record.body.subject_kind for record in core.record_set.list_by_type(Credential)}
     ignored = read_expiry_dismissals(NodeDirectory(core.home)) if core.home is not None else frozenset[str]()
@@ -116,7 +118,7 @@ def find_earliest_credential_expiries(core: CoalitionCore, now: int) -> dict[str
     return expiries
 
 
-# Records
+# Items backed by a record
 
 _governance_items_cache: Final[WeakKeyDictionary[CoalitionCore, tuple[object, list[ExpiringItem]]]] = (
     WeakKeyDictionary()
@@ -124,9 +126,10 @@ _governance_items_cache: Final[WeakKeyDictionary[CoalitionCore, tuple[object, li
 
 
 def _list_expiring_governance_items(core: CoalitionCore) -> list[ExpiringItem]:
-    """Those of the own governance records. They are kept for a minute, or until a coalition gets a record.
+    """List the expiring items among this organization's governance records.
 
-    A coalition has thousands of credentials after some years, and the status is asked for often.
+    The result is cached for up to a minute, or until any coalition receives a record, because a coalition accumulates
+    thousands of credentials over the years and the node's status is requested often.
     """
     stamp = core.clock.now() // 60, [len(other.record_set.state) for other in core.coalitions]
     if core not in _governance_items_cache or _governance_items_cache[core][0] != stamp:
@@ -143,7 +146,10 @@ def _list_expiring_governance_items(core: CoalitionCore) -> list[ExpiringItem]:
 def find_expiring_items(
     core: CoalitionCore, records: Iterable[AnyRecord], names: dict[bytes, str] | None = None
 ) -> list[ExpiringItem]:
-    """The endings of the records that no other one of them succeeds. `names` has assets by their subjects."""
+    """Return an expiring item for each of `records` that has not been renewed or replaced by another of them.
+
+    `assets_by_subject` maps the subject digests in record headers to asset IDs.
+    """
     groups = defaultdict[object, list[AnyRecord]](list)
     for record in {record.id: record for record in records if compute_expiry_time(core, record)}.values():
         groups[record.member, record.header.kind, _compute_renewal_key(record)].append(record)
@@ -181,7 +187,10 @@ def find_expiring_items(
 
 
 def compute_expiry_time(core: CoalitionCore, record: AnyRecord) -> int:
-    """When a record stops counting, which a credential above it may decide; 0 if it is nothing to renew."""
+    """Return when a record expires, or 0 if it is not a renewable record.
+
+    A record that was signed under a credential expires no later than any credential in that delegation chain.
+    """
     is_renewable = (
         isinstance(record.body, EXPIRING_RECORD_TYPES)
         or is_unexpired_code_statement(record, 0)
@@ -196,14 +205,14 @@ def compute_expiry_time(core: CoalitionCore, record: AnyRecord) -> int:
 
 
 def _is_release_approval(record: AnyRecord) -> bool:
-    """Whether a record agrees to copies of all versions of an asset."""
+    """Check whether a record approves copying all versions of an asset to a partner."""
     if not has_body_type(record, Observation):
         return False
     return (record.body.claim, record.header.outcome, record.body.shown) == (RELEASED_TO, "approved", None)
 
 
 def _compute_renewal_key(record: AnyRecord) -> object:
-    """What a record has in common with its successors."""
+    """Return a key that is equal for a record and all of its renewals."""
     body: Any = record.body
     if isinstance(body, NodeCertificate):
         return body.node, body.key
@@ -220,7 +229,10 @@ def _compute_renewal_key(record: AnyRecord) -> object:
 
 
 def _compute_warning_key(record: AnyRecord) -> object:
-    """Only the newest of a series gets a notice: a node gets new keys, and new code gets new reference values."""
+    """Return a key that groups records of which only the newest should trigger an expiry warning.
+
+    The older records in a group are obsolete, because a node gets new keys and new code gets new reference values.
+    """
     body = record.body
     if isinstance(body, NodeCertificate):
         return body.node
@@ -245,7 +257,11 @@ def _is_revoked_or_withdrawn(core: CoalitionCore, record: AnyRecord) -> bool:
 
 
 def _find_longest_valid_record(core: CoalitionCore, group: Sequence[AnyRecord]) -> AnyRecord | None:
-    """The record that counts longest. One from the future was signed by a wrong clock, and leaves a gap."""
+    """Return the valid record in `group` that expires last, or `None` if there is none.
+
+    Records that start in the future are ignored. They were signed with an incorrect clock and would leave a gap in
+    validity.
+    """
     started = (record for record in group if _get_start_time(record) <= core.clock.now())
     # A node uses its certificate with the highest number, even if an earlier one lasts longer.
     ordered = sorted(
@@ -256,7 +272,7 @@ def _find_longest_valid_record(core: CoalitionCore, group: Sequence[AnyRecord]) 
         ),
         reverse=True,
     )
-    # The thief of a dropped key may have signed its records. An offer is signed by the node.
+    # A record signed with a removed key may have been signed by a thief. Offers are exempt because the node signs them.
     rooted = (
         record
         for record in ordered
@@ -266,7 +282,7 @@ def _find_longest_valid_record(core: CoalitionCore, group: Sequence[AnyRecord]) 
 
 
 def _find_superseded_credentials(core: CoalitionCore, records: Iterable[AnyRecord]) -> set[bytes]:
-    """The credentials that some credentials continue, directly or through others."""
+    """Return the IDs of the credentials that the credentials in `records` replace, directly or indirectly."""
     ids: set[bytes] = set()
     for later in records:
         while has_body_type(later, Credential):
@@ -274,14 +290,14 @@ def _find_superseded_credentials(core: CoalitionCore, records: Iterable[AnyRecor
             if before is None or before.id in ids or before.body.subject != later.body.subject:
                 break
             ids.add(before.id)
-            later = before  # noqa: PLW2901  it walks along the chain
+            later = before  # noqa: PLW2901  walks along the chain
     return ids
 
 
 def _is_superseded_by_later_review(
     core: CoalitionCore, last: AnyRecord, others: Sequence[AnyRecord], assets_by_subject: dict[bytes, str]
 ) -> bool:
-    """Whether later statements of the same signer cover all code of a statement that is still in use."""
+    """Check whether longer-lasting statements by the same signer cover all code in `last` that is still in use."""
     in_use, expiry, header = (
         assets_by_subject.keys() & last.header.subject,
         compute_expiry_time(core, last),
@@ -301,9 +317,11 @@ def _is_superseded_by_later_review(
 def _was_deliberately_revoked(
     core: CoalitionCore, last: AnyRecord, group: Sequence[AnyRecord], keys: _Revocations
 ) -> bool:
-    """Whether a successor was revoked, or another record of the holder after this one had ended.
+    """Check whether revocations show that the record `last` should not be renewed.
 
-    Nobody revokes what has ended. So renewing it would be a way around that revocation, also from another coalition.
+    This is the case if a newer record in its group was revoked, or if another record of the same holder was revoked, in
+    any coalition, after `last` expired. Expired records are not revoked, so renewing `last` would bypass that
+    revocation.
     """
     if has_body_type(last, Offer):
         return False
@@ -317,7 +335,7 @@ def _was_deliberately_revoked(
 
 
 def _get_revocation_time(core: CoalitionCore, record: AnyRecord) -> int:
-    """The time of a record's last revocation; 0 if it has none."""
+    """Return the time of a record's latest revocation, or 0 if it is not revoked."""
     adverse = core.record_set.list_adverse_records({record.id})
     is_revoked = bool(adverse) and get_revocation_status(core, record) == "revoked"
     return max(revocation.header.at for revocation in adverse) if is_revoked else 0
@@ -362,7 +380,7 @@ def _build_expiring_item(
         has_body_type(record, Credential)
         and record.body.key == core.identity.signing_identity.signer.public_key
     ):
-        # Steps use the newest one for production, so renewing an older one would change their rights.
+        # Steps use the newest production credential, so renewing an older one would change their permissions.
         in_use = find_last_automation_credential(core)
         is_in_use = in_use is not None and in_use.id == record.id
         is_other_environment = in_use is None or get_credential_environment(
@@ -376,7 +394,7 @@ def _build_expiring_item(
 def _describe_record(
     record: AnyRecord, assets_by_subject: dict[bytes, str]
 ) -> tuple[ExpiringItemKind, str, str]:
-    """The kind of a record that ends, its name, and a phrase."""
+    """Return the item kind, display name, and description for an expiring record."""
     body, strip_prefix = record.body, partial(_strip_spiffe_prefix, record.member)
     if isinstance(body, NodeCertificate):
         return "certificate", strip_prefix(body.node), f"the certificate for {strip_prefix(body.node)}"
@@ -430,13 +448,16 @@ def _attach_signed_record(core: CoalitionCore, item: ExpiringItem) -> ExpiringIt
     return replace(item, record=base64.b64encode(record.record.to_bytes()).decode()) if record else item
 
 
-# Reviews and agreements to copies are not in the governance log
+# Code reviews and release approvals, which are not in the governance log
 
 _subjects_cache: Final[WeakKeyDictionary[CoalitionCore, tuple[int, dict[bytes, str]]]] = WeakKeyDictionary()
 
 
 def _map_subjects_to_assets(core: CoalitionCore) -> dict[bytes, str]:
-    """By subject: the assets whose copies may need an agreement, and the own assets whose code may have reviews."""
+    """Map subject digests to asset IDs, so that release approvals and code reviews can be looked up by subject.
+
+    The map covers the assets whose copies may need an approval, and the code of this organization's assets.
+    """
     period = core.clock.now() // SUBJECTS_CACHE_S
     if core in _subjects_cache and _subjects_cache[core][0] == period:
         return _subjects_cache[core][1]
@@ -469,12 +490,16 @@ def _iter_latest_source_digests(core: CoalitionCore, asset: str) -> Iterator[byt
 
 
 def _is_own_or_code_statement(core: CoalitionCore, record: AnyRecord) -> bool:
-    """Whether a record is a statement about own code, or an own agreement."""
+    """Check whether a record is a code authorship or review statement, or was signed by this organization."""
     return is_unexpired_code_statement(record, 0) or record.member == core.identity.member
 
 
 def _list_own_release_approvals(core: CoalitionCore) -> list[VerifiedRecord[Observation]]:
-    """An owner may agree to copies of an asset that it does not hold."""
+    """List this organization's approvals of copies to partners.
+
+    They are looked up by signer rather than by asset, because an owner can approve copies of an asset that it does not
+    store.
+    """
     if not any(bundle.policy.releases for bundle in core.policies):
         return []
     own = core.store.find_by_kind("observation", coalition=core.coalition, member=core.identity.member)
@@ -484,11 +509,14 @@ def _list_own_release_approvals(core: CoalitionCore) -> list[VerifiedRecord[Obse
     )
 
 
-# Things without a record of their own
+# Items that have no record of their own
 
 
 def iter_expiring_consents(core: CoalitionCore, member: str) -> Iterator[ExpiringItem]:
-    """The standing consents of a member's newest owner policy. Each began with the first policy that had its end."""
+    """Yield an expiring item for each advance consent in a member's latest owner policy, except short-lived ones.
+
+    A consent's start time is that of the first owner policy that contained it with the same expiry.
+    """
     policies = _list_owner_policies(core, member)
     if (
         not policies
@@ -536,7 +564,10 @@ def iter_expiring_recognitions(core: CoalitionCore) -> Iterator[ExpiringItem]:
 
 
 def list_expiring_tokens(home: NodeDirectory, member: str) -> list[ExpiringItem]:
-    """The endings of the workers' tokens. The doctor says what is wrong with a damaged one."""
+    """List the expiring items for worker tokens, except short-lived ones.
+
+    If a token is corrupted, return an empty list. `comity node doctor` reports that problem.
+    """
     with suppress(ConfigError):
         items = (build_expiring_token_item(token, member) for token in list_tokens(home))
         return [item for item in items if not item.is_short_lived]

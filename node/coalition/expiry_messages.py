@@ -1,4 +1,4 @@
-"""Words an ending for the health, the doctor and a step's log, with the command that renews it."""
+"""Formats expiry messages and renewal commands for health checks, `comity node doctor`, and step logs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ DOCTOR_CHECK_BY_KIND: Final[Mapping[ExpiringItemKind, str]] = {
     "token": "workers",
     "consent": "owner_policy",
 }
-"""The doctor's check for an ending. All other kinds belong to `ENDS`."""
+"""The `comity node doctor` check for each kind of expiring item. All other kinds belong to `DEFAULT_EXPIRY_CHECK`."""
 DEFAULT_EXPIRY_CHECK: Final = "ends"
 EXPIRY_CHECKS: Final = (*DOCTOR_CHECK_BY_KIND.values(), DEFAULT_EXPIRY_CHECK)
 
@@ -39,7 +39,10 @@ def format_expiry_message(item: ExpiringItem, now: int) -> str:
 
 
 def format_renewal_command(item: ExpiringItem, home: NodeDirectory | None) -> str:
-    """The command that renews something, from any folder of the node's machine; empty if no command can."""
+    """Return the command that renews `item`, or an empty string if no command can renew it.
+
+    The command works from any directory on the node's machine.
+    """
     if item.obstacle:
         return ""
     command = "comity renew" if item.is_default else f"comity renew {item.id[:12]}"

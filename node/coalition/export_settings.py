@@ -1,6 +1,6 @@
-"""Compiles `closed`, and the lines `keep`, `keep_personal`, `plain` and `withhold`, into the exports of entries.
+"""Compiles the policy settings `closed`, `keep`, `keep_personal`, `plain`, and `withhold` into export definitions.
 
-These lines cost no Cedar rule: the judgement applies them by itself (`attestation/policy/exports.py`).
+These settings generate no Cedar rules. The evaluation applies them directly (see `attestation/policy/exports.py`).
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ _CONFLICTING_SETTINGS: Final = (
     ("withhold", ("keep", *_TRANSFORM_SETTINGS)),
     ("drop", ("keep",)),
 )
-"""A line, and the other lines that must not name the same column."""
+"""Each setting, with the other settings that must not list the same column."""
 
 
 def has_allowlist(entry: AssetRule) -> bool:
-    """Whether the assets of an entry have only listed columns."""
+    """Check whether a policy entry restricts its assets to an allowlist of columns."""
     return entry.export is not None and not entry.export.any_column
 
 
 def compile_exports(
     document: TomlDocument, policy_file: PolicyFile, assets: Sequence[AssetRule], rules: str
 ) -> tuple[AssetRule, ...]:
-    """The entries, with an export for each one that has `keep` or a closed class.
+    """Return the policy entries with an export definition added to each one that has `keep` or a closed data class.
 
     Raises:
-        ConfigError: lines contradict each other, or would have no effect.
+        `ConfigError`: if settings contradict each other or would have no effect.
     """
     classes = {PERSONAL, *collect_names_in_rules(rules, "column class")}
     compiled: list[AssetRule] = []
@@ -126,7 +126,7 @@ def _build_export(entry: AssetEntry, lifts: tuple[str, ...]) -> Export:
 
 
 def _dedupe_column_names(names: Iterable[str]) -> tuple[str, ...]:
-    """Names in the spelling of records, without those that repeat an earlier one in other letter case."""
+    """Normalize column names to the spelling used in records, and remove case-insensitive duplicates."""
     first: dict[str, str] = {}
     for name in map(escape_column_name, names):
         first.setdefault(fold_case(name), name)
@@ -134,14 +134,17 @@ def _dedupe_column_names(names: Iterable[str]) -> tuple[str, ...]:
 
 
 def _find_overridable_drop_rules(rules: str, entry: AssetRule, classes: set[str]) -> tuple[str, ...]:
-    """The written rules that always drop some class from an entry's assets. A rule with a condition is not lifted."""
+    """Return the IDs of the Cedar rules that always drop a column class from a policy entry's assets.
+
+    These are the rules that the entry's export settings override. Conditional rules are never overridden.
+    """
     effects = AssetProtections.from_rules(rules, entry, build_example_asset_ids(entry.pattern)[0], classes)
     dropping = {rule for name in effects.dropped for rule in effects.rules_by_class[name]}
     return tuple(sorted(dropping.difference(effects.conditional.values(), effects.rules_by_class[""])))
 
 
 def _mark_columns_personal(entry: AssetRule, names: Sequence[str]) -> AssetRule:
-    """An entry that gives the class `personal` to some columns, also if its `columns` call them plain."""
+    """Return a copy of a policy entry that classifies `names` as `personal`, even if `columns` lists them as plain."""
     personal = set(map(fold_case, names))
     columns = (
         ColumnClass(column.name, PERSONAL) if fold_case(column.name) in personal else column

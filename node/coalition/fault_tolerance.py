@@ -1,4 +1,4 @@
-"""How many faults a coalition tolerates, in words."""
+"""Formats messages that explain how many dishonest or offline members a coalition can tolerate."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from comity.attestation.authority.epochs import compute_fault_tolerance, compute
 
 SOLO: Final = 1
 NO_TOLERANCE_MEMBERS_MAX: Final = 3
-"""Coalitions of two and three work and tolerate no fault."""
+"""Coalitions of two or three members work, but tolerate no faults."""
 
 
 def describe_fault_tolerance(members: int, quorum: int = 0) -> str:
-    """How many faults a coalition of that size tolerates, in words.
+    """Describe how many dishonest or offline members a coalition of the given size tolerates.
 
     Args:
-        quorum: votes that its epoch requires, if it requires more than its size does.
+        quorum: the number of votes that the epoch requires, if that is more than the default for its size.
     """
     if members == SOLO:
         return (
@@ -44,7 +44,7 @@ def describe_fault_tolerance(members: int, quorum: int = 0) -> str:
 
 
 def describe_pooling_availability(members: int, quorum: int = 0) -> str:
-    """How many members may be offline while sites still answer questions."""
+    """Describe how many members can be offline before sites can no longer respond to pooled queries."""
     if absent := members - max(quorum, compute_quorum_size(members)):
         return (
             f"Sites can respond to pooled queries as long as no more than {absent} of the {members} members"

@@ -1,4 +1,4 @@
-"""Verifies a coalition file, and checks that a home can join it. So nobody has to trust the author of a draft."""
+"""Verifies a coalition file and checks that a node can join it, so that no one has to trust a draft's author."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from comity.protocol.serialization.body_decoding import decode_body
 
 @dataclass(frozen=True, slots=True)
 class CoalitionFileStatus:
-    """The state of a coalition file after its records were verified.
+    """The status of a coalition file after its records have been verified.
 
     Attributes:
-        epoch: the newest epoch that all have signed; None before all have signed the genesis.
-        unsigned: members that have not signed the draft.
-        uncertified: nodes of members of the newest epoch, or of the draft, without a certificate.
-        missing: bodies that the newest epoch names and the file does not hold.
+        epoch: the latest epoch that all members have signed, or `None` if the first epoch still lacks signatures.
+        unsigned: the members that have not signed the draft.
+        uncertified: the nodes without a certificate, among those of the members of the latest epoch or of the draft.
+        missing: the policies and taxonomy that the latest epoch refers to but the file doesn't contain.
     """
 
     epoch: EpochState | None
@@ -40,15 +40,15 @@ class CoalitionFileStatus:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the file can be joined and nothing waits for a signature."""
+        """Whether the coalition file is ready to be joined, with no signatures outstanding."""
         return self.epoch is not None and not (self.unsigned or self.uncertified or self.missing)
 
 
 def verify_coalition_file(file: CoalitionFile) -> tuple[RecordSet, CoalitionFileStatus]:
-    """Verify every record of a file.
+    """Verify every record in a coalition file, and return the verified records and the file's status.
 
     Raises:
-        ConfigError: a record does not verify; the message names it and says why.
+        `ConfigError`: if a record fails verification. The message identifies the record and the reason.
     """
     record_set = RecordSet(ENGINES)
     try:
@@ -92,7 +92,7 @@ def verify_coalition_file(file: CoalitionFile) -> tuple[RecordSet, CoalitionFile
 
 
 def get_new_members(file: CoalitionFile) -> frozenset[str]:
-    """The members that the draft adds: the newest epoch does not have them."""
+    """Return the members that the file's draft epoch adds to the latest epoch."""
     if file.draft is None or not file.epochs:
         return frozenset()
     return frozenset(member.id for member in decode_epoch(file.draft).members).difference(
@@ -101,9 +101,9 @@ def get_new_members(file: CoalitionFile) -> frozenset[str]:
 
 
 def _verify_new_member_records(file: CoalitionFile) -> None:
-    """Verify the records that newcomers have signed so far, under the keys that the draft gives them.
+    """Verify the records that invitees have signed so far, using the keys that the draft epoch lists for them.
 
-    A newcomer may have been a member before. Its records of that time verify under the keys that it had then.
+    An invitee may be a former member. Its records from that time are verified with the keys that it had then.
     """
     new_members = get_new_members(file)
     if file.draft is None or not new_members:
@@ -124,10 +124,10 @@ def _verify_draft(file: CoalitionFile) -> None:
 
 
 def require_author_signature(file: CoalitionFile) -> None:
-    """Check that a draft is signed by the member that it names as its author, so that it is that member's own.
+    """Check that a draft epoch is signed by the member that it lists as its author, which proves who created it.
 
     Raises:
-        ConfigError: the author is not a member, or has not signed the draft.
+        `ConfigError`: if the author is not a member, or has not signed the draft.
     """
     if file.draft is None:
         return
@@ -142,10 +142,12 @@ def require_author_signature(file: CoalitionFile) -> None:
 
 
 def require_joinable(file: CoalitionFile, card: Card, now: int) -> RecordSet:
-    """Check that a node can take part: everything verifies, is signed by all, and names the node's own keys.
+    """Check that a node can join the coalition in `file`, and return the file's verified records.
+
+    All records must pass verification, all members must have signed, and the file must list the node's own keys.
 
     Raises:
-        ConfigError: it cannot; the message says why and who has to do what.
+        `ConfigError`: if the node can't join. The message explains why, and who has to do what.
     """
     record_set, status = verify_coalition_file(file)
     if status.epoch is None:
@@ -200,7 +202,7 @@ def require_joinable(file: CoalitionFile, card: Card, now: int) -> RecordSet:
 
 
 def _format_admission_hint(file: CoalitionFile, member: str) -> str:
-    """Say how an organization that is not in the newest epoch becomes a member."""
+    """Return instructions for how an organization that is not in the latest epoch can become a member."""
     instructions = (
         "An existing member can admit it by running `comity coalition admit CARD`, after which all members"
         " must sign."
@@ -218,10 +220,11 @@ def _format_admission_hint(file: CoalitionFile, member: str) -> str:
 
 
 def require_successor(current_file: CoalitionFile, file: CoalitionFile) -> None:
-    """Check that a file continues the one that a home has already.
+    """Check that a coalition file extends the epoch chain of the file that the node already has.
 
     Raises:
-        ConfigError: the file is of another coalition, ends at an older epoch, or has another chain of epochs.
+        `ConfigError`: if the file belongs to a different coalition, ends at an older epoch, or has a different chain of
+            epochs.
     """
     if current_file.coalition != file.coalition:
         raise ConfigError(

@@ -1,6 +1,6 @@
-"""Reads `policy.toml`, `taxonomy.toml` and any Cedar file with rules, and refuses malformed entries.
+"""Reads and validates `policy.toml`, `taxonomy.toml`, and any Cedar rules file that a policy references.
 
-Each becomes the body of a record, with a salt of its own. The epoch names the digest of the record.
+Each policy or taxonomy becomes a record body with its own salt. An epoch references it by digest.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ from comity.protocol.serialization.toml_document import (
 )
 
 FILE_BYTES_MAX: Final = 1_048_576
-"""A classification of a thousand assets with their columns: as large as a body."""
+"""The maximum file size, which equals that of a record body and fits a thousand assets with their columns."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +91,7 @@ class NamedPolicy:
 
 @dataclass(frozen=True, slots=True)
 class PolicySource(NamedPolicy):
-    """A policy as it was read: its body has a fresh salt, and `rules_path` is its Cedar file."""
+    """A policy that was read from its files. Its body has a new salt, and `rules_path` is its Cedar file."""
 
     rules_path: Path
     lines: CompiledSettings
@@ -99,10 +99,11 @@ class PolicySource(NamedPolicy):
     def lint_rules(
         self, taxonomy: Taxonomy | None = None, epoch: Epoch | None = None, others: Iterable[Policy] = ()
     ) -> tuple[LintProblem, ...]:
-        """Errors and warnings about the rules, in the order of their places in `rules_path`.
+        """Return the errors and warnings in the policy's Cedar rules, ordered by their position in `rules_path`.
 
         Args:
-            taxonomy, epoch: the taxonomy and the epoch of the policy, if they are known.
+            taxonomy: the taxonomy that applies to the policy, if it is known.
+            epoch: the epoch that the policy belongs to, if it is known.
             others: the other policies of that epoch.
         """
         if "rules" not in self.lines.document.values:
@@ -112,7 +113,7 @@ class PolicySource(NamedPolicy):
         )
 
     def require_valid_rules(self) -> None:
-        """Raises: ConfigError: the rules do not compile. The message names the file and every error."""
+        """Raise `ConfigError`, listing the file and every error, if the policy's Cedar rules don't compile."""
         errors = [p for p in self.lint_rules() if p.severity == "error"]
         if errors:
             details = "; ".join(f"{self.rules_path}:{p.line}:{p.column}: {p.message}" for p in errors)
@@ -120,7 +121,11 @@ class PolicySource(NamedPolicy):
 
 
 def read_policies(paths: Iterable[Path]) -> list[PolicySource]:
-    """Raises: ConfigError: no policy is given, one is malformed, or its rules do not compile."""
+    """Read the policy files at `paths` and check that their rules compile.
+
+    Raises:
+        `ConfigError`: if `paths` is empty, a policy is malformed, or a policy's rules don't compile.
+    """
     sources = [read_policy(path) for path in paths]
     if not sources:
         raise ConfigError(
@@ -133,10 +138,10 @@ def read_policies(paths: Iterable[Path]) -> list[PolicySource]:
 
 
 def read_draft_policies(policies: Sequence[Path], taxonomy: Path | None) -> DraftPolicies:
-    """The draft of an epoch's policies, for a node that tries it.
+    """Read draft policy and taxonomy files, and encode them for a request that asks the node to test them.
 
     Raises:
-        ConfigError: as `read_policies` and `read_taxonomy`.
+        `ConfigError`: for the same reasons as `read_policies` and `read_taxonomy`.
     """
     return encode_draft_policies(
         read_policies(policies), read_taxonomy(taxonomy) if taxonomy is not None else None
@@ -156,7 +161,7 @@ def encode_draft_policies(policies: Iterable[NamedPolicy], taxonomy: Taxonomy | 
 def lint_policies(
     sources: Sequence[PolicySource], taxonomy: Taxonomy | None, draft: SignedRecord | None
 ) -> list[FileWarning]:
-    """Warnings about the policies of a drafted epoch, each with its place, in the form of `comity policy lint`."""
+    """Return the warnings about a draft epoch's policies, each with its location, as `comity policy lint` does."""
     epoch = decode_body(draft, Epoch) if draft is not None else None
     warnings: list[FileWarning] = []
     for source in sources:
@@ -166,10 +171,10 @@ def lint_policies(
 
 
 def read_taxonomy(path: Path | None) -> Taxonomy:
-    """Read a taxonomy. Without a path, it is that of the template.
+    """Read the taxonomy file at `path`, or return the default template's taxonomy if `path` is `None`.
 
     Raises:
-        ConfigError: naming file, line and key, and what is allowed.
+        `ConfigError`: if the file is invalid. The message includes the file, line, key, and allowed values.
     """
     document = (
         read_toml(path, FILE_BYTES_MAX) if path else parse_toml(TAXONOMY_TEMPLATE, FILE_BYTES_MAX, "taxonomy")
@@ -208,11 +213,11 @@ def _require_no_cedar(document: TomlDocument, path: Path, texts: Mapping[Path, s
 
 
 def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySource:
-    """Read a policy and its rules. With `texts`, these stand for all files, and the disk is not read.
+    """Read a policy file and its rules. If `texts` is set, read all files from that mapping instead of the disk.
 
     Raises:
-        ConfigError: naming file, line and key, and what is allowed. Rules that do not compile are
-            reported by `PolicySource.lint_rules` instead.
+        `ConfigError`: if the file is invalid. The message includes the file, line, key, and allowed values. Rules that
+            don't compile are reported by `PolicySource.lint_rules` instead.
     """
     if path.suffix == ".cedar":
         raise ConfigError(
@@ -299,7 +304,7 @@ def _build_release(entry: ReleaseEntry) -> Release:
 def _detect_critical_fields(
     parsed_file: PolicyFile, assets: Iterable[AssetRule], shared: Sequence[ColumnClass]
 ) -> dict[str, object]:
-    """The fields that earlier releases do not know, each with a true value if the policy uses it."""
+    """Map each policy field that older Comity releases don't support to a value that is truthy if the policy uses it."""
     return {
         "closed": parsed_file.closed or any(entry.export for entry in assets),
         "column_classes": shared,
@@ -310,7 +315,7 @@ def _detect_critical_fields(
 
 
 def _remove_shared_classes(entry: AssetRule, shared: Sequence[ColumnClass]) -> AssetRule:
-    """An entry as it is published. The policy has the classes of all entries once."""
+    """Return a policy entry without the `shared` column classes, which the published policy lists only once."""
     common = set(shared)
     own = tuple(column for column in entry.column_classes if column not in common)
     return msgspec.structs.replace(entry, column_classes=own)
@@ -332,7 +337,11 @@ def _read_recognitions(
     entries: Sequence[RecognitionEntry],
     texts: Mapping[Path, str] | None,
 ) -> tuple[Recognition, ...]:
-    """Raises: ConfigError: a roots file cannot be read, two name one coalition, or a day is before 1970."""
+    """Build a policy's coalition recognitions from its `[[recognises]]` entries and their roots files.
+
+    Raises:
+        `ConfigError`: if a roots file cannot be read, two entries are for the same coalition, or a date is before 1970.
+    """
     by_coalition: dict[bytes, Recognition] = {}
     for index, entry in enumerate(entries):
         key, path = ("recognises", index), folder / entry.roots
@@ -361,10 +370,12 @@ def _read_recognitions(
 def _compile_column_classes(
     document: TomlDocument, position: int, parsed_file: PolicyFile
 ) -> tuple[ColumnClass, ...]:
-    """The `column_classes` of an entry, and those of its data class that the entry does not call plain.
+    """Return the column classes for one policy entry, combining its own with those defined for its data class.
+
+    Columns that the entry lists as plain get no other class.
 
     Raises:
-        ConfigError: a name would not do what it seems to say.
+        `ConfigError`: if a listed name would not have the effect that it appears to have, such as an invalid wildcard.
     """
     entry = parsed_file.assets[position]
     entry_key = ("assets", position, "column_classes")
@@ -380,13 +391,17 @@ def _compile_column_classes(
             _validate_column_class_entry(document, (*location, kind), name)
             if name not in plain:
                 classified[ColumnClass(escape_column_name(name), kind)] = None
-    # No wildcard gives a class to a column with such a name, and no step takes it for a copy.
+    # A column listed as plain gets no class from a wildcard, and steps don't treat it as a copy of a classified column.
     exempt = (ColumnClass(escape_column_name(name), PLAIN) for name in plain if not name.startswith(WILDCARD))
     return (*classified, *dict.fromkeys(exempt))
 
 
 def _compile_shared_classes(document: TomlDocument, parsed_file: PolicyFile) -> tuple[ColumnClass, ...]:
-    """The classes right below `[column_classes]`. Raises as `_compile_column_classes`."""
+    """Return the column classes listed directly under `[column_classes]`, which apply to all of a policy's entries.
+
+    Raises:
+        `ConfigError`: if a class name or a listed column name is invalid.
+    """
     classified: dict[ColumnClass, None] = {}
     for kind, names in parsed_file.column_classes.items():
         if isinstance(names, dict):
@@ -403,7 +418,7 @@ def _compile_shared_classes(document: TomlDocument, parsed_file: PolicyFile) -> 
 
 
 def _validate_column_class_entry(document: TomlDocument, key: KeyPath, name: str) -> None:
-    """Check a name in the list of a class. The key ends with that class."""
+    """Validate one column name or wildcard in the list for a column class. The last part of `key` is that class."""
     is_wildcard = name.startswith(WILDCARD)
     if WILDCARD in name[1:] or (is_wildcard and not 0 < len(split_into_words(name)) <= WORDS_MAX):
         text = (
@@ -418,11 +433,11 @@ def _validate_column_class_entry(document: TomlDocument, key: KeyPath, name: str
 
 
 def _normalize_pattern(document: TomlDocument, position: int, text: str) -> str:
-    """A pattern in the spelling of records."""
+    """Convert a policy entry's asset pattern to the spelling used in records, raising `ConfigError` if invalid."""
     pattern = escape_asset_pattern(text)
     if matches_type(pattern, AssetPattern):
         return pattern
-    # It may be the path of an asset, without a member.
+    # The user may have written an asset's path without the member prefix.
     hint = f"; did you mean */{text}?" if matches_type(f"*/{pattern}", AssetPattern) else ""
     raise document.build_error(
         ("assets", position, "pattern"), f"{text!r:.80} is not {EXPECTED_VALUE_HINTS['pattern']}{hint}"
@@ -430,5 +445,9 @@ def _normalize_pattern(document: TomlDocument, position: int, text: str) -> str:
 
 
 def read_rules(path: Path, texts: Mapping[Path, str] | None = None) -> str:
-    """Raises: ConfigError: the Cedar file is missing, too long or not UTF-8."""
+    """Read the text of a Cedar rules file.
+
+    Raises:
+        `ConfigError`: if the file is missing, too large, or not valid UTF-8.
+    """
     return decode_text(_read_content(path, STRING_BYTES_MAX, texts), str(path))

@@ -1,9 +1,12 @@
-"""Proposes the first policy for `comity init`: guesses which assets leave, and writes the files or missing entries.
+"""Generates the initial policy for `comity init`, or the entries that an existing policy is missing.
 
-It works from the tables of an organization's Dagster projects or scripts, or writes general rules.
-The rules are proposals. Each entry has a comment that says why it is there, so that people can correct it. No entry
-lists columns: people do that. Until then, an asset that leaves stores nothing under closed rules. Under open rules, it
-loses the columns with personal names. These are the rules of earlier releases, which scripts go on getting.
+It guesses which assets are exports from the tables in an organization's Dagster projects or scripts, or writes generic
+rules.
+
+The result is only a proposal. Each entry has a comment that explains why it is there, so that users can correct it.
+Generated entries have no column allowlist, because users must write those. Until they do, an export is not written at
+all under a closed policy, and loses its columns with personal-looking names under an open policy. Open policies match
+the behavior of earlier releases, and scripts continue to get them.
 """
 
 from __future__ import annotations
@@ -47,11 +50,13 @@ from comity.protocol.serialization.toml_values import quote_toml_string
 RULES_FILE: Final = "policy.cedar"
 TAXONOMY_FILE: Final = "taxonomy.toml"
 ENTRIES_MAX: Final = 1_000
-"""A policy has at most 1,024 entries."""
+"""The maximum number of generated entries. A policy can have at most 1,024."""
 
 
 EXPORT_PREFIXES: Final = ("exports", "outgoing")
-"""Prefixes of assets that leave. The first that the project does not read gets an entry, so the rule is in use."""
+"""Key prefixes for exports. The first prefix under which the project reads no external asset gets an entry, so that the
+export rule is always in use.
+"""
 _WILDCARDS: Final = tuple(f"{WILDCARD}{name}" for name in COMMON_PERSONAL_NAMES.split())
 _WILDCARD_KEYS: Final = frozenset(map(compute_policy_column_key, _WILDCARDS))
 
@@ -102,16 +107,18 @@ when { context.external_effect } unless { context.approvals.contains("data-prote
 
 @dataclass(frozen=True, slots=True)
 class AssetProposal:
-    """The proposal for one asset.
+    """The proposed policy treatment of one asset.
 
     Attributes:
-        personal: the columns that look personal, each with what it seems to hold.
-        leaves: why others probably get the data; empty if they stay.
-        may_leave: why others could get the data, if nothing clearer says so. The rules do not depend on it.
-        known: whether all of its columns are known.
-        arriving: if it leaves: the personal columns that it has, or may get from the assets above it.
-        reaches: the assets that leave, and may get its personal columns under names that SQL or metadata explain.
-        is_closed: whether the rules are closed. They class personal names in all assets, so no entry names any.
+        personal: the columns that look personal, each with a description of what it appears to contain.
+        export_reason: why the asset is probably an export, or empty if it appears to be internal.
+        possible_export_reason: weaker evidence of an export, if there is nothing clearer. It does not affect the rules.
+        has_known_columns: whether all of the asset's columns are known.
+        exposed_columns: for an export, the personal columns that it has or may inherit from upstream assets.
+        downstream_exports: the exports that may receive the asset's personal columns under other names that can be
+            traced through SQL or metadata.
+        is_closed: whether the policy is closed. A closed policy classifies personal names globally, so entries list
+            none.
     """
 
     table: ProjectAsset
@@ -127,7 +134,7 @@ class AssetProposal:
     def from_asset(
         cls, table: ProjectAsset, remote_managers: Collection[str], *, is_closed: bool
     ) -> AssetProposal:
-        """The proposal for an asset. `unusual` is the result of `find_remote_io_managers`."""
+        """Create the proposal for a project's asset. `remote_managers` is the result of `find_remote_io_managers`."""
         personal = detect_personal_columns(table.asset, table.columns or table.mentioned)
         export_reason = table.find_export_reason(is_closed=is_closed)
         is_remote = not export_reason and bool(table.store) and table.store[0] in remote_managers
@@ -142,9 +149,10 @@ class AssetProposal:
 
     @property
     def is_outgoing(self) -> bool:
-        """Whether the rules treat it as data that leave.
+        """Whether the proposed policy gives the asset the data class `outgoing`.
 
-        Open rules refuse such an asset if it has no table, so a personal column has to be in sight.
+        An open policy refuses an `outgoing` asset that has no table, so in that case a personal column must also have
+        been detected.
         """
         if self.is_closed:
             return bool(self.export_reason)
@@ -152,11 +160,14 @@ class AssetProposal:
 
     @property
     def drops_all_columns(self) -> bool:
-        """Whether the rules would drop all of its columns."""
+        """Whether the proposed policy would drop all of the asset's columns."""
         return self.has_known_columns and len(self.exposed_columns) == len(self.table.columns)
 
     def list_entry_personal_columns(self, listed_keys: frozenset[bytes]) -> list[str]:
-        """The personal columns that its own entry has to name. `listed` are the keys of its data class's names."""
+        """Return the personal columns that the asset's own policy entry must list.
+
+        `listed_keys` are the keys of the column names that are already classified for the asset's data class.
+        """
         if self.is_closed:
             return []
         unlisted = [name for name in self.exposed_columns if not _is_column_listed(name, listed_keys)]
@@ -167,7 +178,7 @@ class AssetProposal:
         )
 
     def describe_next_run(self) -> str:
-        """Say what the rules do to an asset that leaves. Empty for the others."""
+        """Describe how the proposed policy will affect an export's next run. Return an empty string for other assets."""
         asset, columns = self.table.asset, ", ".join(self.exposed_columns)
         if not self.export_reason:
             return ""
@@ -203,7 +214,7 @@ class AssetProposal:
         )
 
     def to_json(self) -> dict[str, Any]:
-        """The proposal as a JSON value."""
+        """Return the proposal as a JSON-compatible dictionary."""
         return {
             "asset": self.table.asset,
             "leaves": self.export_reason
@@ -215,7 +226,7 @@ class AssetProposal:
         }
 
     def format_entry(self, listed_keys: frozenset[bytes]) -> str:
-        """Its entry in the policy."""
+        """Format the asset's `[[assets]]` entry for `policy.toml`, with explanatory comments."""
         comments = "".join(f"# {_sanitize_comment(line)}\n" for line in self._iter_comments())
         names = self.list_entry_personal_columns(listed_keys)
         classes_line = f"column_classes = {{ personal = [{', '.join(map(quote_toml_string, names))}] }}\n"
@@ -264,12 +275,12 @@ def _is_column_listed(column: str, listed_keys: frozenset[bytes]) -> bool:
 
 
 def _to_policy_name(column: str) -> str:
-    """A column's name in a policy. Only a wildcard can match a name that has a star."""
+    """Return the name under which a policy lists a column. A name that contains `*` must be matched by a wildcard."""
     return WILDCARD + "_".join(split_into_words(column)[-WORDS_MAX:]) if WILDCARD in column else column
 
 
 def _find_unlisted_personal_names(proposals: Iterable[AssetProposal]) -> list[str]:
-    """The names that the usual names lack to cover each column that looks personal."""
+    """Return the names of the personal-looking columns that the built-in wildcard names don't cover."""
     columns = (column for proposal in proposals for column in proposal.personal)
     return sorted(
         {_to_policy_name(column) for column in columns if not _is_column_listed(column, _WILDCARD_KEYS)}
@@ -284,7 +295,10 @@ def _compute_listed_keys(proposals: Iterable[AssetProposal]) -> frozenset[bytes]
 
 
 def _format_personal_classes(proposals: Iterable[AssetProposal], *, is_closed: bool) -> str:
-    """The names that are personal in every export, or in all assets: those of the project, and the usual ones."""
+    """Format the `column_classes` section that lists the project's personal column names and the built-in ones.
+
+    The section applies to all assets if `is_closed` is set, and otherwise only to exports.
+    """
     project_names = "".join(
         f"    {quote_toml_string(name)},  # found in this project\n"
         for name in _find_unlisted_personal_names(proposals)
@@ -299,7 +313,7 @@ def _format_personal_classes(proposals: Iterable[AssetProposal], *, is_closed: b
 
 
 def _trace_to_exports(proposals: Sequence[AssetProposal]) -> list[AssetProposal]:
-    """The proposals, with the personal columns followed to the assets that leave."""
+    """Return the proposals with personal columns traced through the asset graph to the exports that they may reach."""
     by_asset = {proposal.table.asset: proposal for proposal in proposals}
     exposed_columns, downstream_exports = dict[str, tuple[str, ...]](), defaultdict[str, list[str]](list)
     listed_keys = _compute_listed_keys(proposals)
@@ -316,7 +330,7 @@ def _trace_to_exports(proposals: Sequence[AssetProposal]) -> list[AssetProposal]
         )
         exposed_columns[export.table.asset] = tuple(dict.fromkeys(names))
         ancestors = _find_ancestors(export, by_asset)
-        # Without a renaming that Comity can follow, the names in the entry of the export do the same.
+        # Unless Comity can trace a rename, listing the names in the export's own entry has the same effect.
         if any(ancestor.table.traced for ancestor in ancestors):
             for source in ancestors:
                 downstream_exports[source.table.asset] += [export.table.asset] if source.personal else []
@@ -333,7 +347,10 @@ def _trace_to_exports(proposals: Sequence[AssetProposal]) -> list[AssetProposal]
 def _find_ancestors(
     proposal: AssetProposal, by_asset: Mapping[str, AssetProposal], *, stop_at_known: bool = False
 ) -> list[AssetProposal]:
-    """All assets of the project that an asset is made from. With `stops`, the search ends at known columns."""
+    """Return all upstream assets of an asset within the project.
+
+    With `stop_at_known`, the search does not continue past an asset whose columns are known.
+    """
     queue, seen = [proposal], {proposal.table.asset}
     for ancestor in queue:
         new = (
@@ -357,11 +374,11 @@ def _format_header(scope: str, origin: str, purpose: str, *, is_closed: bool) ->
 def generate_policy_files(
     tables: Sequence[ProjectAsset], external: Collection[str], *, is_closed: bool = False
 ) -> tuple[dict[str, str], list[AssetProposal]]:
-    """The texts of the files, by their names, and the assets that people should look at.
+    """Generate the initial policy files, and return their text by file name with the proposals that need review.
 
     Args:
-        tables: the assets that the projects write. Without any, the rules are for all assets.
-        read: the assets that the projects only read. They have no record, so no entry may match them.
+        tables: the assets that the projects write. If there are none, the rules apply to all assets.
+        external: the assets that the projects only read. They have no records, so no entry may match them.
     """
     remote_managers = find_remote_io_managers([table.store for table in tables])
     proposals = _trace_to_exports(
@@ -394,7 +411,7 @@ def generate_shared_policy_files(
     is_closed: bool = False,
     keep: Sequence[str] = (),
 ) -> dict[str, str]:
-    """The texts of the first rules of a coalition with partners. They cover only the assets with these patterns."""
+    """Generate the initial policy files for a coalition with partners, covering only assets that match `patterns`."""
     keep_line = f"keep = [{', '.join(map(quote_toml_string, keep))}]\n" if keep else ""
     entries = (
         f'[[assets]]\npattern = {quote_toml_string(pattern)}\ndata_class = "outgoing"\n{keep_line}'
@@ -412,7 +429,7 @@ def generate_shared_policy_files(
 def _format_entries(
     notable: Sequence[AssetProposal], written: Collection[str], external: Collection[str], *, is_closed: bool
 ) -> list[str]:
-    """The entries of the policy: for the notable assets, for later exports, and then for all other assets."""
+    """Format a policy's entries: first the assets that need review, then future exports, and then all other assets."""
     if is_closed:
         # Column classes apply globally, and an `internal` entry would shadow the entry of its folder.
         notable = [proposal for proposal in notable if proposal.is_outgoing]
@@ -423,7 +440,7 @@ def _format_entries(
         prefix for prefix in EXPORT_PREFIXES if not any(name.startswith(f"{prefix}/") for name in outside)
     ]
     listed_keys = _compute_listed_keys(notable)
-    # If a policy cannot hold all entries, it keeps those that withhold something.
+    # Put exports first, so that entries that withhold data survive if the policy reaches its entry limit.
     entries = [
         p.format_entry(listed_keys) for p in sorted(notable, key=lambda proposal: not proposal.is_outgoing)
     ]
@@ -453,9 +470,10 @@ def _format_entries(
 
 
 def propose_policy_additions(policy: Policy, tables: Sequence[ProjectAsset]) -> tuple[str, str]:
-    """The entries that a policy lacks for the tables of a project, and the rule that these entries need.
+    """Return the text of the entries that a policy lacks for a project's assets, and of any Cedar rule they need.
 
-    A notable asset needs an entry of its own, or one that classes its columns. A wildcard is enough for the others.
+    An asset that may be an export or have personal columns needs its own entry, or an entry that classifies its
+    columns. A wildcard entry is enough for other assets.
     """
     is_closed = bool(policy.closed)
     _, notable = generate_policy_files(tables, (), is_closed=is_closed)
@@ -494,7 +512,7 @@ def propose_policy_additions(policy: Policy, tables: Sequence[ProjectAsset]) -> 
 
 
 def _is_wildcard_sufficient(entry: AssetRule, proposal: AssetProposal | None) -> bool:
-    """Whether an entry with a wildcard does for an asset what its own entry would."""
+    """Check whether a wildcard policy entry treats an asset the same way that a dedicated entry would."""
     if proposal is None or entry.columns:
         return True
     if proposal.is_closed:
@@ -516,7 +534,8 @@ def _format_basic_entry(path: str, data_class: str = "internal") -> str:
 def _list_folder_paths(written: Collection[str], external: Collection[str]) -> Iterator[str]:
     """Yield a pattern for each top-level key prefix and each export folder, without matching an external asset.
 
-    No `internal` pattern lies within another folder's, so changing a folder to `outgoing` covers all of it.
+    No `internal` pattern is nested within another folder's pattern, so changing a folder to `outgoing` covers all of
+    its assets.
     """
     with_external = {folder for name in external for folder in _list_folders(name)}
     external_parents = {"".join(_list_folders(name)[-1:]) for name in external}
@@ -542,7 +561,7 @@ def _list_folders(asset: str) -> list[str]:
 
 
 def _iter_covering_patterns(written: Collection[str], external: Collection[str]) -> Iterator[str]:
-    """The fewest patterns that match all assets that are made, and none that is only read."""
+    """Yield the fewest patterns that match all `written` assets and none of the `external` assets."""
     if not external:
         yield "**"
         return
@@ -559,15 +578,15 @@ def _iter_covering_patterns(written: Collection[str], external: Collection[str])
 
 
 def _sanitize_comment(text: str) -> str:
-    """A text of a project in one line of a comment."""
+    """Replace control characters with spaces, so that text from a project stays on one comment line."""
     return re.sub(r"[\x00-\x1f\x7f]", " ", text)
 
 
 def write_missing_policy_files(folder: Path, files: dict[str, str]) -> list[Path]:
-    """Write the files that a folder lacks. A policy that exists stays as it is, with its own rules.
+    """Write the policy files that `folder` lacks, and return their paths. An existing policy keeps its own rules.
 
     Raises:
-        ConfigError: the folder has rules without a policy, or something cannot be written.
+        `ConfigError`: if the folder has a rules file but no policy file, or if a file cannot be written.
     """
     has_policy = (folder / POLICY_FILE).exists()
     if (folder / RULES_FILE).exists() and not has_policy:

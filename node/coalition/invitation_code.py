@@ -1,7 +1,7 @@
-"""Writes and parses the code of `comity coalition invite`, and recognises a code that is cut or mistyped.
+"""Formats and parses the codes from `comity coalition invite`, and detects truncated or mistyped codes.
 
-The code is one word that says where the inviter is, and proves the right to ask it.
-Spec: docs/spec/invitations.md section 1.
+A code is a single string that tells the invitee where to reach the inviter, and proves the right to contact it. See
+section 1 of docs/spec/invitations.md.
 """
 
 from __future__ import annotations
@@ -18,24 +18,24 @@ from comity.protocol.serialization.identifiers import Digest, MemberId, Timestam
 
 PREFIX: Final = "comity1"
 SECRET_BYTES: Final = 16
-"""128 bits, which nobody guesses."""
+"""The size of the secret. At 128 bits, it can't be guessed."""
 FINGERPRINT_BYTES: Final = 16
-"""The 32 digits that are also enough for `--fingerprint`."""
+"""The size of the fingerprint prefix. These 32 hex digits are also enough for `--fingerprint`."""
 _LENGTH_DIGITS: Final = 3
-"""Hex digits of the code's length. Eight addresses with the longest names fit."""
+"""The number of hex digits that state the code's length, which is enough for eight addresses of the maximum length."""
 _CHECKSUM_DIGITS: Final = 8
-"""Hex digits of the checksum. One mistyped code in four billion passes it."""
+"""The number of hex digits in the checksum. One in four billion mistyped codes passes it."""
 _CODE_LIKE_PATTERN: Final = re.compile(rf"{PREFIX}([^./]*|.{{64,}})|[0-9a-z]{{64,}}")
 
 
 class InvitationCode(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """The contents of a code.
+    """The decoded contents of an invitation code.
 
     Attributes:
         host_key: the transport key of the inviter's node.
-        via_key: that of the relay, if `addresses` are a relay's.
-        fingerprint: the beginning of the coalition's fingerprint; for a new coalition, of the inviter's key id.
-        founder: the organization that the code is for, if the inviter has named the founders.
+        via_key: the relay's transport key, if `addresses` belong to a relay.
+        fingerprint: a prefix of the coalition's fingerprint or, for a new coalition, of the inviter's key ID.
+        founder: the organization that the code is for, if the inviter specified the founding members.
     """
 
     host_key: Digest
@@ -48,7 +48,7 @@ class InvitationCode(msgspec.Struct, frozen=True, array_like=True, omit_defaults
 
 
 def derive_transport_seed(secret: bytes) -> bytes:
-    """The seed of the transport key with which the newcomer connects."""
+    """Derive the seed of the invitee's transport key from the invitation code's secret."""
     return sha256(b"comity invitation seed\0" + secret)
 
 
@@ -64,20 +64,20 @@ def _add_prefix_and_checksum(body: str) -> str:
 
 
 def _normalize_pasted_code(text: str) -> str:
-    """Remove the line breaks and quotation marks of mail programs."""
+    """Lowercase a pasted code, and remove the whitespace and `>` quote markers that email clients add."""
     return re.sub(r"[\s>]", "", text).lower()
 
 
 def looks_like_code(text: str) -> bool:
-    """Whether a text is meant as a code, even a damaged one, rather than as the name of a file."""
+    """Check whether `text` appears to be an invitation code, even a damaged one, rather than a file name."""
     return _CODE_LIKE_PATTERN.fullmatch(_normalize_pasted_code(text)) is not None
 
 
 def parse_invitation_code(pasted: str) -> InvitationCode:
-    """Read a code. No error quotes it, because it is a secret.
+    """Parse a pasted invitation code. Error messages never include the code, because it is a secret.
 
     Raises:
-        Refused: `code_wrong`.
+        `RequestRefusedError`: with the code `code_wrong` if the invitation code is truncated, mistyped, or unreadable.
     """
     text, retry_hint = (
         _normalize_pasted_code(pasted),
@@ -91,7 +91,7 @@ def parse_invitation_code(pasted: str) -> InvitationCode:
             hint=retry_hint,
         )
     body = text[len(PREFIX) + _LENGTH_DIGITS : -_CHECKSUM_DIGITS]
-    # The length itself may be mistyped.
+    # The stated length may itself be mistyped, in which case the checksum still matches the body.
     if (
         length_match
         and len(text) < int(length_match[1], 16)

@@ -1,6 +1,6 @@
-"""The fingerprint of the names and keys of all founders, which each of them compares once.
+"""Computes the fingerprint of all founding members' names and keys, which each founder compares once.
 
-Spec: docs/spec/invitations.md section 5.
+See section 5 of docs/spec/invitations.md.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ import msgspec
 from comity.protocol.bodies.governance import Member
 
 FINGERPRINT_DIGITS: Final = 32
-"""An attacker can choose keys in two lists, so a collision is enough. That takes 2**64 tries, and scrypt slows each."""
+"""The fingerprint's length in hex digits. An attacker can choose keys in two member lists, so finding a collision is
+enough. That takes 2**64 attempts, and scrypt slows down each one.
+"""
 
 
 def compute_founders_fingerprint(members: Iterable[Member]) -> bytes:
@@ -33,5 +35,5 @@ def compute_founders_fingerprint(members: Iterable[Member]) -> bytes:
 
 
 def format_fingerprint(fingerprint: bytes) -> str:
-    """Groups of four digits, to read aloud."""
+    """Format a fingerprint as groups of four hex digits, so that it is easy to read aloud."""
     return fingerprint.hex(" ", 2)

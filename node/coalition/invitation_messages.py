@@ -1,6 +1,6 @@
-"""The messages of an invitation, and its files in a node directory.
+"""Defines the messages exchanged during an invitation, and the files that store them in a node directory.
 
-Spec: docs/spec/invitations.md section 2.
+See section 2 of docs/spec/invitations.md.
 """
 
 from __future__ import annotations
@@ -28,26 +28,30 @@ from comity.protocol.serialization.identifiers import MemberId
 
 T = TypeVar("T")
 REQUEST_BYTES_MAX: Final = 32_768
-"""A card, a certificate and two signatures."""
+"""The maximum size of an invitee's request, which contains a card, a certificate, and two signatures."""
 InvitationStage: TypeAlias = Literal[
     "waiting", "offered", "proposed", "admitted", "used", "withdrawn", "expired", "unreadable"
 ]
 
 
 class SignedCard(msgspec.Struct, frozen=True):
-    """A card, signed with its organization key. Cards are public, so a card alone could come from anybody."""
+    """A card signed with its organization key. Cards are public, so an unsigned card could come from anyone."""
 
     card: str
     proof: bytes
 
     @classmethod
     def from_card(cls, card: Card, signer: Signer, context: bytes) -> SignedCard:
-        """Sign a card. `context` names the invitation, so that the proof counts nowhere else."""
+        """Sign a card. `context` identifies the invitation, so that the signature can't be reused elsewhere."""
         text = format_card(card)
         return cls(text, signer.sign(_build_signing_payload(text, context)))
 
     def verify(self, context: bytes) -> Card:
-        """Raises: ConfigError: the card is malformed, or its key has not signed it in this context."""
+        """Verify the card's signature for the invitation identified by `context`, and return the parsed card.
+
+        Raises:
+            `ConfigError`: if the card is malformed, or was not signed with its organization key for this context.
+        """
         card = parse_card(self.card)
         if not verify_signature(
             card.organization_key, _build_signing_payload(self.card, context), self.proof
@@ -61,9 +65,10 @@ def _build_signing_payload(card: str, context: bytes) -> bytes:
 
 
 class InviteeRequest(msgspec.Struct, frozen=True):
-    """All that the newcomer has said so far. `signature` is that of its organization under the draft.
+    """A request from an invitee, which repeats everything that the invitee has sent so far.
 
-    `edition` is the newest edition that the newcomer can judge by. Releases up to 0.4.0 do not state it.
+    `signature` is the invitee organization's signature on the draft epoch. `edition` is the newest protocol edition
+    that the invitee can evaluate. Comity 0.4.0 and earlier don't send it.
     """
 
     newcomer: SignedCard
@@ -74,21 +79,28 @@ class InviteeRequest(msgspec.Struct, frozen=True):
 
 
 class InvitationOffer(msgspec.Struct, frozen=True):
-    """The inviter's coalition file. Its draft has zeros in the place of the inviter's signature."""
+    """The coalition file that the inviter offers to the invitee, with the inviter's signature on the draft zeroed out."""
 
     inviter: SignedCard
     file: str
 
 
 class Founders(msgspec.Struct, frozen=True):
-    """The named founders. `members` is empty until all have come. The inviter waits for those in `awaited`."""
+    """The founding members that the inviter specified.
+
+    `members` is empty until all of them have connected. `awaited` lists the founders that the inviter is still waiting
+    for.
+    """
 
     members: Annotated[tuple[Member, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     awaited: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
 
 
 class InviterResponse(msgspec.Struct, frozen=True):
-    """The state of an invitation. `missing` are members that have not signed; `file` admits the newcomer."""
+    """The inviter node's response, which reports the state of an invitation.
+
+    `missing` lists the members that have not signed yet. `file` is the coalition file that admits the invitee.
+    """
 
     stage: InvitationStage
     offer: InvitationOffer | None = None
@@ -98,7 +110,7 @@ class InviterResponse(msgspec.Struct, frozen=True):
 
 
 class Invitation(msgspec.Struct, frozen=True):
-    """The node's note of an invitation. `via` is the relay, a peer in `coalition`."""
+    """The state that the inviter's node stores for an invitation. `via` is the relay, which is a peer in `coalition`."""
 
     until: int
     coalition: str
@@ -107,14 +119,18 @@ class Invitation(msgspec.Struct, frozen=True):
 
 
 class SignedDraftNote(msgspec.Struct, frozen=True):
-    """The newcomer's note of the draft that it has signed. With it, `join` goes on without the organization key."""
+    """The invitee's saved state after it has signed a draft, which lets `join` resume without the organization key."""
 
     draft: bytes
     request: InviteeRequest
 
 
 def decode_invitation_message(data: bytes, message_type: type[T]) -> T:
-    """Raises: ConfigError: the bytes are not of this form."""
+    """Decode MessagePack bytes as an invitation message of the given type.
+
+    Raises:
+        `ConfigError`: if the bytes are not a valid message of that type.
+    """
     try:
         return msgspec.msgpack.decode(data, type=message_type)
     except (msgspec.MsgspecError, RecursionError, UnicodeError) as exc:
@@ -132,10 +148,11 @@ _FILE_NAMES: Final[dict[type, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class InvitationFolder:
-    """The folder of one invitation, named by the newcomer's public transport key. Each form has a file there.
+    """The folder that stores one invitation's state, named after the invitee's public transport key.
 
-    The node writes `Invitation`. The inviter's command writes `Founders` and `InvitationOffer`, and holds the lock while it runs.
-    The newcomer's command writes `SignedDraftNote` in its own node directory.
+    Each message type is stored in a file named after its class in lowercase, so renaming a class changes the file name.
+    The node writes `Invitation`. The inviter's command writes `Founders` and `Offer`, and holds the lock while it runs.
+    The invitee's command writes `Signed` in its own node directory.
     """
 
     path: Path
@@ -150,7 +167,10 @@ class InvitationFolder:
 
     @contextmanager
     def acquire_lock(self) -> Generator[None]:
-        """Hold the lock. However the command ends, the node then knows that nobody waits for the newcomer."""
+        """Hold the folder's lock, which tells the node that a command is waiting for the invitee.
+
+        The lock is released no matter how the command exits, so the node always knows when no one is waiting.
+        """
         self.create()
         with (self.path / LOCK_FILE).open("wb") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH)
@@ -165,7 +185,11 @@ class InvitationFolder:
         return is_node_process_running(self.path)
 
     def read(self, message_type: type[T]) -> T | None:
-        """Raises: ConfigError: the file is damaged."""
+        """Read the stored message of the given type, or return `None` if there is none.
+
+        Raises:
+            `ConfigError`: if the file is corrupted.
+        """
         file = self.path / _FILE_NAMES[message_type]
         return (
             decode_invitation_message(read_file(file, FRAME_BYTES_MAX)[0], message_type)
@@ -174,5 +198,9 @@ class InvitationFolder:
         )
 
     def write(self, value: msgspec.Struct) -> None:
-        """Raises: ConfigError: the file cannot be written."""
+        """Store a message in the invitation's folder, in the file for its type.
+
+        Raises:
+            `ConfigError`: if the file cannot be written.
+        """
         write_file(self.path / _FILE_NAMES[type(value)], msgspec.msgpack.encode(value))

@@ -1,7 +1,7 @@
-"""Opens, limits and expires invitations at the inviter's node, and passes the newcomer's messages on.
+"""Opens, limits, and expires invitations on the inviter's node, and forwards the invitee's messages.
 
-The node carries messages between a newcomer and the inviter's command, and signs nothing.
-Spec: docs/spec/invitations.md section 3.
+The node only passes messages between the invitee and the inviter's command, and signs nothing. See section 3 of
+docs/spec/invitations.md.
 """
 
 from __future__ import annotations
@@ -49,24 +49,27 @@ if TYPE_CHECKING:
     from comity.node.client.governance_responses import InvitationResponse
 
 DIRECT_INVITATIONS_MAX: Final = 32
-"""Invitations at the node's own address, enough for each member of two coalitions. Ended ones make room."""
+"""The maximum number of invitations at the node's own address, which is enough for every member of two coalitions.
+Finished invitations are removed to make room.
+"""
 RELAYED_INVITATIONS_MAX: Final = 4
-"""Invitations through one relay, which admits no more."""
+"""The maximum number of invitations through one relay, which is all that a relay accepts."""
 PENDING_S_MAX: Final = 2 * SIGNING_S_MAX
-"""Seconds after the expiry in which the members can sign, and the newcomer can then fetch the file."""
+"""How long after an invitation expires the members can still sign and the invitee can still fetch the coalition file.
+"""
 POLL_INTERVAL_S: Final = 5.0
-"""Seconds between two looks at whether an invitation has expired."""
+"""The interval between checks for whether an invitation has expired."""
 RESPONSE_DELAY_S: Final = 0.1
-"""The pause before each answer, so that the holder of a code cannot keep the node busy."""
+"""The delay before each response, which stops the holder of a code from keeping the node busy."""
 
 
 class _InviteeTransport(Transport, InviteeServer, Protocol):
-    """A transport that has peers, and receives newcomers."""
+    """A peer-to-peer transport that also accepts connections from invitees."""
 
 
 @dataclass(frozen=True, slots=True)
 class InvitingCoalition:
-    """The parts of a node in one coalition. `addresses` returns those of all nodes, by name."""
+    """The node's service and transport for one coalition. `addresses` returns every node's addresses, keyed by name."""
 
     service: CoalitionService
     transport: _InviteeTransport
@@ -75,7 +78,7 @@ class InvitingCoalition:
 
 @dataclass
 class InvitationServer:
-    """The invitations of one node. `hostings` are by the id of the coalition, in hex."""
+    """The server for a node's open invitations. `coalitions` is keyed by coalition ID in hex."""
 
     home: NodeDirectory
     coalitions: Mapping[str, InvitingCoalition]
@@ -85,17 +88,18 @@ class InvitationServer:
     )
 
     def resume(self) -> None:
-        """Serve the invitations of an earlier process."""
+        """Resume serving the invitations that an earlier node process left on disk."""
         for path in self.home.invitations.glob("*/invitation"):
             with suppress(ConfigError, ValueError):
                 if invitation := InvitationFolder(path.parent).read(Invitation):
                     self.nursery.start_soon(self._serve, bytes.fromhex(path.parent.name), invitation)
 
     async def open(self, key: bytes, until: int, coalition: str) -> InvitationResponse:
-        """Open an invitation, at this node's address or at that of a connected member.
+        """Open an invitation, either at this node's address or through a connected member that acts as a relay.
 
         Raises:
-            Refused: `not_found`: no command waits for it; `invitation_unreachable`.
+            `RequestRefusedError`: with the code `not_found` if no command is waiting for the invitation, or
+                `invitation_unreachable` if there is no usable route.
         """
         folder = InvitationFolder.from_key(self.home, key)
         if not folder.is_command_running or key in self._open_invitations:
@@ -145,7 +149,7 @@ class InvitationServer:
         )
 
     async def _ensure_capacity(self, via: str | None) -> bool:
-        """Forget the oldest invitations that have ended, until one more fits. Return whether it does."""
+        """Remove the oldest finished invitations on the route `via` until one more fits, and return whether it fits."""
         same_route = [key for key, (other, _) in self._open_invitations.items() if other == via]
         limit = DIRECT_INVITATIONS_MAX if via is None else RELAYED_INVITATIONS_MAX
         for key in tuple(same_route):
@@ -157,7 +161,7 @@ class InvitationServer:
             ):
                 same_route.remove(key)
                 self._remove_invitation(key)
-                # The relay has to free the place first.
+                # Give the relay time to free the slot.
                 await trio.sleep(RESPONSE_DELAY_S)
         return len(same_route) < limit
 
@@ -173,7 +177,7 @@ class InvitationServer:
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Answer the newcomer until the code expires, and longer if the newcomer has signed and waits."""
+        """Respond to the invitee until the code expires, or for longer if the invitee has signed and is still waiting."""
         inviting_coalition = self.coalitions.get(invitation.coalition)
         via, inviting_coalition = (
             invitation.via if inviting_coalition else None,
@@ -188,7 +192,7 @@ class InvitationServer:
                     await nursery.start(inviting_coalition.transport.serve_invitee, key, handler, via)
                 )
             except ConfigError:
-                # The relay is no member any more.
+                # The relay is no longer a member.
                 task_status.started(False)
             while clock.now() < invitation.until + PENDING_S_MAX:
                 if clock.now() >= invitation.until and not (
@@ -224,8 +228,11 @@ class InvitationServer:
     async def _handle_invitee_request(
         self, folder: InvitationFolder, request: InviteeRequest, card: Card, now: int
     ) -> InviterResponse:
-        """Note the news in a request, and say how the invitation stands. The first card uses the code up."""
-        # The lock is read first: the command ends only after it has proposed the draft.
+        """Store any new information in an invitee's request, and return the invitation's current state.
+
+        The first card that is received uses up the invitation code.
+        """
+        # Check the lock first, because the command exits only after it has proposed the draft.
         has_command, invitation, offer = (
             folder.is_command_running,
             folder.read(Invitation),
@@ -257,7 +264,10 @@ class InvitationServer:
         return progress or InviterResponse("waiting", founders=founders)
 
     async def _get_draft_status(self, offer: InvitationOffer, card: Card) -> InviterResponse | None:
-        """The state of the offered draft; None if the inviter has not signed it, or another draft was chosen."""
+        """Return the status of the draft epoch that was offered to the invitee.
+
+        Return `None` if the inviter has not signed the draft, or if a different draft was chosen.
+        """
         offered_file = parse_coalition_file(offer.file)
         if offered_file.draft is None or offered_file.coalition is None:
             return None

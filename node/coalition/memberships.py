@@ -1,4 +1,4 @@
-"""Lists the coalitions in a node directory's files, picks the one that `--coalition` means, and places a new one."""
+"""Lists the coalitions in a node directory, resolves `--coalition`, and chooses where to store a new coalition."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from comity.protocol.errors import ConfigError
 
 @dataclass(frozen=True, slots=True)
 class JoinedCoalition:
-    """One coalition of a home, with its place in the home and its file."""
+    """A coalition in a node directory, with its location, its coalition file, and the organization's status in it."""
 
     home: NodeDirectory
     file: CoalitionFile
@@ -30,10 +30,12 @@ class JoinedCoalition:
 
 
 def list_memberships(home: NodeDirectory) -> list[JoinedCoalition]:
-    """The coalitions of a home whose files can be read, beginning with the first. `unreadable` has the others.
+    """List the coalitions in a node directory whose files are readable, starting with its first coalition.
+
+    `find_unreadable_coalitions` returns the others.
 
     Raises:
-        ConfigError: the settings cannot be read, or none of the coalition files.
+        `ConfigError`: if the node's settings cannot be read, or if none of the coalition files can be read.
     """
     files, errors = _read_coalition_files(home)
     if errors and not files:
@@ -68,12 +70,12 @@ def _read_coalition_files(
 
 
 def find_unreadable_coalitions(home: NodeDirectory) -> dict[NodeDirectory, ConfigError]:
-    """The coalitions of a home whose files are lost or cannot be read, each with the error."""
+    """Return the coalitions in a node directory whose files are missing or unreadable, each with its error."""
     return _read_coalition_files(home)[1]
 
 
 def find_coalition_problems(home: NodeDirectory) -> dict[NodeDirectory, tuple[str, str]]:
-    """The coalitions whose file is unreadable, or for which the node has noted a problem: name and reason of each."""
+    """Return the name and problem of each coalition whose file is unreadable or for which the node saved a problem."""
     coverages = {
         directory: read_coverage_file(directory) for directory in home.list_coalitions_including_damaged()
     }
@@ -89,10 +91,12 @@ def find_coalition_problems(home: NodeDirectory) -> dict[NodeDirectory, tuple[st
 
 
 def list_all_coalitions(home: NodeDirectory) -> dict[NodeDirectory, CoalitionMembership]:
-    """All coalitions of a home. One whose file cannot be read has the name in its note.
+    """Return every coalition in a node directory, keyed by its location.
+
+    If a coalition's file is unreadable, its name is taken from its `reach.json`.
 
     Raises:
-        ConfigError: as `memberships`.
+        `ConfigError`: for the same reasons as `list_memberships`.
     """
     by_directory = {membership.home: membership.summary for membership in list_memberships(home)}
     for directory in home.list_coalitions_including_damaged():
@@ -105,20 +109,20 @@ def list_all_coalitions(home: NodeDirectory) -> dict[NodeDirectory, CoalitionMem
 
 
 def list_active_memberships(home: NodeDirectory) -> list[JoinedCoalition]:
-    """The coalitions of a home that the organization takes part in, or else all."""
+    """List the coalitions of which the organization is still a member, or all of its coalitions if there are none."""
     joined = list_memberships(home)
     active = filter_active_coalitions([membership.summary for membership in joined])
     return [membership for membership in joined if membership.summary in active]
 
 
 def resolve_coalition(home: NodeDirectory, named: str = "") -> tuple[NodeDirectory, str]:
-    """The home with the coalition that is meant, and the id in hex that tells a node so.
+    """Return the node directory scoped to the selected coalition, and the hex ID that selects it in API requests.
 
-    If several coalitions or none could be meant, the home raises an error only when a file of one is needed. So a
-    command can join the coalition that COMITY_COALITION names.
+    If the choice is ambiguous or nothing matches, the error is deferred until one of the coalition's files is needed.
+    This lets a command join the coalition that `COMITY_COALITION` specifies.
 
     Raises:
-        ConfigError: as `memberships`.
+        `ConfigError`: for the same reasons as `list_memberships`.
     """
     if not named and not home.has_multiple_coalitions:
         return home, ""
@@ -128,15 +132,16 @@ def resolve_coalition(home: NodeDirectory, named: str = "") -> tuple[NodeDirecto
     except RequestRefusedError as exc:
         return replace(home, selection_error=exc), named
     directory = next(directory for directory in homes if homes[directory] == choice)
-    # Without a name the node chooses: it also finds what belongs to a coalition that the organization has left.
+    # If no name was specified, let the node choose, because it can also find items in coalitions that the organization
+    # has left.
     return directory, (choice.coalition or named) if named else ""
 
 
 def locate_coalition_directory(home: NodeDirectory, coalition: bytes) -> NodeDirectory:
-    """The place of a coalition in a home, whether or not the home has joined it.
+    """Return where a coalition's files belong in a node directory, whether or not the node has joined it yet.
 
     Raises:
-        ConfigError: the home has as many coalitions as it may have; or a coalition file cannot be read.
+        `ConfigError`: if the directory already has the maximum number of coalitions, or a coalition file is unreadable.
     """
     first = NodeDirectory(home.path)
     additional = NodeDirectory(home.path, coalition.hex()[:32])
@@ -153,7 +158,7 @@ def locate_coalition_directory(home: NodeDirectory, coalition: bytes) -> NodeDir
 
 
 def _can_store_coalition(first: NodeDirectory, coalition: bytes) -> bool:
-    """Whether the first place of a home is that of a coalition, or is free."""
+    """Check whether a node directory's location for its first coalition is unused or already belongs to `coalition`."""
     try:
         return read_coalition_file(first.coalition).coalition == coalition
     except ConfigError:
@@ -165,10 +170,10 @@ def _can_store_coalition(first: NodeDirectory, coalition: bytes) -> bool:
 
 
 def require_unique_coalition_name(home: NodeDirectory, file: CoalitionFile) -> None:
-    """Check that a coalition that is new to a home cannot be mistaken for one that the home takes part in.
+    """Check that a coalition being joined can't be confused with one of which the node is already a member.
 
     Raises:
-        ConfigError: another coalition has its name, and it is not the successor of that one.
+        `ConfigError`: if an active coalition has the same name and the new coalition is not its successor.
     """
     genesis = file.epochs[0] if file.epochs else file.draft
     predecessor_epoch = decode_epoch(genesis).founded_from if genesis is not None else None

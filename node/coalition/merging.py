@@ -1,8 +1,8 @@
-"""`comity coalition merge`: merges copies of one coalition file that members have signed in parallel.
+"""Implements `comity coalition merge`, which combines copies of a coalition file that members signed in parallel.
 
-Members need not pass one draft on from one to the next: each member may sign a copy of its own. The merged file
-contains everything that is in any of the copies, and it is verified like any coalition file. The order of the copies
-decides only on the file's name and on the order in which a member's nodes and addresses are listed.
+Members don't have to pass a single draft from one to the next, because each can sign its own copy. The merged file
+contains everything from all copies, and is verified like any other coalition file. The order of the copies affects only
+the name in the file and the order of each member's nodes and addresses.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from comity.protocol.serialization.envelope import SignedRecord
 
 @dataclass(frozen=True, slots=True)
 class CoalitionFileCopy:
-    """A coalition file, and what errors call it."""
+    """One copy of a coalition file, with the label that identifies it in error messages."""
 
     source: str
     file: CoalitionFile
 
 
 def merge_coalition_files(copies: Sequence[CoalitionFileCopy]) -> CoalitionFile:
-    """One file with the epochs, signatures, nodes and records of all copies.
+    """Merge copies of a coalition file into one file that has all of their epochs, signatures, nodes, and records.
 
     Raises:
-        ConfigError: they are not copies of one coalition, they hold different drafts, or one does not verify;
-            the message names the files.
+        `ConfigError`: if the copies belong to different coalitions, contain different drafts, or fail verification. The
+            message identifies the files.
     """
     if not copies:
         raise ConfigError("No coalition files were specified.")
@@ -55,7 +55,7 @@ def merge_coalition_files(copies: Sequence[CoalitionFileCopy]) -> CoalitionFile:
         made=max(copy.file.made for copy in copies),
         members=_merge_members(copies),
         records=(*chain[:-1], *_merge_non_epoch_records(copies)),
-        # The newest epoch counts as a draft until `completed` finds that no signature is missing.
+        # Treat the latest epoch as a draft until `finalize_draft_if_signed` confirms that no signature is missing.
         draft=chain[-1],
     )
     return finalize_draft_if_signed(merged)
@@ -73,7 +73,7 @@ def _require_same_coalition(first: CoalitionFileCopy, other: CoalitionFileCopy) 
 
 
 def _merge_epochs(copies: Sequence[CoalitionFileCopy]) -> dict[int, SignedRecord]:
-    """The epoch records of all copies by their number, drafts among them, each with everybody's signatures."""
+    """Return the epoch records and drafts from all copies, keyed by epoch number, with their signatures combined."""
     by_number: dict[int, tuple[str, SignedRecord]] = {}
     for copy in copies:
         for record in filter(None, (*copy.file.epochs, copy.file.draft)):
@@ -89,10 +89,11 @@ def _merge_epochs(copies: Sequence[CoalitionFileCopy]) -> dict[int, SignedRecord
 
 
 def _merge_non_epoch_records(copies: Sequence[CoalitionFileCopy]) -> list[SignedRecord]:
-    """Every other record once. If two have the same name and number, the one with the smaller id stays.
+    """Return the non-epoch records from all copies, without duplicates.
 
-    A member that signs two copies certifies its node in both. Both records say the same, and neither would count
-    beside the other. Records without a name, such as commits, have no such rivals.
+    If two records have the same name and number, the one with the smaller ID is kept. This happens when a member signs
+    two copies and so certifies its node in both. The two certificates are equivalent, but neither would be valid if
+    both were present. Unnamed records, such as commits, can't conflict in this way.
     """
     named_records: dict[tuple[str, str, str, int], SignedRecord] = {}
     unnamed_records: dict[bytes, SignedRecord] = {}
@@ -121,7 +122,7 @@ def _get_certified_keys(record: SignedRecord) -> tuple[Any, ...]:
 
 
 def _merge_members(copies: Sequence[CoalitionFileCopy]) -> tuple[MemberEntry, ...]:
-    """Every member once, with the nodes that any copy lists."""
+    """Return one entry per member, containing the nodes listed for that member in any copy."""
     by_id: dict[str, MemberEntry] = {}
     for copy in copies:
         for entry in copy.file.members:
@@ -138,7 +139,7 @@ def _merge_members(copies: Sequence[CoalitionFileCopy]) -> tuple[MemberEntry, ..
 
 
 def _merge_node_entries(source: str, existing: NodeEntry, node: NodeEntry) -> NodeEntry:
-    """A node with the addresses of both entries."""
+    """Combine the addresses of two entries for the same node. Raise `ConfigError` if their keys differ."""
     if (existing.key, existing.transport_key) != (node.key, node.transport_key):
         raise ConfigError(f"{source} and another file list different keys for {node.node}.")
     addresses = tuple(dict.fromkeys((*existing.addresses, *node.addresses)))

@@ -1,7 +1,8 @@
-"""Warns of unknown names, misspelt patterns and entries that never apply, in policies, a taxonomy or a draft.
+"""Warns about unknown names, misspelled patterns, and entries that never apply in policies, taxonomies, and drafts.
 
-They are not errors: a later epoch may add the member, and a definition the column. The member that drafts gets each
-warning with file, line and key, and with the name that was probably meant. Members that sign get the same warnings.
+These are not errors, because a later epoch may add the member and an asset definition may add the column. The member
+that drafts an epoch gets each warning with its file, line, and key, and with a suggested correction. Members that sign
+the draft get the same warnings.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.toml_document import KeyPath, TomlDocument, suggest_closest_name
 
 _SIMILARITY_MIN: Final = 0.75
-"""How alike a part of a path and a misspelling of it are, by difflib's ratio."""
+"""The minimum difflib similarity ratio for a path segment to count as a misspelling of another."""
 
 
 def require_members(option: str, names: Iterable[str], members: Sequence[str]) -> None:
-    """Raises: ConfigError: a name is not a member. The message suggests the nearest member."""
+    """Raise `ConfigError`, suggesting the closest match, if any of `names` is not a member of the coalition."""
     for name in names:
         if name not in members:
             raise ConfigError(
@@ -53,15 +54,15 @@ def check_policy_names(
     members: Sequence[Member] | None = None,
     active_taxonomy: Taxonomy | None = None,
 ) -> list[FileWarning]:
-    """Names and entries without effect, in files that are otherwise valid.
+    """Return warnings about unknown names and ineffective entries in otherwise valid policy and taxonomy files.
 
     Args:
-        policies: all policies of an epoch.
-        members: the members of the epoch that is drafted. None if they are not known.
-        in_force: the taxonomy that holds if no file gives one.
+        policies: all policy files of an epoch.
+        members: the members of the epoch being drafted, or `None` if they are unknown.
+        active_taxonomy: the taxonomy to use if no taxonomy file is passed.
 
     Raises:
-        ConfigError: a file is missing or not TOML.
+        `ConfigError`: if a file is missing or is not valid TOML.
     """
     warnings: list[FileWarning] = []
     names = [member.id for member in members or ()]
@@ -94,13 +95,13 @@ def check_policy_names(
 
 
 def find_misspelled_patterns(files: Sequence[Path], assets: Iterable[str]) -> list[FileWarning]:
-    """Patterns that match no known asset, and differ from a known one by a misspelt part of the path.
+    """Return a warning for each policy pattern that matches no known asset but is one misspelled segment from one.
 
     Args:
-        files: all policies of an epoch.
-        assets: the whole ids of known assets. An asset that a policy names is not what another pattern means.
+        files: all policy files of an epoch.
+        assets: the fully qualified IDs of known assets. An asset that a policy already lists is never suggested.
     """
-    # By the other parts of a path, or of its beginning: the known parts in one place.
+    # For each path and path prefix, index the segments seen at each position by the surrounding segments.
     known: defaultdict[tuple[object, ...], set[str]] = defaultdict(set)
     for parts in {AssetName.from_id(asset).parts for asset in assets}:
         for end in range(1, len(parts) + 1):
@@ -128,7 +129,10 @@ def find_misspelled_patterns(files: Sequence[Path], assets: Iterable[str]) -> li
 def _suggest_path(
     pattern: AssetName, known: Mapping[tuple[object, ...], set[str]], policy_paths: Collection[str]
 ) -> str:
-    """The path that a pattern probably means; empty if the pattern matches a known asset, or is like none."""
+    """Return the path that a misspelled pattern probably refers to.
+
+    Return an empty string if the pattern matches a known asset or resembles none.
+    """
     parts = pattern.parts
     wildcard = parts[-1:] if "*" in parts[-1] else ()
     path = parts[: len(parts) - len(wildcard)]
@@ -147,9 +151,10 @@ def _suggest_path(
 
 
 def check_epoch_policies(file: CoalitionFile, epoch: SignedRecord | None = None) -> list[FileWarning]:
-    """Entries without effect in the policies of an epoch.
+    """Return warnings about ineffective entries in an epoch's policies.
 
-    By default it is the file's draft, or else the newest one. Then members that cannot meet are named, too.
+    If `epoch` is omitted, check the file's draft or else its latest epoch, and also report members that can't reach
+    each other.
     """
     warnings = [] if epoch else _check_member_connectivity(file)
     epoch = epoch or file.latest_epoch_or_draft
@@ -169,7 +174,10 @@ def check_epoch_policies(file: CoalitionFile, epoch: SignedRecord | None = None)
 
 
 def _check_member_connectivity(file: CoalitionFile) -> list[FileWarning]:
-    """Say who cannot meet. Nodes on one machine hear that only when the members change."""
+    """Return warnings about members that can't reach each other.
+
+    If all nodes run on one machine, warn only when the membership changes.
+    """
     members = (
         {member.id for member in decode_epoch(file.latest_epoch_or_draft).members}
         if file.latest_epoch_or_draft
@@ -186,9 +194,9 @@ def _check_member_connectivity(file: CoalitionFile) -> list[FileWarning]:
 
 
 def lint_epoch_rules(file: CoalitionFile) -> list[FileWarning]:
-    """Warnings of `comity policy lint` about the rules of the file's draft, or else of its newest epoch.
+    """Return `comity policy lint` warnings for the rules in a coalition file's draft, or else its latest epoch.
 
-    Members that sign have only this file. The line and column are those of the policy's text.
+    Members that sign have only the coalition file, so line and column numbers refer to the policy text inside it.
     """
     epoch = file.latest_epoch_or_draft
     if epoch is None:
@@ -237,7 +245,7 @@ def _check_member_names(
 def _check_approval_classes(
     document: TomlDocument, policy: Policy, classes: Sequence[str]
 ) -> Iterator[FileWarning]:
-    """Approvals of releases that nobody can give."""
+    """Yield a warning for each release that requires approval from an authority class that does not exist."""
     for index, release in enumerate(policy.releases):
         for name in release.approvals:
             if name not in classes:

@@ -1,6 +1,6 @@
-"""Drafts the next epoch for `coalition admit`, `dismiss`, `leave`, `rekey` and `upgrade`, and for new policies.
+"""Drafts the next epoch of an existing coalition, with different members, keys, policies, or engines.
 
-The coalition is founded already, and gets other members, keys, rules or engines.
+This is used by `comity coalition admit`, `dismiss`, `leave`, `rekey`, and `upgrade`, and to publish new policies.
 """
 
 from __future__ import annotations
@@ -42,40 +42,41 @@ from comity.protocol.decision_inputs.editions import Edition, select_engine
 from comity.protocol.errors import ConfigError
 
 BALLOT_MEMBERS_MIN: Final = 4
-"""Members from which on ballots help. In a smaller coalition all have to agree, and their organization keys do that
-without any node, so that a lost node never stops it."""
+"""The minimum coalition size at which ballots are useful. In a smaller coalition, all members must agree anyway. They
+do so with their organization keys and without any node, so that a lost node never blocks a change.
+"""
 KEYS_MAX: Final = 8
-"""Keys of one organization: as many as an epoch allows."""
+"""The maximum number of keys that an epoch allows for one organization."""
 
 
 class EpochChanges(TypedDict, total=False):
-    """The parts of the next epoch that differ from the newest one. Parts that are not given stay as they are."""
+    """The changes to make in the next epoch. Anything that is omitted stays as it is in the latest epoch."""
 
     cards: Sequence[Card]
     """The cards of new members."""
     without: str
-    """A member that does not belong to the epoch any more."""
+    """A member to remove."""
     keys: tuple[PublicKey, ...]
-    """The keys that the author's organization has from this epoch on."""
+    """The drafting organization's keys, starting with this epoch."""
     voter: PublicKey | None
-    """The key of the author's node that takes part in the ballots from this epoch on."""
+    """The key with which the drafting organization's node votes in ballots, starting with this epoch."""
     taxonomy: Taxonomy | None
     policies: Sequence[NamedPolicy] | None
     publishers: Iterable[str]
     upgrade: bool
-    """Whether the epoch accepts only the newest engine. Every member's node has to know it by then."""
+    """Whether the epoch accepts only the newest policy engine. Every member's node must support that engine by then."""
     ballots: bool
-    """Whether the epoch introduces ballots: its successors need a quorum instead of all members."""
+    """Whether the epoch enables ballots, so that later epochs need only a quorum instead of all members."""
 
 
 def draft_next_epoch(
     file: CoalitionFile, identity: SigningIdentity, now: int, **changes: Unpack[EpochChanges]
 ) -> CoalitionFile:
-    """Draft the next epoch of a founded coalition: with other members, another taxonomy or other policies.
+    """Draft the next epoch of an existing coalition, with changes such as new members, taxonomy, or policies.
 
     Raises:
-        ConfigError: the coalition is not founded, a draft is open already, it is too small for ballots, or the parts do
-            not make an epoch.
+        `ConfigError`: if the coalition has not been created yet, already has a draft, or is too small for ballots, or
+            if the changes don't form a valid epoch.
     """
     if not file.epochs:
         raise ConfigError(
@@ -97,7 +98,7 @@ def draft_next_epoch(
         "previous": newest.id,
         "members": tuple(entries[member].to_member() for member in next_members),
         "certificate": "ballot" if before.ballot_keys else "unanimous",
-        # The members raised the quorum for a coalition of the old size. Nobody has asked for that in the new one.
+        # A raised quorum was chosen for the previous number of members, so reset it if that number changes.
         "quorum": before.quorum if len(next_members) == len(before.members) else 0,
         "publishers": tuple(
             sorted(set(changes.get("publishers", before.publishers)) - {changes.get("without", "")})
@@ -138,7 +139,7 @@ def draft_next_epoch(
 def _build_member_entries(
     file: CoalitionFile, identity: SigningIdentity, changes: EpochChanges
 ) -> dict[str, MemberEntry]:
-    """The organizations of the file and the new ones, by their ids."""
+    """Return the member entries from the coalition file, keyed by ID, with new members and key changes applied."""
     entries = {entry.id: entry for entry in file.members}
     entries |= {card.member: card.to_member_entry() for card in changes.get("cards", ())}
     if keys := changes.get("keys"):
@@ -147,7 +148,12 @@ def _build_member_entries(
 
 
 def _compute_next_members(before: Epoch, changes: EpochChanges) -> list[str]:
-    """Raises: ConfigError: a newcomer is a member already, or the leaving organization is no member or the last one."""
+    """Return the sorted IDs of the next epoch's members.
+
+    Raises:
+        `ConfigError`: if a new member already belongs, or if the departing organization is not a member or is the last
+            one.
+    """
     current, leaving = {member.id for member in before.members}, changes.get("without", "")
     joining = {card.member for card in changes.get("cards", ())}
     if duplicates := joining & current:
@@ -162,7 +168,11 @@ def _compute_next_members(before: Epoch, changes: EpochChanges) -> list[str]:
 
 
 def _compute_next_suites(before: Epoch, members: Sequence[Member]) -> tuple[str, ...]:
-    """Raises: ConfigError: a partner's node may run a release that cannot verify one of the keys."""
+    """Return the signature suites that the next epoch needs for its members' keys.
+
+    Raises:
+        `ConfigError`: if a partner's node may be running a Comity version that cannot verify one of the keys.
+    """
     suites = list_signature_suites(members)
     new = set(suites) - set(before.suites)
     if new and len(before.members) > 1 and select_engine(before.engines, ENGINES)[1] < Edition.FOURTH:
@@ -185,7 +195,7 @@ def _compute_next_engines(before: Epoch, *, upgrade: bool) -> dict[str, Any]:
 
 
 def get_ballot_key(epoch: Epoch, member: str) -> PublicKey | None:
-    """The key with which a member takes part in the ballots on the next epoch."""
+    """Return the key with which a member votes in ballots on the next epoch, or `None` if it has none."""
     keys = zip((entry.id for entry in epoch.members), epoch.ballot_keys, strict=False)
     return dict(keys).get(member)
 
@@ -193,9 +203,9 @@ def get_ballot_key(epoch: Epoch, member: str) -> PublicKey | None:
 def _choose_next_ballot_key(
     entry: MemberEntry, before: Epoch, chosen_keys: Mapping[str, PublicKey]
 ) -> PublicKey:
-    """The key that a member has chosen, else its ballot key so far, else the key of its first node.
+    """Return a member's ballot key for the next epoch: its chosen key, its current key, or its first node's key.
 
-    Only the member itself can choose another key, because it has to sign that.
+    Only the member itself can choose a different key, because it must sign that change.
     """
     key = chosen_keys.get(entry.id, get_ballot_key(before, entry.id))
     if key is not None:
@@ -210,10 +220,10 @@ def _choose_next_ballot_key(
 def load_organization_keys(
     sources: Sequence[Path | SigningDevice], passphrase: PassphraseCallback
 ) -> tuple[tuple[PublicKey, ...], Signer | None]:
-    """The public keys of some files and devices, and the first key among them that can sign; None if there is none.
+    """Load keys from files and signing devices, and return all public keys and the first key that can sign, if any.
 
     Raises:
-        ConfigError: a file does not hold a key.
+        `ConfigError`: if a file does not contain a key.
     """
     public: list[PublicKey] = []
     private: Signer | None = None
@@ -240,16 +250,16 @@ def draft_key_change(
     signer: Signer | None,
     voter: PublicKey | None = None,
 ) -> CoalitionFile:
-    """Draft an epoch in which the author's organization has other keys, with this organization's signatures.
+    """Draft an epoch that adds or removes the signing organization's keys, and add that organization's signatures.
 
     Args:
-        author: signs for the organization with a key that it still has.
-        signer: one of the new keys. It has to sign, too, if the author's own key is dropped.
-        voter: the key of the organization's node that takes part in ballots.
+        identity: signs for the organization with a key that it still has.
+        signer: one of the new keys. It must also sign if the key of `identity` is being removed.
+        voter: the key with which the organization's node votes in ballots.
 
     Raises:
-        ConfigError: nothing would change, no key or too many would be left, a key to drop is unknown, or the new key
-            has to sign and is not here.
+        `ConfigError`: if nothing would change, no keys or too many would remain, a key to remove is unknown, or a new
+            key must sign but is unavailable.
     """
     before = file.get_member_keys(identity.member)
     unknown = [compute_key_id(key).hex()[:16] for key in drop if key not in before]
@@ -269,7 +279,7 @@ def draft_key_change(
         and signer is not None
         and signer.public_key in set(before) & set(keys)
     ):
-        # A node keeps one signature of each member, so two keys that are both in force must not both sign.
+        # A node stores only one signature per member, so two keys that are both currently valid must not both sign.
         identity = replace(identity, signer=signer)
     draft_file = draft_next_epoch(file, identity, now, keys=keys, voter=voter)
     if identity.signer.public_key not in keys and draft_file.draft is not None:
@@ -283,10 +293,10 @@ def draft_key_change(
 
 
 def update_card_key(current_file: CoalitionFile, newer_file: CoalitionFile, card: Card) -> Card:
-    """The card of a home, with the organization key that a newer epoch gives.
+    """Return the node's card with its organization key updated to the one listed in a newer coalition file.
 
-    The organization has signed that epoch with a key that it had before. If the key on the card never belonged to the
-    organization, the card stays as it is. A later check refuses it.
+    The organization signed the newer epoch with one of its previous keys. If the key on the card never belonged to the
+    organization, the card is returned unchanged, and a later check rejects it.
     """
     before, after = current_file.get_member_keys(card.member), newer_file.get_member_keys(card.member)
     if card.organization_key in after or card.organization_key not in before or not after:

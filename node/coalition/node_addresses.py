@@ -1,6 +1,7 @@
-"""Publishes this node's addresses as a record, and merges those that nodes state with those in the coalition file.
+"""Publishes this node's addresses, and merges published addresses with those in the coalition file.
 
-Every node learns the addresses of all others from these records, also of members that joined later than itself.
+Each node publishes its network addresses as a signed record. From these records, every node learns the addresses of all
+other nodes, including those of members that joined later than it did.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def get_published_addresses(core: CoalitionCore) -> dict[str, tuple[str, ...]]:
-    """The addresses that nodes state, by the name of the node. Those that cannot be dialled are left out.
+    """Return the addresses that each node has published, keyed by node name.
 
-    A node that has withdrawn its addresses has an empty entry.
+    Addresses that can't be dialed are omitted. A node that has withdrawn its addresses maps to an empty tuple.
     """
     now = core.clock.now()
     return {
@@ -30,7 +31,7 @@ def get_published_addresses(core: CoalitionCore) -> dict[str, tuple[str, ...]]:
 def merge_addresses(
     listed: Mapping[str, tuple[str, ...]], published: Mapping[str, tuple[str, ...]]
 ) -> dict[str, tuple[str, ...]]:
-    """The addresses that a coalition file lists, and after them those that each node states."""
+    """Return each node's addresses from the coalition file, followed by the addresses that it published."""
     return {
         node: tuple(dict.fromkeys((*listed.get(node, ()), *published.get(node, ()))))[:ADDRESSES_MAX]
         for node in listed.keys() | published.keys()
@@ -38,9 +39,11 @@ def merge_addresses(
 
 
 def select_addresses_to_store(listed: tuple[str, ...], published: tuple[str, ...] | None) -> tuple[str, ...]:
-    """The addresses of a node for the coalition file, by which drafts tell who can meet.
+    """Choose which of a node's addresses to store in the coalition file.
 
-    Listed addresses stay unless the node has withdrawn its own. If they are all loopback, better ones are added.
+    Draft epochs use the stored addresses to determine which nodes can reach each other. The addresses that the file
+    already lists are kept, unless the node has withdrawn its published addresses. If the listed addresses are all
+    loopback addresses and the published ones are not, the published addresses are added in front.
     """
     if published is None:
         return listed
@@ -50,9 +53,10 @@ def select_addresses_to_store(listed: tuple[str, ...], published: tuple[str, ...
 
 
 def publish_addresses(core: CoalitionCore, addresses: tuple[str, ...]) -> None:
-    """Publish the addresses of this node, unless its newest record says the same. They hold as long as its certificate.
+    """Publish this node's addresses as a signed record, unless its latest record is already up to date.
 
-    Without an address, the record before ends.
+    The record is valid for as long as the node's certificate. If `addresses` is empty, the previously published
+    addresses are withdrawn.
     """
     identity, now = core.identity.signing_identity, core.clock.now()
     certificate = core.record_set.get(identity.authority, NodeCertificate)
@@ -70,13 +74,14 @@ def publish_addresses(core: CoalitionCore, addresses: tuple[str, ...]) -> None:
         addresses, until = published.body.addresses, now
     if published is None or (published.body.addresses, published.body.not_after) != (addresses, until):
         body = Address(salt=NO_SALT, addresses=addresses, not_after=until)
-        # The time is a number that a restored node has not used.
+        # The current time serves as the record number, because even a node that was restored from a backup has not used
+        # that number yet.
         number = max(now, published.header.number + 1) if published is not None else now
         core.publish([identity.create_record("address", body, now, name="address", number=number)])
 
 
 def _find_latest_address_records(core: CoalitionCore) -> dict[str, VerifiedRecord[Address]]:
-    """The record of each node with the highest number. Records with the same number do not count."""
+    """Return each node's highest-numbered address record, ignoring conflicting records that share a number."""
     by_node: dict[str, VerifiedRecord[Address]] = {}
     for record in core.record_set.list_by_type(Address):
         certificate = core.record_set.get(record.authority, NodeCertificate)

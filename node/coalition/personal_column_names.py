@@ -1,8 +1,8 @@
-"""Tells by its name whether a column probably names a person or leads to one, and why.
+"""Guesses from a column's name whether it contains PII, and which kind.
 
-`comity init` proposes rules from this. People look at them, so few wrong guesses matter more than a complete list: a
-name has to end with a word that is clear in itself (`contact_email`, but not `emails_sent`). Words such as `name` or
-`address` count only in a table of persons.
+`comity init` proposes rules based on these guesses. People review the proposals, so avoiding false positives matters
+more than finding every column. A name must therefore end with an unambiguous word (`contact_email` matches, but
+`emails_sent` does not). Ambiguous words such as `name` or `address` match only in a table whose rows are people.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ _IGNORED_SUFFIXES: Final = frozenset(
         "work",
     )
 )
-"""Words that may follow the personal word, as in `email_primary`."""
+"""Words that may follow the word that indicates PII, such as `primary` in `email_primary`."""
 _COUNT_OR_FLAG_WORDS: Final = frozenset(("count", "has", "is", "num", "opted", "total", "verified"))
-"""Words that make another thing of the column, as in `has_email`."""
+"""Words that mark a column as a count or a flag instead of PII, such as `has` in `has_email`."""
 _PERSON_ROLES: Final = (
     "(applicant|author|client|contact|customer|donor|employee|guest|holder|instructor|member|passenger|patient|payer|person"
     "|student|user)"
 )
 _ADDRESS_PART: Final = "( (address|line|name|street|postal code|zip( code)?))?"
-"""A part of an address."""
+"""A regular expression for an optional suffix that specifies part of an address, such as `line` or `zip`."""
 
 _UNAMBIGUOUS_NAMES: Final[Mapping[str, str]] = {
     "an email address": (
@@ -90,9 +90,11 @@ _UNAMBIGUOUS_NAMES: Final[Mapping[str, str]] = {
         "|mac address|imei"
     ),
 }
-"""Kinds of personal data, each with the names of its columns: in English, German, French, Spanish, Italian, Portuguese,
-Dutch, the languages of Scandinavia, Polish, Russian, Japanese and Chinese. Spaces stand between words; accents are left
-out."""
+"""A regular expression of column names for each kind of PII.
+
+The names are in English, German, French, Spanish, Italian, Portuguese, Dutch, the Scandinavian languages, Polish,
+Russian, Japanese, and Chinese. Words are separated by spaces, and accents are omitted.
+"""
 _PERSON_TABLE_COLUMN_NAMES: Final[Mapping[str, str]] = {
     "a person's name": "(full |display )?name|nom|nombre|nome|naam|navn|namn|nazwa",
     "a postal address": (
@@ -100,7 +102,7 @@ _PERSON_TABLE_COLUMN_NAMES: Final[Mapping[str, str]] = {
         "|postleitzahl|code postal|codigo postal"
     ),
 }
-"""Names that tell something of a person in a table of persons alone. One letter may stand in front, as in `c_name`."""
+"""Column names that indicate PII only in a table of people. A one-letter prefix is allowed, as in `c_name`."""
 _PERSON_TABLE_NAME: Final = re.compile(
     "patients?|customers?|users?|employees?|persons?|people|clients?|members?|students?|donors?|subscribers?|guests?"
     "|contacts?|applicants?|citizens?|passengers?|patienten|kunden|mitarbeiter|personen|nutzer|benutzer|versicherte"
@@ -118,14 +120,14 @@ COMMON_PERSONAL_NAMES: Final = """
     home_address street_address postal_address billing_address shipping_address
     ssn social_security_number passport_number national_id patient_id mrn iban card_number ip_address
 """
-"""The last words of the most usual personal names. Proposed rules look for them in tables that nobody has seen yet."""
+"""The most common endings of PII column names. Proposed rules match them to cover tables that are not known yet."""
 
 
 def detect_personal_columns(table: str, columns: Iterable[str]) -> dict[str, str]:
-    """The columns that probably name a person or lead to one, each with what it seems to hold.
+    """Return the columns that probably identify a person, each mapped to the kind of PII that it seems to contain.
 
     Args:
-        table: the name of the asset. It can say that each row is a person.
+        table: the asset's name, which can indicate that each row is a person.
     """
     words = {column: _split_into_words(column) for column in columns}
     kinds = {column: _detect_pii_kind(parts, _PATTERNS) for column, parts in words.items()}
@@ -141,7 +143,10 @@ def detect_personal_columns(table: str, columns: Iterable[str]) -> dict[str, str
 
 
 def list_possibly_personal_columns(table: str, columns: Collection[str]) -> list[str]:
-    """The columns to point out to a reader. A wrong hint costs little, so `name` counts in any table."""
+    """List the columns that may contain PII and should be pointed out to the user.
+
+    A wrong hint does little harm, so a column called `name` is included in any table.
+    """
     personal = detect_personal_columns(table, columns)
     return [column for column in columns if column in personal or _split_into_words(column) == ["name"]]
 
@@ -152,7 +157,7 @@ def _strip_accents(text: str) -> str:
 
 
 def _split_into_words(name: str) -> list[str]:
-    """The words of a name in lower case, without accents and digits."""
+    """Split a name into lowercase words, dropping accents and digits."""
     return [word.lower() for word in _WORD_PATTERN.findall(_strip_accents(name))]
 
 
@@ -163,7 +168,7 @@ _PERSON_TABLE_PATTERNS: Final = {
     kind: re.compile(f"(?:. )?(?:{names})") for kind, names in _PERSON_TABLE_COLUMN_NAMES.items()
 }
 _PERSON_TABLE_INDICATORS: Final = frozenset(("a person's name", "a date of birth"))
-"""A table with such a column is one of persons."""
+"""The kinds of PII whose presence indicates that each row of a table is a person."""
 
 
 def _detect_pii_kind(words: list[str], patterns: Mapping[str, re.Pattern[str]]) -> str:

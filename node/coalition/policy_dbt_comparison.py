@@ -1,6 +1,7 @@
-"""`comity policy lint --dbt`: compares a policy with a dbt project's data classes, contracts, types and names.
+"""Implements `comity policy lint --dbt`, which compares a policy with a dbt project.
 
-The project's statements help to find entries that are missing or out of date. They never lower a class of the policy.
+The data classes, contracts, types, and names that the project declares help to find policy entries that are missing or
+out of date. These declarations never lower a class that the policy assigns.
 """
 
 from __future__ import annotations
@@ -42,10 +43,10 @@ from comity.protocol.serialization.name_escaping import (
 from comity.protocol.serialization.toml_document import KeyPath
 
 MANIFEST_BYTES_MAX: Final = 1 << 30
-"""Some ten thousand models."""
+"""The maximum size of a dbt manifest, which is enough for tens of thousands of models."""
 _TYPES: Final = {"text": "char|text|string", "integer": "int(?!erval)|num|dec"}
 _TYPO_CHARS_MIN: Final = 4
-"""Shorter names that are alike are not taken for misspellings."""
+"""The minimum length of a name for typo detection. Shorter names that are similar are not treated as typos."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,10 +60,10 @@ class _PolicyDbtDifference:
 
 
 def read_dbt_project(path: Path) -> list[DbtTable]:
-    """The tables of a dbt project, from its folder or from its manifest.
+    """Read the tables of a dbt project, given the project directory or its manifest file.
 
     Raises:
-        ConfigError: there is no manifest, or the file is something else.
+        `ConfigError`: if there is no manifest, or the file is not a dbt manifest.
     """
     file = path / "target" / "manifest.json" if path.is_dir() else path
     if path.is_dir() and not file.exists():
@@ -84,16 +85,19 @@ def read_dbt_project(path: Path) -> list[DbtTable]:
 def compare_with_dbt(
     file: Path, policy: Policy, tables: Sequence[DbtTable], member: str | None
 ) -> tuple[list[FileWarning], list[str]]:
-    """Compare the assets of a policy with the tables of a dbt project.
-
-    Returns the differences, and further patterns that match nothing in the project. Those are probably for assets that
-    are made without dbt. Each difference has `model`, dbt's unique id, and `model_column`, which may be empty.
+    """Compare a policy's asset entries with the tables of a dbt project.
 
     Args:
-        member: the organization whose project it is. If it is None, the domains of patterns do not count.
+        member: the organization that owns the project. If it is `None`, the member domains in patterns are ignored.
+
+    Returns:
+        A warning for each difference, and the remaining patterns that match nothing in the project, which are probably
+            for assets that are created without dbt. Each warning includes `model` (dbt's unique ID) and `model_column`
+            (which may be empty).
 
     Raises:
-        ConfigError: the policy cannot be read, or the project states something else than a data class.
+        `ConfigError`: if the policy can't be read, or the project's `meta.comity` declares anything other than a data
+            class.
     """
     document, entries = read_toml(file, FILE_BYTES_MAX), PolicyEntryIndex(policy.list_entries(), member)
     governed: dict[int, list[DbtTable]] = defaultdict(list)
@@ -132,10 +136,12 @@ def compare_with_dbt(
 
 
 def _read_declared_classes(table: DbtTable) -> dict[str, str]:
-    """The data classes that the project states, by column. That of the table itself has an empty name.
+    """Return the data classes that a dbt table declares in `meta.comity`, keyed by column name.
+
+    The class of the table itself is stored under the empty string.
 
     Raises:
-        ConfigError: the metadata `comity` has another form.
+        `ConfigError`: if the `comity` metadata has an invalid structure.
     """
     classes: dict[str, str] = {}
     for column, meta in (("", table.meta), *table.columns.items()):
@@ -158,7 +164,7 @@ def _format_model_label(table: DbtTable, column: str) -> str:
 def _find_class_differences(
     index: int, rule: AssetRule, table: DbtTable, declared: Mapping[str, str], asset: str
 ) -> Iterator[_PolicyDbtDifference]:
-    """Data classes that differ, and columns that the policy lacks."""
+    """Yield the classes that differ between dbt and a policy entry, and the columns that the entry doesn't list."""
     entry = f"a new entry for {asset} above this one" if rule.pattern.endswith("*") else "this entry"
     if "" in declared and not is_class_within(rule.data_class, declared[""]):
         message = (
@@ -186,7 +192,10 @@ def _find_class_differences(
 def _find_columns_missing_from_contracts(
     index: int, rule: AssetRule, tables: Sequence[DbtTable]
 ) -> Iterator[_PolicyDbtDifference]:
-    """Columns of an entry that no table under it has, if all of these tables have contracts."""
+    """Yield a difference for each column that a policy entry lists but none of its matching dbt tables has.
+
+    The check runs only if all of the matching tables have dbt contracts.
+    """
     if all(table.contract for table in tables):
         known = {escape_column_name(column) for table in tables for column in table.columns}
         for column in (listed.name for listed in rule.columns if listed.name not in known):
@@ -210,11 +219,11 @@ def _group_obligations_by_entry(policy: Policy) -> dict[int, list[Obligation]]:
 def _find_group_size_problems(
     index: int, rule: AssetRule, tables: Iterable[DbtTable], obligations: Sequence[Obligation]
 ) -> Iterator[_PolicyDbtDifference]:
-    """Tables with a column that looks like a count, by its name and its type in dbt, and that no rule compares.
+    """Yield a difference for each dbt table in which a minimum group size rule may count the wrong thing.
 
-    Also tables with a column that seems to name persons, if a rule counts their rows.
-
-    `policy lint` itself warns of the columns that the policy lists.
+    A table is reported if it has a column that looks like a count (judging by its name and dbt type) and that no rule
+    compares with a minimum. A table is also reported if a rule counts its rows although one of its columns seems to
+    identify people. Columns that the policy lists are skipped, because `policy lint` already warns about them.
     """
     known = get_min_count_columns(obligations) | {listed.name for listed in rule.columns}
     for table in tables:
@@ -244,7 +253,7 @@ def _find_group_size_problems(
 def _find_type_changes(
     index: int, rule: AssetRule, tables: Sequence[DbtTable], obligations: Sequence[Obligation]
 ) -> Iterator[_PolicyDbtDifference]:
-    """Columns that get another type by a replacement than the project declares."""
+    """Yield a difference for each column whose type after pseudonymization or generalization differs from dbt's."""
     for obligation in obligations:
         generalized = {"year": "integer", "month": "text"}.get(str(obligation.parameters.get("to")))
         new_type = "text" if obligation.code == PSEUDONYM else generalized
@@ -271,7 +280,11 @@ def _find_type_changes(
 def _find_unmatched_patterns(
     entries: PolicyEntryIndex, tables: Sequence[DbtTable]
 ) -> Iterator[tuple[str, _PolicyDbtDifference | None]]:
-    """Patterns that match no table. A pattern is clearly for dbt if it names a schema of models, or nearly a table."""
+    """Yield each policy pattern that matches no dbt table, together with a difference to report or `None`.
+
+    A difference is reported only if the pattern is clearly meant for dbt, because it refers to a schema that contains
+    models or nearly matches a table's name.
+    """
     schemas = {_get_schema_path(t.asset) for t in tables if not t.id.startswith("source.")} - {""}
     names = [*schemas, *(table.asset for table in tables if not entries.has_exact_entry(table.asset))]
     variants = {variant: name for name in names for variant in _list_typo_variants(name)}
@@ -303,12 +316,15 @@ def _get_schema_path(path: str) -> str:
 
 
 def _list_typo_variants(name: str) -> list[str]:
-    """A name, and the name without each one of its characters. Two names that share one of these differ by one slip."""
+    """Return `name` and every variant of it with one character removed.
+
+    Two names that have a variant in common differ by a single typo.
+    """
     return [name, *(name[:i] + name[i + 1 :] for i in range(len(name)) if len(name) >= _TYPO_CHARS_MIN)]
 
 
 class PolicyEntryIndex:
-    """The assets of a policy, as they apply to the project of one organization."""
+    """An index of a policy's `[[assets]]` entries, for matching them against one organization's dbt project."""
 
     def __init__(self, rules: Sequence[AssetRule], member: str | None) -> None:
         self.rules = rules
@@ -316,16 +332,16 @@ class PolicyEntryIndex:
         self._patterns = [
             rule.pattern if member else _replace_member_with_wildcard(rule.pattern) for rule in rules
         ]
-        # Most patterns name one asset, and are found without a search.
+        # Most patterns match exactly one asset, so they can be looked up without a search.
         self._exact = {p: i for i, p in reversed([*enumerate(self._patterns)]) if not p.endswith("*")}
         self._wildcards = [(i, p) for i, p in enumerate(self._patterns) if p.endswith("*")]
 
     def to_asset_id(self, asset: str) -> str:
-        """The id of an asset, from its name in Dagster."""
+        """Convert an asset's Dagster name to its full ID, adding the member prefix if it is missing."""
         return asset if has_member_prefix(asset) else f"{self._member}/{asset}"
 
     def find_matching_entry(self, asset: str) -> int | None:
-        """The first entry whose pattern matches an asset."""
+        """Return the index of the first policy entry whose pattern matches `asset`, or `None`."""
         indexes = [
             self._exact[name] for name in (asset, _replace_member_with_wildcard(asset)) if name in self._exact
         ]
@@ -333,13 +349,13 @@ class PolicyEntryIndex:
         return min(indexes, default=None)
 
     def has_exact_entry(self, asset: str) -> bool:
-        """Whether an entry is for this asset alone."""
+        """Check whether the policy has an entry for exactly this asset, as opposed to a wildcard that matches it."""
         return not self._exact.keys().isdisjoint(
             (self.to_asset_id(asset), _replace_member_with_wildcard(self.to_asset_id(asset)))
         )
 
     def iter_unmatched_entries(self, tables: Iterable[DbtTable]) -> Iterator[int]:
-        """The entries for assets of this organization whose pattern matches no table."""
+        """Yield the index of each entry for this organization's assets whose pattern matches none of `tables`."""
         assets = {self.to_asset_id(table.asset) for table in tables}
         exact = assets.union(map(_replace_member_with_wildcard, assets))
         for index, pattern in enumerate(self._patterns):

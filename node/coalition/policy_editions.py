@@ -1,4 +1,4 @@
-"""Refuses a policy that is too large for a coalition's nodes, or that needs `comity coalition upgrade` first."""
+"""Rejects a policy that is too large for a coalition's nodes, or that needs `comity coalition upgrade` first."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ from comity.protocol.errors import ConfigError
 
 
 def require_supported_policies(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) -> None:
-    """Check that the nodes of an epoch can read its policies.
+    """Check that an epoch's policies stay within the limits and features that its nodes support.
 
     Raises:
-        ConfigError: saying what there is too much of, and what to do.
+        `ConfigError`: if a policy exceeds a limit or needs a newer feature. The message explains which one, and how to
+            fix it.
     """
     edition = select_engine(engines, ENGINES)[1]
     upgrade_hint = (
@@ -63,10 +64,13 @@ def _iter_class_exempt_columns(policy: Policy) -> Iterator[str]:
 
 
 def require_supported_rules(rules: str, edition: Edition, location: str) -> None:
-    """Check that all nodes that judge by an edition can compile some rules.
+    """Check that every node that evaluates intents under `edition` can compile the given Cedar rules.
+
+    An edition is a version of Comity's evaluation logic.
 
     Raises:
-        ConfigError: naming the first rule that needs a newer edition, and what to do.
+        `ConfigError`: if a rule needs a newer edition. The message identifies the first such rule and explains how to
+            upgrade.
     """
     if rule := describe_unsupported_rule(rules, edition):
         raise ConfigError(

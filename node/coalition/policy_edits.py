@@ -1,4 +1,4 @@
-"""Writes the decisions of `comity policy review` into the text of `policy.toml`. All comments stay."""
+"""Writes the decisions from `comity policy review` into `policy.toml`, preserving all comments."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from comity.protocol.serialization.toml_document import (
 from comity.protocol.serialization.toml_values import quote_toml_string
 
 _SUBTABLE_HEADER: Final = re.compile(r"\s*\[\[?\s*assets\s*\.")
-"""The header of a table within an entry, such as `[assets.mask]`."""
+"""Matches the header of a subtable of an `[[assets]]` entry, such as `[assets.mask]`."""
 
 
 class PolicyEditor:
-    """The text of a policy file, while it is edited."""
+    """An in-memory editor for the text of a policy file."""
 
     def __init__(self, document: TomlDocument) -> None:
         self.document = document
@@ -41,12 +41,16 @@ class PolicyEditor:
         )
 
     def find_entry(self, asset: str) -> Mapping[str, Any]:
-        """The first entry that matches an asset; empty if there is none."""
+        """Return the first `[[assets]]` entry that matches `asset`, or an empty mapping if there is none."""
         position = self._find_entry_index(asset)
         return {} if position is None else self.document.values["assets"][position]
 
     def close_data_class(self, data_class: str) -> None:
-        """Close a data class, and let the classes of its columns begin at their sources."""
+        """Make a data class closed (deny-by-default), and apply its column classes to all assets.
+
+        The `[column_classes.DATA_CLASS]` table becomes `[column_classes]` where possible, so that columns are already
+        classified in the source tables.
+        """
         self._replace_text(set_toml_value(self.document, "closed", f"[{quote_toml_string(data_class)}]"))
         header = re.compile(rf"(?m)^\[column_classes\.{data_class}\]")
         tables = self.document.values.get("column_classes", {}).values()
@@ -54,11 +58,14 @@ class PolicyEditor:
             self._replace_text(header.sub("[column_classes]", self.document.text))
 
     def set_data_class(self, asset: str, data_class: str) -> None:
-        """Give an asset an entry of its own with a data class."""
+        """Set an asset's data class, first creating an entry for just that asset if there is none."""
         self._set_entry_value(self._ensure_exact_entry(asset), "data_class", quote_toml_string(data_class))
 
     def add_column_decisions(self, asset: str, columns_by_key: Mapping[str, Sequence[str]]) -> None:
-        """Add columns to lines such as `keep` and `withhold` of an asset's own entry. It then has `keep`."""
+        """Add columns to settings such as `keep` and `withhold` in the entry for just this asset.
+
+        The entry always has a `keep` allowlist afterward, even if the list is empty.
+        """
         position = self._ensure_exact_entry(asset)
         allowlist = self.find_entry(asset).get("keep", [])
         if removed := filter_listed_columns(allowlist, columns_by_key.get("withhold", ())):
@@ -73,7 +80,7 @@ class PolicyEditor:
             listed = self.find_entry(asset)[key]
             items = [quote_toml_string(name) for name in names if not filter_listed_columns([name], listed)]
             if isinstance(listed, dict):
-                # An empty text stands for a missing value.
+                # An empty string represents a null value.
                 items = [f'{item} = ""' for item in items]
             if items:
                 self._replace_text(append_toml_items(self.document, ("assets", position, key), items))
@@ -89,7 +96,10 @@ class PolicyEditor:
         self._replace_text("\n".join([*lines[:below], f"{key} = {value}", *lines[below:]]))
 
     def _ensure_exact_entry(self, asset: str) -> int:
-        """The position of an entry for this asset alone. A new one copies the lines of the wider entry below it."""
+        """Return the index of the entry for just this asset, creating the entry if necessary.
+
+        If a wildcard entry matches the asset, the new entry is inserted above it and copies its settings.
+        """
         position, exact_pattern = (
             self._find_entry_index(asset),
             quote_toml_string(f"*/{AssetName.from_id(asset).unescaped_path}"),
@@ -121,7 +131,7 @@ class PolicyEditor:
         return position
 
     def _find_entry_end(self, header: int) -> int:
-        """The index of the line after the entry that begins at an index."""
+        """Return the index of the first line after the entry whose header is at line index `header`."""
         lines = self.document.text.split("\n")
         later = (line - 1 for line in self.document.list_header_lines() if line - 1 > header)
         return next((index for index in later if not _SUBTABLE_HEADER.match(lines[index])), len(lines))

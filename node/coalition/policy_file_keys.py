@@ -1,6 +1,6 @@
-"""The keys of `policy.toml` and `taxonomy.toml`: their types, defaults and limits, and the hints for wrong values.
+"""Defines the keys of `policy.toml` and `taxonomy.toml`: types, defaults, limits, and hints for invalid values.
 
-The manual's reference is made from these docstrings.
+The reference section of the manual is generated from the docstrings in this module.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from comity.protocol.serialization.identifiers import (
 from comity.protocol.serialization.name_escaping import escape_column_name
 
 _Column: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
-"""A column's name as the table has it."""
+"""A column name, spelled as it is in the table."""
 _Columns: TypeAlias = Annotated[tuple[_Column, ...], msgspec.Meta(max_length=COLUMNS_MAX)]
 ColumnsByClass: TypeAlias = dict[Code, tuple[_Column, ...]]
 

@@ -1,6 +1,7 @@
-"""The mistakes that `comity policy publish` refuses: misspelt classes, and entries or masks that never apply.
+"""Detects the policy mistakes that `comity policy publish` rejects.
 
-With each of them, a policy file would protect less than it seems to.
+The mistakes are misspelled classes, and entries or masks that never apply. Each of them would make a policy file
+protect less than it appears to.
 """
 
 from __future__ import annotations
@@ -36,24 +37,33 @@ from comity.protocol.serialization.toml_document import KeyPath, suggest_closest
 from comity.protocol.serialization.toml_values import quote_toml_string
 
 _TYPO_SIMILARITY_MIN: Final = 0.8
-"""How alike a name and its misspelling are, by difflib's ratio."""
+"""The minimum difflib similarity ratio at which a name is considered a misspelling of another name."""
 
 
 @dataclass(frozen=True, slots=True)
 class AssetForecast:
-    """An asset that has a version: the columns of that version and of its inputs, and its permit under a draft."""
+    """A prediction of what a draft policy would permit for an asset that already has a version.
+
+    `columns` contains the columns of that version and of its inputs, and `permitted` is what a permit would allow under
+    the draft.
+    """
 
     asset: str
     columns: list[str]
     permitted: PermittedOutput
     written: list[str]
-    """The columns of the version alone."""
+    """The columns of the version itself, excluding those of its inputs."""
 
 
 def require_known_classes(
     source: PolicySource, others: Sequence[Policy], active_policies: Iterable[Policy]
 ) -> None:
-    """Raises: ConfigError: the file has a class that nothing else names, or that nearly is another class."""
+    """Check that every data class and column class in a policy file is one that the policies use.
+
+    Raises:
+        `ConfigError`: if the file has a class that nothing else refers to, or that looks like a misspelling of another
+            class.
+    """
     policies, document = (source.policy, *others), source.lines.document
     texts = (source.lines.source_rules, *(policy.rules for policy in others))
     entries = [entry for policy in active_policies for entry in policy.list_entries()]
@@ -107,7 +117,7 @@ def _require_referenced_classes(
     counts = Counter(name.partition("/")[0] for _, name in uses)
     for key, name in (use for use in uses if use[1] not in referenced):
         parent_classes = {known for known in referenced if is_class_within(name, known)}
-        # `outgoing/sub` is no misspelling of `outgoing`, and neither is `non_personal` of `personal`.
+        # `outgoing/sub` is not a misspelling of `outgoing`, and `non_personal` is not a misspelling of `personal`.
         similar_length = [known for known in referenced - parent_classes if abs(len(known) - len(name)) <= 1]
         is_used = bool(parent_classes) or name in published or counts[name.partition("/")[0]] > 1
         if closest := get_close_matches(name, similar_length, 1, _TYPO_SIMILARITY_MIN):
@@ -120,17 +130,17 @@ def _require_referenced_classes(
 
 
 def _differs_only_by_short_tag(name: str, other: str) -> bool:
-    """Whether two names differ only as `tier1` and `tier2` do, or `region_a` and `region_b`."""
+    """Check whether two names differ only by digits or a short tag, as in `tier1`/`tier2` or `region_a`/`region_b`."""
     return re.findall("[a-z]{3,}", name) == re.findall("[a-z]{3,}", other)
 
 
 def check_entry_settings(
     source: PolicySource, forecast_assets: Callable[[AssetRule], Sequence[AssetForecast]]
 ) -> Iterator[str]:
-    """Yield a sentence for each column that may be misspelled.
+    """Check the settings of a policy's entries, such as `mask`, and yield a warning for each likely column typo.
 
     Raises:
-        ConfigError: a line would have no effect.
+        `ConfigError`: if a setting would have no effect.
     """
     document, entries = source.lines.document, source.policy.list_entries()
     classes = {column.column_class for entry in entries for column in entry.list_column_classes()}
@@ -172,7 +182,7 @@ def _find_shadowing_entry(entries: Sequence[AssetRule], position: int) -> AssetR
 
 
 def _require_unshadowed_entries(source: PolicySource) -> None:
-    """Refuse an entry whose assets get another data class, or another list, from an earlier entry."""
+    """Reject a policy entry that is shadowed by an earlier entry with a different data class or allowlist."""
     entries, document = source.policy.assets, source.lines.document
     for position, entry in enumerate(entries):
         first = _find_shadowing_entry(entries, position)
@@ -196,7 +206,10 @@ def _require_column_not_dropped(
     assets: Sequence[AssetForecast],
     get_dropped_classes: Callable[[int], set[str]],
 ) -> None:
-    """Refuse a replacement of a column that an inherited class drops. Without a version, any entry may be upstream."""
+    """Reject masking, pseudonymizing, or generalizing a column that an inherited class would drop anyway.
+
+    If no matching asset has a version yet, the inputs are unknown, so any policy entry is assumed to be upstream.
+    """
     entries = source.policy.list_entries()
     entry = entries[setting.position]
     if entry.export is not None:

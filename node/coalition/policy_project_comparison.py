@@ -35,11 +35,11 @@ from comity.protocol.serialization.name_escaping import (
 from comity.protocol.serialization.toml_values import quote_toml_string
 
 _RENAME_SIMILARITY_MIN = 0.6
-"""The similarity, by difflib's ratio, from which the last segments of two names suggest a rename."""
+"""The minimum difflib similarity ratio between the last segments of two asset names that suggests a rename."""
 
 
 class ProjectComparison:
-    """A policy together with the assets of all code locations.
+    """A comparison of a policy with the assets in all code locations of a Dagster project.
 
     Args:
         tables: the assets that the project materializes.
@@ -71,7 +71,7 @@ class ProjectComparison:
         yield from self._find_undecided_columns()
 
     def list_unused_patterns(self) -> list[str]:
-        """Return the stale patterns that protect nothing, and therefore get no warning."""
+        """List the patterns that match no asset in the project, but get no warning because they protect nothing."""
         unused = (
             entry
             for position, entry in self._stale_entries.items()
@@ -83,7 +83,7 @@ class ProjectComparison:
 
     @cached_property
     def _stale_entries(self) -> dict[int, AssetRule]:
-        # A partner's asset has its domain as its first key prefix.
+        # The first key prefix of a partner's asset is the partner's domain.
         known = {
             *self.ids.values(),
             *(escape_asset_name(name) for name in self.ids if "." in name.partition("/")[0]),
@@ -122,7 +122,10 @@ class ProjectComparison:
 
     @cached_property
     def _likely_renames(self) -> dict[int, str]:
-        """By the position of a stale entry: its asset's likely new name. Each must be the other's single best match."""
+        """The likely new asset name for each policy entry that no longer matches an asset, keyed by entry index.
+
+        An entry and a name are paired only if each is the other's single best match.
+        """
         names = [name for name, entry in self._entries.items() if not entry or has_wildcard(entry.pattern)]
         scores = {
             (position, name): score
@@ -143,9 +146,12 @@ class ProjectComparison:
         return renames
 
     def _compute_rename_score(self, entry: AssetRule, name: str) -> float:
-        """Score the evidence, from names and columns, that an entry's asset now has this name. Return 0 for none."""
+        """Score how likely it is that a policy entry's asset was renamed to `name`, based on names and columns.
+
+        The score is 0 if there is no evidence of a rename.
+        """
         table, old = self._tables[name], AssetName.from_id(entry.pattern).unescaped_path
-        # A shared folder is no evidence, so only the last segments are compared.
+        # A shared folder is not evidence of a rename, so only the last segments are compared.
         old_leaf, new_leaf = old.rpartition("/")[2], name.rpartition("/")[2]
         similarity = SequenceMatcher(None, old_leaf, new_leaf).ratio()
         allowlist = entry.export.columns if entry.export else ()
@@ -153,7 +159,8 @@ class ProjectComparison:
             filter_listed_columns(allowlist, table.columns or table.selected)
         ) == len(allowlist)
         has_common_word = not set(split_into_words(old_leaf)).isdisjoint(split_into_words(new_leaf))
-        # Deleting an export leaves its source unread, so an asset without inputs is no suspect.
+        # Deleting an export leaves its source table without readers, so an asset without inputs is not a rename
+        # candidate.
         is_suspect = (
             bool(table.parents) and name in self._unclassified_assets and (has_columns or has_common_word)
         )
@@ -167,7 +174,7 @@ class ProjectComparison:
 
     @cached_property
     def _unclassified_assets(self) -> dict[str, str]:
-        """By asset: why it may be an export, although only `internal` wildcards match it."""
+        """The assets that may be exports but match no entry or only an `internal` wildcard, each with the reason."""
         reasons: dict[str, str] = {}
         for name, table in self._tables.items() if self._policy.closed else ():
             entry = self._entries[name]
@@ -184,8 +191,8 @@ class ProjectComparison:
         return reasons
 
     def _trace_personal_columns(self, asset: str) -> set[str]:
-        """Return an asset's personal columns. If its columns are unknown, assume that it has those of its inputs."""
-        # A chain of assets can be longer than Python's recursion limit.
+        """Return an asset's personal columns, assuming that it has its inputs' columns if its own are unknown."""
+        # Use an explicit stack, because a chain of assets can be longer than Python's recursion limit.
         stack, entered = [asset], set[str]()
         while stack:
             table = self._tables[stack[-1]]
@@ -213,7 +220,10 @@ class ProjectComparison:
         return {name for name in names if any(map(is_personal, (name, *table.sources.get(name, ()))))}
 
     def _get_stored_personal_columns(self, asset: str) -> Collection[str]:
-        """Return the personal columns that an asset passes on. An export stores only those in `keep_personal`."""
+        """Return the personal columns that an asset passes downstream.
+
+        An export stores only the personal columns that are listed in `keep_personal`.
+        """
         entry, names = self._entries.get(asset), self._personal_columns.get(asset, set())
         return filter_listed_columns(names, entry.export.personal) if entry and entry.export else names
 

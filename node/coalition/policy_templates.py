@@ -1,4 +1,4 @@
-"""The texts that `comity policy template` writes: a policy, its Cedar rules, and the default taxonomy."""
+"""The templates that `comity policy template` writes: a policy, its Cedar rules, and the default taxonomy."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Recognizes boolean columns such as `has_email`, which a wildcard such as `*email` classifies as personal.
 
-Voters see only names, so such a column needs a `plain` line. The review knows its type and can propose that line.
+Voting nodes see only column names, so these columns must be listed under `plain` in the policy. `comity policy review`
+knows the column types and can propose that setting.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 def propose_plain_for_flags(
     columns: Iterable[ExportColumn], policy: Mapping[str, Any]
 ) -> dict[str, ColumnProposal]:
-    """Propose `plain` for the flags among an export's columns, unless the policy classifies them by exact name."""
+    """Propose listing an export's boolean flags, such as `has_email`, as `plain` (not personal data).
+
+    Columns that the policy classifies by their exact name are skipped.
+    """
     tables = (policy, *policy.get("assets", ()))
     classified = list(
         _iter_strings([table.get(key) for table in tables for key in ("column_classes", "columns")])

@@ -1,6 +1,7 @@
-"""Compares two policies for `comity policy publish`: the drops, masks and rules that each asset loses or gains.
+"""Compares two policies to find the column drops, masks, and rules that each asset loses or gains.
 
-A policy's effects on an asset are read from its rules, without any step.
+`comity policy publish` uses this comparison. A policy's effects on an asset are derived from its rules, without running
+a step.
 """
 
 from __future__ import annotations
@@ -48,17 +49,20 @@ from comity.protocol.decision_inputs.value_obligations import (
 from comity.protocol.serialization.name_escaping import AssetName, escape_column_name, unescape_column_name
 
 DROPPED: Final = "dropped"
-"""The class of the columns that a line `drop` names."""
+"""The column class that is assigned to the columns in an entry's `drop` setting."""
 GOVERN_PHRASE: Final = "govern it"
 _WILDCARD_PLACEHOLDER: Final = "any-other"
-"""Stands for a star in a pattern."""
+"""The text that replaces a `*` when an example asset ID is built from a pattern."""
 _WILDCARDS_LISTED_MAX: Final = 3
 _THRESHOLDS: Final = ("rows", "least")
 
 
 @lru_cache(maxsize=8)
 def _parse_forbid_rules(text: str) -> list[tuple[ParsedRule, list[Glob]]]:
-    """The `forbid` rules, each with patterns that the asset's name has to match. These rule out most assets quickly."""
+    """Return the `forbid` rules in Cedar text, each with the patterns that an asset's name must match.
+
+    The patterns let callers rule out most assets quickly.
+    """
     rules = (parsed_rule for parsed_rule in parse_rules(text).rules if parsed_rule.rule.effect == "forbid")
     return [(parsed_rule, list(_iter_name_patterns(parsed_rule))) for parsed_rule in rules]
 
@@ -73,7 +77,7 @@ def _iter_name_patterns(parsed_rule: ParsedRule) -> Iterator[Glob]:
 
 
 def build_example_asset_ids(pattern: str, member: str = f"{_WILDCARD_PLACEHOLDER}.invalid") -> list[str]:
-    """Assets that a pattern matches, and that no more specific pattern does."""
+    """Build example asset IDs that match `pattern` but no more specific pattern."""
     name = AssetName.from_id(pattern)
     paths = dict.fromkeys(
         name.path.replace("**", below).replace("*", _WILDCARD_PLACEHOLDER) for below in ("*", "*/*")
@@ -82,7 +86,7 @@ def build_example_asset_ids(pattern: str, member: str = f"{_WILDCARD_PLACEHOLDER
 
 
 def get_column_classes(entry: AssetRule, name: str) -> set[str]:
-    """The classes that an entry gives to a column, or to all columns of a wildcard."""
+    """Return the classes that a policy entry assigns to a column, or to all columns that a wildcard matches."""
     if listed := {column.column_class for column in entry.columns if column.name == name}:
         return listed - {PLAIN}
     key = compute_policy_column_key(name)
@@ -97,13 +101,13 @@ def get_column_classes(entry: AssetRule, name: str) -> set[str]:
 
 @dataclass(slots=True)
 class AssetProtections:
-    """The effects of one policy on one asset.
+    """The effects of one policy on one asset, such as dropped columns and obligations.
 
     Attributes:
-        dropped: the classes of columns that its rules always drop.
-        obligations: those that always hold. A replacement stands once for each column.
-        conditional: by their meaning, the ids of the other `forbid` rules that can apply.
-        rules_on: by the class of a column, the ids of all `forbid` rules that can apply to it.
+        dropped: the column classes that the policy's rules always drop.
+        obligations: the obligations that always apply. An obligation that replaces values appears once per column.
+        conditional: the IDs of the other `forbid` rules that can apply, keyed by the rule's content as JSON.
+        rules_by_class: the IDs of all `forbid` rules that can apply to a column, keyed by column class.
     """
 
     entry: AssetRule
@@ -116,7 +120,7 @@ class AssetProtections:
 
     @classmethod
     def from_rules(cls, rules: str, entry: AssetRule, asset: str, classes: Iterable[str]) -> AssetProtections:
-        """Read some rules for an asset, which may have columns of some classes."""
+        """Compute the effects of Cedar `rules` on an asset whose columns may have any of the given `classes`."""
         protections, classes = cls(entry), sorted(classes)
         premises = {action: RequestAssumptions(action, PolicyNames(assets=(entry,))) for action in ACTIONS}
         name = tuple(asset)
@@ -164,7 +168,7 @@ class AssetProtections:
         return not self.dropped.isdisjoint(get_column_classes(self.entry, name))
 
     def is_masked_or_dropped(self, name: str) -> bool:
-        """Whether no value of a column is left."""
+        """Check whether a column is dropped or masked, so that none of its original values remain."""
         masks = [obligation.parameters for obligation in self.obligations if obligation.code == FIXED]
         if any(mask.get("class") in get_column_classes(self.entry, name) for mask in masks):
             return True
@@ -176,14 +180,14 @@ class AssetProtections:
         return name.casefold() in masked or self.is_dropped(name)
 
     def satisfies_obligation(self, required: Obligation) -> bool:
-        """Whether an obligation holds, or a stricter one."""
+        """Check whether these protections include the `required` obligation or a stricter one."""
         columns = resolve_obligation_columns(required.parameters) if required.code in REPLACEMENTS else []
         if columns and self.is_masked_or_dropped(escape_column_name(columns[0])):
             return True
         return any(_is_at_least_as_strict(obligation, required) for obligation in self.obligations)
 
     def _describe_dropped_columns(self, names: Sequence[str]) -> str:
-        """Name dropped columns and wildcards, and the columns that stay although such a wildcard matches them."""
+        """Describe the dropped columns and wildcards, noting any columns that match a wildcard but are kept."""
         omitted = [name for name in names if name.startswith(WILDCARD)][_WILDCARDS_LISTED_MAX:]
         phrase = f"drop {format_truncated_list([unescape_column_name(name) for name in names if name not in omitted])}"
         phrase += f" and {len(omitted)} more" if omitted else ""
@@ -198,12 +202,15 @@ class AssetProtections:
 
     @property
     def _allowlist(self) -> tuple[str, ...] | None:
-        """The only columns that the asset may have; None if it may have others."""
+        """The only columns that the asset may have, or `None` if it has no allowlist."""
         export = self.entry.export
         return None if export is None or export.any_column else export.columns
 
     def _describe_lost_export_protections(self, other: AssetProtections) -> Iterator[str]:
-        """The locks of an export that another policy lacks: its list, its classes, and the search of values."""
+        """Yield a phrase for each export protection that `other` lacks.
+
+        The export protections are the allowlist, the checks for personal columns, and the PII scan of values.
+        """
         export, weaker = self.entry.export, other.entry.export
         if export is None:
             return
@@ -234,18 +241,18 @@ class AssetProtections:
             yield from _describe_plain_checks(plain)
 
     def describe_lost_protections(self, other: AssetProtections) -> Iterator[str]:
-        """The protections that are weaker in another policy, each as a phrase in the imperative."""
+        """Yield an imperative phrase, such as "drop email", for each protection that is weaker in `other`."""
         names = dict.fromkeys(
             column.name for column in (*self.entry.list_column_classes(), *other.entry.list_column_classes())
         )
-        # A long list is cut, and the wildcards are mostly those of `comity init`.
+        # Put wildcards last, because a long list is truncated and most wildcards were generated by `comity init`.
         shown = sorted(
             (name for name in names if not other.is_masked_or_dropped(name)),
             key=lambda name: name.startswith(WILDCARD),
         )
         yield from self._describe_lost_export_protections(other)
         if self._allowlist is not None:
-            # A list withholds every other column, whichever classes and rules there are.
+            # An allowlist withholds every other column, regardless of classes and rules.
             shown = []
         elif no_longer_dropped := [name for name in shown if self.is_dropped(name)]:
             yield self._describe_dropped_columns(no_longer_dropped)
@@ -290,7 +297,10 @@ def _describe_obligation(obligation: Obligation) -> str:
 
 
 def _describe_plain_checks(columns: Sequence[str]) -> Iterator[str]:
-    """Describe the checks that `plain` turns off. The values of a flag are searched regardless."""
+    """Describe the PII checks that listing `columns` as `plain` turns off.
+
+    The values of a flag column, such as `has_email`, are scanned regardless.
+    """
     if flags := [name for name in columns if is_contact_flag_name(unescape_column_name(name))]:
         yield (
             f"classify {_format_column_list(flags)} as personal based on name or source (values are scanned either way)"
@@ -314,7 +324,7 @@ def _split_by_column(obligation: Obligation) -> list[Obligation]:
 
 
 def _is_coarser(obligation: Obligation, required: Obligation) -> bool:
-    """Whether the values of one generalization follow from those of another, as the year does from the month."""
+    """Check whether one generalization can be derived from another, as a year can from a month."""
     match obligation.parameters, required.parameters:
         case {"to": "year"}, {"to": "month"}:
             return True
@@ -337,13 +347,16 @@ def _is_at_least_as_strict(obligation: Obligation, required: Obligation) -> bool
             name: required.parameters[name] for name in ("to", "first", "step") if name in required.parameters
         }
     if "distinct" not in required.parameters:
-        # So many persons have at least so many rows.
+        # A group of N distinct people has at least N rows.
         parameters.pop("distinct", None)
     return (obligation.code, parameters) == (required.code, required.parameters)
 
 
 class PolicyComparison:
-    """Compares two versions of a policy, asset by asset. A changed rule with conditions is lost and gained."""
+    """An asset-by-asset comparison of two versions of a policy.
+
+    A conditional rule that has changed is reported as both lost and gained.
+    """
 
     def __init__(self, before: Policy, after: Policy) -> None:
         self.before, self.after = before, after
@@ -360,7 +373,7 @@ class PolicyComparison:
         return self._diff_protections(self.after, self.before, asset)
 
     def list_added_or_changed_protections(self, asset: str) -> list[str]:
-        """As `gained`, and the changes between a mask and a drop."""
+        """List the protections that an asset gains, plus any switches between masking and dropping a column."""
         before, after = (
             AssetProtections.from_rules(policy.rules, entry, asset, ()).obligations
             if (entry := policy.find_entry(asset))
@@ -377,7 +390,7 @@ class PolicyComparison:
         return list(dict.fromkeys([*self.list_gained_protections(asset), *new, *dropped]))
 
     def find_widened_permit_rules(self) -> list[str]:
-        """The ids of the `permit` rules that may allow more than the earlier ones."""
+        """Return the IDs of the new policy's `permit` rules that may allow more than the old policy's rules."""
         before, after = (
             [
                 parsed_rule
@@ -395,7 +408,7 @@ class PolicyComparison:
         ]
 
     def list_protections_lost_by_rename(self, asset: str, name: str) -> list[str]:
-        """The protections that an asset loses under another name."""
+        """List the protections that `asset` loses if it is renamed to `name`."""
         return [
             phrase
             for phrase in self._diff_protections(self.before, self.after, asset, name)
@@ -403,7 +416,7 @@ class PolicyComparison:
         ]
 
     def find_newly_assigned_classes(self, assets: Iterable[str]) -> set[str]:
-        """The classes that further columns of some assets get."""
+        """Return the classes that the new policy assigns to additional columns of the given assets."""
         entries = ((self.before.find_entry(asset), self.after.find_entry(asset)) for asset in assets)
         return {
             name
@@ -416,7 +429,10 @@ class PolicyComparison:
         }
 
     def list_inherited_protections(self, inherited: set[str], asset: str) -> list[str]:
-        """The protections that an asset gains if further columns inherit some classes. Listed columns inherit none."""
+        """List the protections that an asset gains when more of its columns inherit the `inherited` classes.
+
+        Columns that the asset's entry lists in `columns` don't inherit classes.
+        """
         entry = self.after.find_entry(asset) if inherited else None
         if entry is None or entry.columns:
             return []
@@ -457,7 +473,7 @@ class PolicyComparison:
 
 
 def _covers_permit_rule(old: ParsedRule, new: ParsedRule, action: str) -> bool:
-    """Whether a `permit` surely allows all requests of an action that another one allows."""
+    """Check whether the `permit` rule `old` is certain to allow every request for `action` that `new` allows."""
     if action not in old.rule.actions:
         return False
     if old.rule.unconditional:
@@ -474,7 +490,11 @@ def _is_sealed(policy: Policy, entry: AssetRule | None) -> bool:
 def _has_no_wider_releases(
     new: Policy, new_entry: AssetRule | None, old: Policy, old_entry: AssetRule
 ) -> bool:
-    """Whether each release of an asset was there before, or needs all that its member's releases needed before."""
+    """Check that the new policy's releases of an asset to partners are no more permissive than the old ones.
+
+    Each release must either have existed before, or require everything that the earlier releases to the same member
+    required.
+    """
     before = _get_releases(old, old_entry)
     for member, approvals, each_version in _get_releases(new, new_entry) - before:
         earlier = [release for release in before if release[0] in (member, EVERYBODY)]
@@ -486,7 +506,7 @@ def _has_no_wider_releases(
         ):
             return False
         if member == EVERYBODY and len(earlier) < len(before):
-            # It may come before a stricter release for one member.
+            # A release to all members may take precedence over a stricter release to one member.
             return False
     return True
 

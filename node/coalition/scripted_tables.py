@@ -1,4 +1,4 @@
-"""Finds for `comity init` the assets that a folder's scripts write with `comity.step`, without running them."""
+"""Finds the assets that a folder's scripts write with `comity.step`, without running them, for `comity init`."""
 
 from __future__ import annotations
 
@@ -14,15 +14,18 @@ from comity.protocol.serialization.identifiers import AssetId, matches_type
 from comity.protocol.serialization.name_escaping import escape_asset_name
 
 FOLDERS_MAX: Final = 500
-"""Folders that are searched, the nearest first. Somebody may run the command in the root of a whole disk."""
+"""The maximum number of folders to search, shallowest first, in case the command is run in the root of a disk."""
 FILE_BYTES_MAX: Final = 1_048_576
-"""A larger file was not written by hand."""
+"""The maximum size of a script to parse. A larger file is assumed not to be handwritten."""
 _NAME_CHARS_MAX: Final = 64
 _SKIPPED_FOLDERS: Final = frozenset({"node_modules", "site-packages", "tests", "venv"})
 
 
 def find_script_outputs(folder: Path) -> list[ProjectAsset]:
-    """The outputs that `with comity.step(...)` names in plain strings, each with the strings of its block."""
+    """Find the outputs that a folder's scripts declare as string literals in `with comity.step(...)`.
+
+    Each output includes the string literals that appear in its `with` block.
+    """
     tables = {
         table.asset: table for path in _iter_python_files(folder) for table in _parse_step_outputs(path)
     }
@@ -79,7 +82,10 @@ def _parse_step_outputs(path: Path) -> Iterator[ProjectAsset]:
 
 
 def _extract_asset_names(expression: ast.expr, values: Mapping[str, ast.expr]) -> tuple[str, ...]:
-    """The names in a list of strings and of calls such as `Asset("patients")`, or of variables with such `values`."""
+    """Extract the asset names from the AST of a list of strings and calls such as `Asset("patients")`.
+
+    The list and its elements may also be variables, which are looked up in `values`.
+    """
 
     def resolve_variable(node: ast.expr) -> ast.expr:
         return values.get(node.id, node) if isinstance(node, ast.Name) else node

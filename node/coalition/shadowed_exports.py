@@ -25,10 +25,13 @@ def _can_shadow(entry: AssetRule) -> bool:
 
 
 def find_shadowed_exports(source: PolicySource, assets: Collection[str] = ()) -> Iterator[FileWarning]:
-    """Warn about each export pattern that loses assets to earlier entries which are neither exports nor exceptions.
+    """Yield a warning for each export entry whose assets are matched first by an earlier, non-export entry.
+
+    Earlier entries that are marked as deliberate exceptions don't cause a warning.
 
     Args:
-        assets: the IDs of known assets. They are listed in addition to the wildcard that takes them.
+        assets: the IDs of known assets. The warning lists the shadowed assets as well as the wildcard that shadows
+            them.
     """
     policy, earlier = source.policy, list[str]()
     for position, entry in enumerate(policy.assets):
@@ -42,7 +45,7 @@ def find_shadowed_exports(source: PolicySource, assets: Collection[str] = ()) ->
         shadowing = [pattern for pattern in earlier if are_patterns_overlapping(pattern, entry.pattern)]
         matched = [asset for asset in assets if matches_pattern(entry.pattern, asset)] if shadowing else []
         shadowed = [asset for asset in matched if (first := policy.find_entry(asset)) and _can_shadow(first)]
-        # `pattern_behind` already reports an entry that never applies, but it lists no assets.
+        # The `pattern_behind` warning already reports an entry that never applies, but it doesn't list any assets.
         shadowed += (pattern for pattern in shadowing if not is_pattern_within(entry.pattern, pattern))
         if names := sorted({AssetName.from_id(name).unescaped_path for name in shadowed}):
             yield build_key_warning(

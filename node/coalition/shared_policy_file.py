@@ -1,7 +1,8 @@
-"""Makes or updates a member's file of a shared policy, from the lists of columns that are in force.
+"""Creates or updates a member's copy of a shared policy file from the column lists in the active policy.
 
-Members exchange compiled policies and no files. So a newcomer has no file, and each member's file gets out of date when
-a partner lists columns. Only the rules of an invitation and the lines of a review can be written again.
+Members exchange compiled policies, not source files. A new member therefore has no file, and each member's file becomes
+outdated when a partner lists columns. Only the rules that an invitation generates and the settings that
+`comity policy review` writes can be regenerated.
 """
 
 from __future__ import annotations
@@ -23,15 +24,17 @@ from comity.protocol.serialization.name_escaping import unescape_asset_names, un
 
 
 def is_safe_folder_name(coalition: str) -> bool:
-    """Whether a coalition's name can be that of a folder. A partner may have chosen it."""
+    """Check whether a coalition's name, which a partner may have chosen, is safe to use as a folder name."""
     return re.fullmatch(r"\w[\w .-]*", coalition) is not None
 
 
 def regenerate_policy_files(path: Path, coalition_file: CoalitionFile) -> dict[Path, str]:
-    """The texts that a missing or outdated policy file needs. Empty if the file is in force, or has edits of its own.
+    """Return the file contents, keyed by path, that make a missing or outdated policy file match the active policy.
+
+    The result is empty if the file already matches the active policy, or if it has local edits.
 
     Raises:
-        ConfigError: the policy in force has other changes than lists of columns.
+        `ConfigError`: if the active policy differs in more than its column lists.
     """
     active_policies = get_epoch_policies(coalition_file, coalition_file.epochs[-1])
     if path.exists():
@@ -57,7 +60,7 @@ def regenerate_policy_files(path: Path, coalition_file: CoalitionFile) -> dict[P
 
 
 def compiles_to_policy(source: PolicySource, policy: Policy) -> bool:
-    """Whether a file compiles to a policy, apart from the order of listed columns and the numbers of its lines."""
+    """Check whether a policy file compiles to `policy`, ignoring line numbers and the order of listed columns."""
 
     def normalize_policy(body: Policy) -> Policy:
         sentences = {
@@ -76,7 +79,7 @@ def _with_sorted_lists(entry: AssetRule) -> AssetRule:
 
 
 def _is_from_earlier_epoch(source: PolicySource, coalition_file: CoalitionFile) -> bool:
-    """Whether a file has the rules of an earlier epoch, and not those in force."""
+    """Check whether a policy file matches a policy of an earlier epoch but none of the active policies."""
     *earlier, newest = (
         any(
             compiles_to_policy(source, policy)
@@ -101,7 +104,7 @@ def _apply_column_lists(source: PolicySource, policy: Policy) -> str:
     for entry in policy.assets:
         settings = _build_export_settings(entry.export) if entry.export else {}
         if settings:
-            # A star is no member's name, but only the star of a pattern matches it.
+            # The pattern is passed as an asset ID. `*` is not a member's name, but only a `*` in a pattern matches it.
             editor.add_column_decisions(entry.pattern, settings)
     return editor.document.text
 

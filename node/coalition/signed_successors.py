@@ -1,9 +1,10 @@
-"""Refuses to sign a second draft of the same epoch, and takes a signature back for `coalition sign --undo`.
+"""Prevents signing two drafts of the same epoch, and withdraws a signature for `coalition sign --undo`.
 
-Remembers which successor of each epoch an organization has signed from its home, and refuses to sign another one.
-If all members signed two successors of one epoch, there would be two coalitions with one name. Every old member has to
-sign a successor, so one member that keeps to the first rules out the second. The member that drafts may draft again,
-because the others have signed at most one of its drafts (docs/spec/epochs.md section 5).
+A file in the node directory tracks which successor of each epoch the organization has signed from that directory. If
+all members signed two successors of one epoch, the coalition would split into two with the same name. Every existing
+member must sign a successor, so a single member that signs only the first draft rules out the second. The member that
+created a draft may create another one, because the other members have signed at most one of its drafts
+(docs/spec/epochs.md section 5).
 """
 
 from __future__ import annotations
@@ -33,18 +34,20 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.envelope import SignedRecord
 
 SIGNED_BYTES_MAX: Final = 1_048_576
-"""Some five thousand epochs: a coalition that changes every day has one for more than ten years."""
+"""The size limit for the file of signed drafts. It fits about 5,000 epochs, or over ten years of daily changes."""
 
 
 class SignedDraftEntry(msgspec.Struct, frozen=True):
-    """The successor of one epoch that was signed here, by its id.
+    """An entry that tracks which draft of an epoch was signed from this node directory.
 
     Attributes:
-        drafter: the member that the successor names as its author.
-        here: whether a command drafted it in this home. The draft itself cannot show that: a draft from a file may name
-            this member and still be made by somebody else. It was signed once all the same.
-        files: files that the signature was written to.
-        sent: whether the signature was given to the node, which passes it on.
+        draft: the draft's ID.
+        drafter: the member that the draft specifies as its author.
+        here: whether a command created the draft in this node directory. The draft itself can't prove this, because a
+            draft from a file may specify this member as its author although someone else created it. Such a draft still
+            counts as signed.
+        files: the files that the signature was written to.
+        sent: whether the signature was submitted to the node, which forwards it to other members.
     """
 
     draft: str
@@ -62,22 +65,23 @@ def record_signed_draft(
     drafted_now: bool = False,
     file: Path | None = None,
 ) -> bool:
-    """Note on disk which successor is about to be signed, before its signature leaves. Refuse a second successor.
+    """Save to disk which draft epoch is about to be signed, and refuse a second draft of the same epoch.
 
-    Nothing is noted if there is no draft, or if the draft is a genesis, which has no epoch before it. If a ballot
-    chooses the epoch, members may sign several drafts.
+    Call this function before the signature is written or sent anywhere. Nothing is saved if there is no draft, or if
+    the draft is the coalition's first epoch, which has no predecessor. If the epoch is chosen by ballot, members may
+    sign several drafts.
 
     Args:
-        drafted_now: whether this command has made the draft. The draft may then replace one that this home drafted
-            before. A draft from a file may not, whichever author it names.
-        file: the file that gets the signature.
+        drafted_now: whether the current command created the draft. If so, the draft may replace one that was created
+            earlier in this node directory. A draft from a file may not, regardless of its author.
+        file: the file that the signature will be written to.
 
     Returns:
-        whether the draft replaces another one that this home drafted before.
+        Whether the draft replaces one that was created earlier in this node directory.
 
     Raises:
-        ConfigError: another successor of the same epoch was signed here before, or another member has proposed one and
-            cannot sign this one; or the note cannot be kept.
+        `ConfigError`: if a different draft of the same epoch was already signed here, another member has proposed a
+            draft and therefore can't sign this one, or the entry can't be saved.
     """
     previous_epoch = decode_epoch(draft).previous if draft is not None else None
     if draft is None or previous_epoch is None or requires_ballot(draft):
@@ -114,7 +118,8 @@ def record_signed_draft(
             new_entry = replace(
                 new_entry, files=tuple(dict.fromkeys((*new_entry.files, str(file.absolute()))))
             )
-        # An earlier draft of this home may have left, so the note of a later one is never taken back.
+        # An earlier draft from this node directory may already have been sent, so a replacement is marked as sent and
+        # can never be undone.
         is_replaced = stored_entry.draft != new_entry.draft
         _write_signed_drafts(
             path, signed | {previous_epoch.hex(): replace(new_entry, sent=new_entry.sent or is_replaced)}
@@ -123,10 +128,12 @@ def record_signed_draft(
 
 
 def record_new_draft(home: NodeDirectory, member: str, file: CoalitionFile, out: Path) -> list[FileWarning]:
-    """Note a draft that a command has just made, and will write to `out`. Warn if it replaces another one.
+    """Record a draft epoch that a command has just created and will write to `out`.
+
+    Returns a warning if the draft replaces an earlier one.
 
     Raises:
-        ConfigError: as `record_signed_draft`.
+        `ConfigError`: in the same cases as `record_signed_draft`.
     """
     if not record_signed_draft(home, member, file.draft, drafted_now=True, file=out):
         return []
@@ -139,10 +146,10 @@ def record_new_draft(home: NodeDirectory, member: str, file: CoalitionFile, out:
 
 
 def mark_signature_sent(home: NodeDirectory, draft: SignedRecord) -> None:
-    """Note that the signature under a draft leaves through the node, before it does.
+    """Mark the signature on a draft epoch as sent. Call this before submitting the signature to the node.
 
     Raises:
-        ConfigError: the note cannot be kept.
+        `ConfigError`: if the entry can't be saved.
     """
     path = home.signed_successors
     if path.exists():
@@ -155,13 +162,14 @@ def mark_signature_sent(home: NodeDirectory, draft: SignedRecord) -> None:
 
 
 def find_unsent_signature(home: NodeDirectory, member: str, file_or_id: Path | str) -> tuple[str, list[Path]]:
-    """The id of a draft that was signed here, and the files that are known to have the signature.
+    """Return the ID of a draft epoch that was signed here but not sent, and the files known to contain the signature.
 
     Args:
-        named: a file with the draft, or the beginning of its id.
+        file_or_id: a file that contains the draft, or a prefix of the draft's ID.
 
     Raises:
-        ConfigError: no such draft was signed here; or the home shows that the signature has left it.
+        `ConfigError`: if no matching draft was signed here, or the node directory shows that the signature was already
+            sent.
     """
     id_prefix = file_or_id if isinstance(file_or_id, str) else _read_latest_epoch_id(file_or_id)
     matches = [
@@ -201,10 +209,10 @@ def find_unsent_signature(home: NodeDirectory, member: str, file_or_id: Path | s
 
 
 def undo_signature(home: NodeDirectory, draft: str, files: Iterable[Path]) -> None:
-    """Delete the signed files of a draft, and then its note.
+    """Withdraw an unsent signature by deleting the draft's signed files and then its tracking entry.
 
     Raises:
-        ConfigError: the signature has left meanwhile, or the note cannot be kept.
+        `ConfigError`: if the signature has been sent in the meantime, or the tracking file can't be saved.
     """
     path = home.signed_successors
     with _lock_signed_drafts(path):
@@ -223,7 +231,10 @@ def undo_signature(home: NodeDirectory, draft: str, files: Iterable[Path]) -> No
 
 
 def _read_latest_epoch_id(path: Path) -> str:
-    """The id of the draft in a file, or of its last epoch if all have signed; empty if it cannot be read."""
+    """Return the ID of the draft in a coalition file, or of its last epoch if all members have signed.
+
+    Returns an empty string if the file can't be read.
+    """
     with suppress(ConfigError):
         newest = read_coalition_file(path).latest_epoch_or_draft
         return newest.id.hex() if newest is not None else ""
@@ -244,7 +255,10 @@ def _write_signed_drafts(path: Path, signed: dict[str, SignedDraftEntry]) -> Non
 
 
 def _require_no_rival_proposal(home: NodeDirectory, member: str, previous_epoch: bytes) -> None:
-    """Refuse a draft if another member has proposed a successor of the same epoch, because it may sign no other."""
+    """Reject a new draft if another member has already proposed a draft of the same epoch.
+
+    That member may sign only its own draft, so it could never sign the new one.
+    """
     for path in sorted(home.proposals.glob("*.toml")):
         draft = None
         with suppress(ConfigError):
@@ -264,9 +278,9 @@ def _require_no_rival_proposal(home: NodeDirectory, member: str, previous_epoch:
 
 @contextmanager
 def _lock_signed_drafts(path: Path) -> Generator[None]:
-    """Let only one command at a time read and write the note.
+    """Lock the file of signed drafts, so that only one command at a time reads and writes it.
 
-    Two commands at once would each see that nothing was signed yet.
+    Without the lock, two concurrent commands would each see that nothing has been signed yet.
     """
     lock = path.with_name(f".{path.name}.lock")
     with translate_os_errors(lock, "opened"):

@@ -1,4 +1,7 @@
-"""Reads a policy's `[[tables]]` for pooled queries (keys, measures, bins), warns of mistakes, and words the terms."""
+"""Parses, lints, and describes a policy's `[[tables]]` entries, which define the tables for pooled queries.
+
+Each entry specifies a table's terms: its keys, measures, and bins, and the conditions for querying it.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,10 @@ _EDGE: Final = re.compile(r"-?[0-9]{1,18}(\.[0-9]{1,18})?")
 def list_missing_pooling_entries(
     tables: Sequence[TableTerms], declared: Sequence[AssetRule]
 ) -> tuple[AssetRule, ...]:
-    """The entries for answers and pooled results that a policy with some tables still needs."""
+    """Return the default asset entries for site responses and pooled results that a policy doesn't cover yet.
+
+    The result is empty if the policy has no tables for pooled queries.
+    """
     missing = (
         entry
         for entry in DEFAULT_POOLING_ENTRIES
@@ -51,7 +57,11 @@ def list_missing_pooling_entries(
 
 
 def parse_pooled_tables(document: TomlDocument, entries: Sequence[TableEntry]) -> tuple[TableTerms, ...]:
-    """Raises: ConfigError: naming the line and the key."""
+    """Parse and validate a policy's `[[tables]]` entries, which define the tables for pooled queries.
+
+    Raises:
+        `ConfigError`: if an entry is invalid. The message gives the line and the key.
+    """
     names = [entry.name for entry in entries]
     for index, name in enumerate(names):
         if names.index(name) != index:
@@ -128,7 +138,7 @@ def _parse_key_column(name: str, declared: str | tuple[Any, ...] | KeyEntry) -> 
 
 
 def _format_key_value(column: Column, value: object) -> str:
-    """A listed value as SQL casts it to text."""
+    """Format one of a key column's listed values as SQL would cast it to text."""
     text = str(value)
     with suppress(ValueError, ArithmeticError):
         match column.type, _COLUMN_TYPE_BY_PYTHON_TYPE.get(type(value)):
@@ -230,7 +240,10 @@ def _parse_bin_edges(bins: Sequence[int | float] | dict[str, int | float]) -> tu
 def lint_pooled_tables(
     policy: Policy, policies: Iterable[Policy], members: Sequence[str], classes: Sequence[str]
 ) -> Iterator[ClassificationWarning]:
-    """Terms under which no answer would arrive. `members` and `classes` of authority are empty if they are unknown."""
+    """Yield a warning for each `[[tables]]` setting that would prevent pooled queries from getting any response.
+
+    `members` and `classes` (the authority classes) are empty if they are unknown.
+    """
     released = [[release.data_class for release in other.releases] for other in policies if other.releases]
     for index, terms in enumerate(policy.tables):
         key, approval = ("tables", index), terms.approval
@@ -262,7 +275,7 @@ def lint_pooled_tables(
 
 
 def describe_table_terms(terms: TableTerms) -> list[str]:
-    """All of the terms, in a line for each subject, so that a change shows as changed lines."""
+    """Describe the terms for querying a pooled table, one topic per line, so that changes are easy to diff."""
     lines = [
         f"Column {quote_if_needed(terms.person)} identifies an individual."
         if terms.person

@@ -1,4 +1,4 @@
-"""Warns if the name of a step's output misses a stricter entry of the policy by one typing mistake."""
+"""Warns if a single typo in an output's name makes it miss a stricter policy entry."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from comity.protocol.bodies.governance import Policy
 from comity.protocol.serialization.name_escaping import AssetName, split_asset_name, unescape_asset_names
 
 _LETTERS_MIN: Final = 5
-"""Shorter names are often one letter apart, such as `cars` and `cats`."""
+"""The minimum name length for typo detection. Shorter names, such as `cars` and `cats`, often differ by one letter."""
 
 
 class AssetTypoDetector:
-    """The parts of a policy's patterns, indexed so that a step with thousands of outputs stays quick."""
+    """A detector for asset names that are one typo away from a policy pattern.
+
+    It indexes the patterns' path segments so that a step with thousands of outputs is checked quickly.
+    """
 
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
@@ -27,7 +30,7 @@ class AssetTypoDetector:
                 self._parts[key].add(part)
 
     def has_exact_entry(self, asset: str) -> bool:
-        """Whether an entry names the whole path of an asset."""
+        """Check whether a policy entry lists the asset's full path without wildcards."""
         exact = (asset, f"*/{AssetName.from_id(asset).path}")
         return any(entry.pattern in exact for entry in self._policy.assets)
 
@@ -50,7 +53,7 @@ class AssetTypoDetector:
                 )
 
     def _iter_corrections(self, asset: str) -> Iterator[tuple[str, str]]:
-        """Each part of a name that may be mistyped, with the whole name after its correction."""
+        """Yield each segment of an asset ID that may be mistyped, together with the corrected ID."""
         parts = split_asset_name(asset)
         for index, part in enumerate(parts[1:], 1):
             similar = {other for key in _build_deletion_variants(part) for other in self._parts.get(key, ())}
@@ -64,13 +67,16 @@ def _normalize_name(name: str) -> str:
 
 
 def _build_deletion_variants(name: str) -> set[str]:
-    """A name whole, and without any one of its letters."""
+    """Return the normalized name and every variant of it with one letter deleted."""
     letters = _normalize_name(name)
     return {letters[:index] + letters[index + 1 :] for index in range(len(letters) + 1)}
 
 
 def _is_mistyped(name: str, other: str) -> bool:
-    """Whether two names with a common shortened form differ by a mistake. Numbers and marks such as `_a` are meant."""
+    """Check whether two names that share a one-letter-deleted variant differ by a typo.
+
+    Differences in numbers or in short suffixes such as `_a` are treated as intentional.
+    """
     typed, intended = _normalize_name(name), _normalize_name(other)
     if typed == intended:
         return re.findall(r"\d+", name) == re.findall(r"\d+", other)

@@ -1,6 +1,6 @@
-"""Finds columns that look personal and have no class, and the assets or dbt models at which classes get lost.
+"""Finds unclassified columns that look personal, and the assets or dbt models where classes stop propagating.
 
-These are notes for people, and no warnings: a policy may well mean them.
+The results are informational notices, not warnings, because the policy may be written that way on purpose.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def _matches_keys(name: str, keys: set[bytes]) -> bool:
 
 
 def index_classified_columns(rules: Iterable[AssetRule]) -> dict[bytes, str]:
-    """By key of a column that an entry classes: its class and that entry, in words."""
+    """Map the key of each column that a policy entry classifies to a description such as "personal in */patients"."""
     return {
         compute_column_key(column.name): f"{column.column_class} in {rule.pattern}"
         for rule in reversed(list(rules))
@@ -50,10 +50,10 @@ def index_classified_columns(rules: Iterable[AssetRule]) -> dict[bytes, str]:
 def find_unclassified_columns(
     classified: Mapping[bytes, str], asset: str, columns: Sequence[str], contacts: Mapping[str, str]
 ) -> Iterator[ClassificationGap]:
-    """Name those of some unclassed columns that look personal, or whose name another entry classes.
+    """Yield a notice about the unclassified `columns` that look personal, or whose name another entry classifies.
 
     Args:
-        contacts: further unclassed columns, each with the kind of values that a step has seen in it.
+        contacts: additional unclassified columns, each mapped to the kind of values that a step has seen in it.
     """
     detected = detect_personal_columns(asset, columns)
     reasons = {
@@ -72,7 +72,7 @@ def find_unclassified_columns(
 
 
 def build_propagation_gap_notice(asset: str, source: str) -> ClassificationGap:
-    """Say that an asset without an entry does not pass the classes of its columns on."""
+    """Build a notice that an asset without a policy entry doesn't pass its column classes downstream."""
     message = (
         f"no policy pattern matches this asset, so column classes inherited from {source} may not propagate"
         " downstream"
@@ -81,7 +81,7 @@ def build_propagation_gap_notice(asset: str, source: str) -> ClassificationGap:
 
 
 def find_policy_classification_gaps(policy: Policy) -> Iterator[ClassificationGap]:
-    """The entries that lower a class, and the gap that a policy without a last pattern for all assets has."""
+    """Yield a notice for each policy entry that reclassifies a column as `plain`, and for a missing catch-all entry."""
     classified = index_classified_columns(policy.list_entries())
     for rule in policy.assets:
         lowered = [
@@ -110,10 +110,10 @@ def find_policy_classification_gaps(policy: Policy) -> Iterator[ClassificationGa
 def find_dbt_classification_gaps(
     policy: Policy, tables: Sequence[DbtTable], member: str | None
 ) -> Iterator[ClassificationGap]:
-    """Follow the classes through a dbt project, and name the models and columns at which they may be lost.
+    """Trace column classes through a dbt project, and yield a notice wherever a model or column may lose them.
 
     Raises:
-        ConfigError: models are made from each other, or `meta.comity` of a column does not name a class.
+        `ConfigError`: if the models have a dependency cycle, or a column's `meta.comity` doesn't specify a class.
     """
     entries, by_id = PolicyEntryIndex(policy.list_entries(), member), {table.id: table for table in tables}
     try:

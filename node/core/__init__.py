@@ -1,4 +1,5 @@
-"""The state machines over the store, their thread, and the exchange with peers.
+"""The node's core: the protocol state machines on top of the store, their thread, and communication with peers.
 
-Begin with `core`: every call of a node ends there. `service` carries its messages.
+Start reading at `node/core/core.py`, which ultimately handles every call to a node. `node/core/service.py` delivers the
+core's messages.
 """

@@ -1,7 +1,7 @@
-"""Fetches the SQL behind an agent's intent, from this node or a partner, for the people who approve it.
+"""Fetches the SQL statement behind an agent's intent, from this node or a partner, so approvers can see it.
 
-A node keeps the statements of its own agents. It fetches a partner's statement each time that somebody looks, and never
-stores it.
+A node stores the statements of its own agents. It fetches a partner's statement each time that someone views the
+intent, and never stores it.
 
 Spec: docs/spec/peer.md section 3.
 """
@@ -23,13 +23,16 @@ from comity.protocol.exchange.frames import (
 
 
 async def fetch_statement_field(service: CoalitionService, intent: bytes) -> Any:
-    """The field `statement` for the view of an intent; empty if there is none."""
+    """Return the `statement` field (an agent's SQL) for displaying an intent, or an empty dict if there is none."""
     sql = await _fetch_sql_statement(service, intent)
     return {"statement": {"salt": sql.salt.hex(), "text": sql.text}} if sql is not None else {}
 
 
 async def _fetch_sql_statement(service: CoalitionService, intent: bytes) -> SqlStatement | None:
-    """The statement that has the digest of an intent's code. None if there is none, or if its node does not give it."""
+    """Fetch the agent's SQL statement whose digest matches an intent's code digest.
+
+    Returns `None` if there is no such statement, or if the requester's node doesn't provide it.
+    """
     core = service.core
     intent_record = await service.call(lambda: core.record_set.get(intent, Intent))
     if intent_record is None or intent_record.body.run.orchestrator != ORCHESTRATOR:

@@ -1,6 +1,6 @@
-"""Splits records into frames to send and small portions to admit, and skips a record that crashes admission.
+"""Splits records into frames for sending and small batches for admission, and skips records that crash admission.
 
-Waiting calls get a turn between the portions.
+To admit a record is to verify it and add it to the node's record set. Other pending calls can run between the batches.
 """
 
 from __future__ import annotations
@@ -18,24 +18,27 @@ from comity.protocol.serialization.envelope import SignedRecord, decode_record, 
 from comity.protocol.serialization.kinds import list_kinds_with_trait
 
 BATCH_RECORDS_MAX: Final = 16
-"""Records that are admitted before waiting calls get a turn: some milliseconds, and one flush to the disk."""
+"""The number of records to admit before pending calls can run. A batch takes a few milliseconds and one disk flush."""
 log = structlog.get_logger("comity.node")
 
 FRAME_RECORDS_BYTES_MAX: Final = FRAME_BYTES_MAX - 65_536
-"""Bytes of records that fit into a frame, beside its other content."""
+"""The number of bytes of records that fit in a frame, leaving room for the frame's other content."""
 _KINDS_WITH_RULES: Final = list_kinds_with_trait("has_rules")
 
 
 @dataclass(frozen=True, slots=True)
 class RequestWithRecords:
-    """A request whose records are admitted first. Then `answer` is sent; if None, the request is processed again."""
+    """A peer request whose attached records must be verified and stored before the request is answered.
+
+    Afterward, `response` is sent. If `response` is `None`, the request is processed again.
+    """
 
     records: tuple[bytes, ...]
     response: bytes | None
 
 
 def split_into_frames(records: Iterable[bytes]) -> Iterator[tuple[bytes, ...]]:
-    """Split records into lists that each fit into one frame."""
+    """Split encoded records into groups that each fit in one network frame."""
     batch: list[bytes] = []
     size = 0
     for record in records:
@@ -49,19 +52,20 @@ def split_into_frames(records: Iterable[bytes]) -> Iterator[tuple[bytes, ...]]:
 
 
 def are_slow_to_admit(records: Iterable[SignedRecord]) -> bool:
-    """Whether some of the records take so long to admit that other calls should not wait for all of them."""
+    """Check whether any of the records contain rules, which take so long to verify that other calls shouldn't wait."""
     return any(record.header.kind in _KINDS_WITH_RULES for record in records)
 
 
 def decode_next_batch(
     records: Sequence[bytes], position: int, known_ids: Container[object]
 ) -> tuple[list[SignedRecord], int]:
-    """The next few records that are not held, and the position after them. A record with rules ends the portion.
+    """Decode the next batch of records that are not in `known_ids`, and return it with the next position.
 
-    Every member sends all governance records, so a node gets each of them several times.
+    A record that contains rules ends the batch. Known records are common, because every member sends all governance
+    records, so a node receives each one several times.
 
     Raises:
-        DecodeError: one of them is not a record.
+        `DecodeError`: if an item is not a valid record.
     """
     batch: list[SignedRecord] = []
     while position < len(records) and len(batch) < BATCH_RECORDS_MAX:
@@ -76,11 +80,11 @@ def decode_next_batch(
 
 
 def admit_records_safely(record_set: RecordSet, offered: list[SignedRecord], source: str) -> AdmissionResult:
-    """Admit records. If a record makes the machines fail, it is logged, and the others are still admitted."""
+    """Verify records and add them to the record set, logging and skipping any record that causes a crash."""
     try:
         return record_set.admit(offered, source)
     except StoreError:
-        # The disk failed, not a record: the node stops.
+        # The disk failed, not a record, so the node must stop.
         raise
     except Exception:
         log.exception("record_unbearable")
@@ -92,7 +96,7 @@ def admit_records_safely(record_set: RecordSet, offered: list[SignedRecord], sou
             raise
         except Exception:
             log.exception("record_unbearable", record=record.id.hex(), member=record.header.member)
-    # Records that the first try admitted are held already, and have to be stored, too.
+    # The records that the first attempt admitted are already in the record set, but they still have to be stored.
     already_admitted = (
         verified for record in offered if (verified := record_set.peek(record.id)) is not None
     )

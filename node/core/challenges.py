@@ -1,4 +1,4 @@
-"""Gives challenges to other members, and gets theirs for the evidence of this node's steps.
+"""Issues attestation challenges to other members, and stores theirs for use in the evidence of this node's steps.
 
 Spec: docs/spec/evidence.md section 4.
 """
@@ -20,14 +20,17 @@ from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import VerifiedRecord
 
 RENEW_S: Final = CHALLENGE_AGE_S_MAX // 4
-"""The age at which challenges and evidence are replaced. A waiting step asks every 20 s, and so stays fresh."""
+"""The age at which challenges and evidence are replaced. A waiting step polls every 20 s, so its evidence stays fresh.
+"""
 
 
 def issue_challenge(core: CoalitionCore, request: ChallengeRequestFrame) -> RecordsFrame:
-    """A new challenge. It is not stored: it comes back with the ask that relies on it.
+    """Create and sign an attestation challenge for a peer.
+
+    The challenge is not stored, because the peer sends it back with the vote request that relies on it.
 
     Raises:
-        DecodeError: no secret can be wrapped for these keys.
+        `DecodeError`: if a secret can't be wrapped for the TPM keys in the request.
     """
     secret = os.urandom(32)
     body = Challenge(salt=NO_SALT, nonce=secret)
@@ -47,7 +50,10 @@ def issue_challenge(core: CoalitionCore, request: ChallengeRequestFrame) -> Reco
 def store_received_challenge(
     core: CoalitionCore, member: str, response: bytes
 ) -> VerifiedRecord[Challenge] | None:
-    """Store the challenge in a member's answer. Returns None if there is none that could make evidence fresh."""
+    """Store and return the attestation challenge in a member's response.
+
+    Returns `None` if the response contains no challenge that could prove that evidence is fresh.
+    """
     try:
         frame = decode_response(response)
         record = (

@@ -1,8 +1,10 @@
-"""Holds a node's cores, tells which coalitions it has left, and refuses to sign after its disk was set back.
+"""Tracks a node's cores and coalition memberships, and blocks signing after the node's disk has been reverted.
 
-`BaseCore` is the part of a core that the other cores see. There is one core for each coalition.
-Each core has a store of its own, so no request of a peer can reach the records of another coalition. All cores run in
-one thread. A version that several coalitions record has the same slot in each: writer, asset, partition, generation.
+A node has one core for each coalition. `BaseCore` is the part of a core that the other cores can see.
+
+Each core has its own store, so a peer's request can never reach the records of another coalition. All cores run in one
+thread. A version that is recorded in several coalitions has the same slot in each: writer, asset, partition, and
+generation.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def build_disk_reverted_error(renewal_command: str) -> RequestRefusedError:
-    """The refusal of a node whose disk was set back. `renewing` is the command that ends it."""
+    """Build the error for a node that refuses to sign because its disk was reverted to an earlier state.
+
+    `renewal_command` is the command that the operator must run to resolve the problem.
+    """
     text = (
         "This node has stopped signing because its disk was reverted to an earlier state. Its store is"
         " missing records that it previously signed."
@@ -50,9 +55,10 @@ def build_disk_reverted_error(renewal_command: str) -> RequestRefusedError:
 
 
 class BaseCore(ABC):
-    """The records of one coalition in this node. The parts of a core, and the other cores, see only this much of it.
+    """The base class for a node's core, which manages the records of one coalition.
 
-    `CoalitionCore` adds the machines, and describes the arguments.
+    The components of a core, and the node's other cores, use only this interface. `CoalitionCore` adds the state
+    machines and documents the constructor's arguments.
     """
 
     def __init__(
@@ -67,13 +73,16 @@ class BaseCore(ABC):
     ) -> None:
         self.identity = identity.with_signing_check(self.require_can_sign)
         self.was_disk_reverted = False
-        """Whether a store of the home said so at the start. Its coalition may be opened later, or be out."""
+        """Whether any store in the node directory indicated a reverted disk at startup.
+
+        That store's coalition may be opened later, or may be unavailable.
+        """
         self.key_renewal_command = "comity key renew"
-        """The command that gives the node a new key, as the operator types it."""
+        """The command that gives the node a new key, exactly as the operator should type it."""
         self.store = store
         self.clock = clock
         self.has_left = has_left
-        """Reads whether the organization has left the coalition without waiting for an epoch."""
+        """A callback that returns whether the organization has left the coalition without waiting for a new epoch."""
         self.outbox: list[Outgoing] = []
         self.versions_to_recheck = VersionsToRecheck()
         self.record_set = RecordSet(
@@ -85,7 +94,7 @@ class BaseCore(ABC):
         )
         self.record_set.local_member = identity.member
         for number, record in enumerate(epochs):
-            # The genesis is in force at once, because the node needs an epoch to begin with.
+            # The first epoch takes effect immediately, because the node needs an epoch to start with.
             commits = _iter_stored_commits(store, record.id) if number else ()
             self.record_set.adopt_epoch(record, clock.now() if number else None, commits)
         self.coalition = self.record_set.epoch.coalition
@@ -101,7 +110,7 @@ class BaseCore(ABC):
         own: bool = True,
         durable: bool = False,
     ) -> AdmissionResult:
-        """Store records, and offer them to some other members, or to all."""
+        """Store records and send them to the given members, or to all other members if `members` is `None`."""
 
     @property
     def name(self) -> str:
@@ -114,26 +123,29 @@ class BaseCore(ABC):
 
     @property
     def is_disk_reverted(self) -> bool:
-        """Whether a log of this node shows that its disk was set back. All of its coalitions share the disk."""
+        """Whether any of this node's logs shows that its disk, which all its coalitions share, was reverted."""
         return self.was_disk_reverted or any(core.log.is_disk_reverted for core in self.coalitions)
 
     def require_can_sign(self) -> None:
-        """Check that the node may sign. Its keys do so before each signature, so tasks ask `is_disk_reverted` first.
+        """Check that the node may sign, which it may not after its disk was reverted to an earlier state.
+
+        The node's keys call this method before every signature, so background tasks should check `is_disk_reverted`
+        first.
 
         Raises:
-            Refused: `store_set_back`.
+            `RequestRefusedError`: with the code `store_set_back`, if the disk was reverted.
         """
         if self.is_disk_reverted:
             raise build_disk_reverted_error(self.key_renewal_command)
 
     @property
     def policies(self) -> Sequence[CompiledPolicy]:
-        """The policies in force; empty until they have arrived."""
+        """The coalition's active policies, or an empty sequence until the node has received them."""
         governance = self.record_set.get_governance()
         return governance.policies if governance is not None else ()
 
     def send_records(self, records: Iterable[SignedRecord], members: Iterable[str] | None = None) -> None:
-        """Send records to other members at once: to some of them, or to all."""
+        """Queue records for immediate delivery to the given members, or to all other members by default."""
         recipients = members if members is not None else self.record_set.epoch.members
         if others := tuple(sorted(set(recipients) - {self.identity.member})):
             for batch in split_into_frames(record.to_bytes() for record in records):
@@ -159,28 +171,28 @@ C = TypeVar("C", bound=BaseCore)
 
 
 def get_certificate_expiry(core: BaseCore) -> int | None:
-    """When the certificate ends that the node uses in a coalition."""
+    """Return when the certificate that the node uses in a coalition expires, or `None` if it is not stored."""
     authority = core.identity.signing_identity.authority
     certificate = core.record_set.get(authority, NodeCertificate)
     return certificate.body.not_after if certificate is not None else None
 
 
 class CoreRegistry(Generic[C]):
-    """The cores of a node, beginning with that of its first coalition."""
+    """The cores of a node, one per coalition, starting with the core of the node's first coalition."""
 
     def __init__(self, first: C) -> None:
         self._cores = [first]
         self.unavailable: Sequence[CoalitionCoverage] = ()
-        """The coalitions of the home that the node could not open, or had to close. They have no core."""
+        """The coalitions in the node directory that the node could not open, or had to close. They have no core."""
         self.addresses: dict[bytes, dict[str, tuple[str, ...]]] = {}
-        """By coalition and member: the addresses that the node knows."""
+        """The network addresses that the node knows, keyed by coalition and then by member."""
         self.agent_requests: AgentRequestStore | None = None
         self.refused_recipients: dict[tuple[str, str], set[str]] = {}
-        """By asset and partition: the recipients that were refused a copy or a key since the node started."""
+        """The recipients that were refused a copy or a key since the node started, keyed by asset and partition."""
 
     def add(self, core: C) -> None:
         core.coalitions = self
-        # The event loop may be reading the list.
+        # Replace the list instead of appending to it, because the event loop may be reading it.
         self._cores = [*self._cores, core]
 
     def __iter__(self) -> Iterator[C]:
@@ -188,7 +200,7 @@ class CoreRegistry(Generic[C]):
 
     @property
     def first(self) -> C:
-        """Its store also keeps what belongs to no coalition, such as held runs."""
+        """The first coalition's core, whose store also contains data that belongs to no coalition, such as held runs."""
         return self._cores[0]
 
     @property
@@ -196,10 +208,11 @@ class CoreRegistry(Generic[C]):
         return len(self._cores) > 1 or bool(self.unavailable)
 
     def require_coalitions_available(self, assets: Iterable[str]) -> None:
-        """Check that no coalition which is out has a say on any of some assets, given by their whole ids.
+        """Check that none of the assets, given by full ID, may be governed by a coalition that is unavailable.
 
         Raises:
-            Refused: `governance_missing`.
+            `RequestRefusedError`: with the code `governance_missing`, if an unavailable coalition may govern one of the
+                assets.
         """
         if not self.unavailable:
             return
@@ -216,17 +229,17 @@ class CoreRegistry(Generic[C]):
         return [other for other in self._cores if other.coalition != core.coalition]
 
     def list_cores_with_replacement(self, core: C) -> list[C]:
-        """All cores, with `core` in the place of the one that it may be a copy of."""
+        """List all cores, substituting `core` (which may be a copy) for the core of the same coalition."""
         return [core if other.coalition == core.coalition else other for other in self._cores]
 
     def list_active_cores(self) -> list[C]:
-        """The cores of the coalitions that the organization takes part in, or else all."""
+        """List the cores of the coalitions that the organization is still a member of, or all cores if there are none."""
         if not self.has_multiple:
             return self._cores
         return [core for core in self._cores if self.get_membership_status(core) == "member"] or self._cores
 
     def find_successor(self, core: C) -> C | None:
-        """The coalition that was founded to take the place of another."""
+        """Return the core of the coalition that was created to replace `core`'s coalition, or `None`."""
         predecessors = (
             (other, other.record_set.chain[0].body.founded_from) for other in self.list_other_cores(core)
         )
@@ -244,7 +257,7 @@ class CoreRegistry(Generic[C]):
         )
 
     def has_unconfirmed_dismissal(self, core: C) -> bool:
-        """Whether another member has drafted the epoch without this organization, and nobody here has confirmed it."""
+        """Check whether another member removed this organization from a coalition, and no one here has confirmed it."""
         member, epochs = core.identity.member, list(core.record_set.epochs.values())
         if self.get_membership_status(core) != "left" or core.has_left():
             return False
@@ -252,7 +265,7 @@ class CoreRegistry(Generic[C]):
         return bool(following_epochs) and following_epochs[-1].verified.member != member
 
     def collect_writer_domains(self) -> set[str]:
-        """The domains in which members of any of the coalitions write assets, or wrote them."""
+        """Return the domains in which members of any of the node's coalitions write assets, or wrote them earlier."""
         known = {domain for core in self._cores for domain in core.record_set.domains}
         return known.union(*(coalition.domains for coalition in self.unavailable))
 
@@ -260,7 +273,7 @@ class CoreRegistry(Generic[C]):
         return CoalitionMembership(core.name, core.coalition.hex(), self.get_membership_status(core))
 
     def find_core_with_record(self, record: bytes, default: C) -> C:
-        """The core that holds a record."""
+        """Return the core whose store contains the record with the given ID, preferring and falling back to `default`."""
         if not self.has_multiple or default.store.find_existing_ids([record]):
             return default
         return next(
@@ -271,7 +284,7 @@ class CoreRegistry(Generic[C]):
     def find_versions_in_slot(
         self, slot: VersionSlot
     ) -> list[tuple[C, VerifiedRecord[MaterializationRecord]]]:
-        """The records of one version, each with the core that holds it."""
+        """Return the materialization records of one asset version across all coalitions, each paired with its core."""
         candidates = (
             (core, core.record_set.get(i, MaterializationRecord))
             for core in self._cores
@@ -282,7 +295,10 @@ class CoreRegistry(Generic[C]):
     def find_counterpart_records(
         self, core: C, version: VerifiedRecord[MaterializationRecord]
     ) -> list[tuple[C, VerifiedRecord[MaterializationRecord]]]:
-        """The records of a version of this organization in the other coalitions that it takes part in."""
+        """Return the records of one of this organization's versions in the other coalitions that it is a member of.
+
+        Each record is paired with the core of its coalition.
+        """
         slot = (
             get_version_slot(version)
             if self.has_multiple and version.member == core.identity.member
@@ -297,7 +313,10 @@ class CoreRegistry(Generic[C]):
 
 
 def _iter_stored_commits(store: Store, epoch: bytes) -> Iterator[SignedRecord]:
-    """All commits for an epoch. A member may have signed more of them than one query returns."""
+    """Yield all stored ballot commits for an epoch.
+
+    The query is paginated, because a member may have signed more commits than one query returns.
+    """
     page = store.find_by_subject(epoch, "commit")
     while page:
         yield from page

@@ -1,4 +1,7 @@
-"""Keeps and reads the lists of files behind the digests of each asset's code. They never leave the node."""
+"""Stores and reads the file lists from which each asset's code digest is computed.
+
+The lists are never sent outside the node.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +17,16 @@ from comity.node.store.state_rows import AssetSourceRow, FileListRow
 from comity.protocol.decision_inputs.code_reviews import hash_file_list
 
 FileListsByDigest: TypeAlias = Mapping[str, Mapping[str, str] | None]
-"""The lists of a source by their digests. None stands for a list that is in the store."""
+"""The file lists of one version of source code, keyed by digest. `None` means that the list is in the store."""
 SOURCES_STORED_MAX: Final = 32
-"""Sources that are kept for one asset. Previews name many, so those with statements go last."""
+"""The maximum number of source code versions that are stored for one asset.
+
+Previews submit many versions, so the versions that have a review or authorship statement are evicted last.
+"""
 
 
 def index_file_lists(sources: SourceManifest) -> dict[str, FileListsByDigest]:
-    """The lists of each asset of a form whose digests were checked."""
+    """Return each asset's source file lists, keyed by list digest, from a request whose digests were checked."""
 
     @cache
     def compute_list_digest(position: int) -> str:
@@ -35,7 +41,10 @@ def index_file_lists(sources: SourceManifest) -> dict[str, FileListsByDigest]:
 
 
 def store_file_lists(core: BaseCore, sources: SourceManifest, assets: Mapping[str, str]) -> None:
-    """Keep the lists of sources that are new. `assets` has the whole id for each name of the form that is wanted."""
+    """Store the file lists of any source code versions that the node has not seen before.
+
+    `assets` maps each asset name in the request that should be stored to the asset's full ID.
+    """
     store, digests = core.store, sources.compute_digests(assets)
     new = [
         name for name, source in digests.items() if store.find(AssetSourceRow, assets[name], source) is None
@@ -62,7 +71,7 @@ def store_file_lists(core: BaseCore, sources: SourceManifest, assets: Mapping[st
 
 
 def find_stored_file_lists(core: BaseCore, asset: str, source: bytes) -> FileListsByDigest | None:
-    """The lists of a source of an asset; None if this node does not know them."""
+    """Return the file lists for one version of an asset's source code, or `None` if this node doesn't have them."""
     stored = core.store.find(AssetSourceRow, asset, source)
     return dict.fromkeys(msgspec.json.decode(stored.lists, type=list[str])) if stored is not None else None
 
@@ -70,7 +79,7 @@ def find_stored_file_lists(core: BaseCore, asset: str, source: bytes) -> FileLis
 def read_file_digests(
     core: BaseCore, lists: FileListsByDigest, without: Iterable[str] = ()
 ) -> dict[str, str]:
-    """The digests of the files of a source by their paths, without those of some lists."""
+    """Return the digests of the source files in `lists`, keyed by path, skipping the lists in `excluded_lists`."""
     files: dict[str, str] = {}
     for digest in lists.keys() - set(without):
         stored = core.store.find(FileListRow, digest) if lists[digest] is None else None

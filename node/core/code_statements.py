@@ -1,9 +1,10 @@
-"""Finds statements about code (reviews and authorships) in the store, and offers them to other members.
+"""Finds signed statements about code (reviews and authorship) in the store, and sends them to other members.
 
-Records have only digests. The lists of files come from this node's own steps and reviewers, and never leave the node.
+The records contain only digests. The file lists come from this node's own steps and reviewers, and are never sent
+outside the node.
 
-Statements are not in the governance log, so no peer pulls them. The node offers them when they are signed, when a
-member connects, and when it defers an ask that lacks a review.
+Statements are not in the governance log, so peers don't pull them. The node sends them when they are signed, when a
+member connects, and when it defers a vote request that lacks a review.
 
 Spec: docs/spec/reviews.md.
 """
@@ -23,18 +24,22 @@ from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 STATEMENTS_READ_MAX: Final = 20_000
-"""Statements that are read to find the newest: those of a year, if CI signs 50 a day."""
+"""The number of statements to read when searching for the newest. It covers a year if CI signs 50 per day."""
 
 
 def index_code_statement(core: BaseCore, record: AnyRecord) -> None:
-    """Let `list_code_statements` find a record if it is a statement about code."""
+    """Index a record if it is a code review or authorship statement, so that `list_code_statements` can find it."""
     if isinstance(record.body, Observation) and is_unexpired_code_statement(record, 0):
         for assets in ("", get_asset_pattern(record.body)):
             core.store.index_under_subject(_build_statement_index_key(assets), record.id)
 
 
 def _build_statement_index_key(assets: str) -> bytes:
-    """It is longer than any subject in a header, so that a report does not take it for a change of the store."""
+    """Build the store key under which the code statements for an asset pattern are indexed.
+
+    The key is longer than any subject in a record header, so that a report doesn't mistake it for tampering with the
+    store.
+    """
     return b"code" + sha256(f"statements about code {assets}".encode())
 
 
@@ -45,7 +50,10 @@ def has_code_statements(core: BaseCore) -> bool:
 def list_code_statements(
     core: BaseCore, assets: str, limit: int, member: str | None = None
 ) -> list[VerifiedRecord[Observation]]:
-    """The newest statements with exactly this pattern of assets, or with any if it is empty."""
+    """List the newest code review and authorship statements whose asset pattern is exactly `assets`.
+
+    If `assets` is empty, statements with any pattern are included.
+    """
     statements = core.store.find_by_subject(
         _build_statement_index_key(assets), member=member, limit=STATEMENTS_READ_MAX
     )
@@ -54,7 +62,10 @@ def list_code_statements(
 
 
 def send_code_statements(core: BaseCore, records: Iterable[AnyRecord], members: Iterable[str]) -> None:
-    """Offer those of some records that are statements in force. A member may not have their withdrawal yet."""
+    """Send `members` those `records` that are currently valid code review or authorship statements.
+
+    Withdrawn statements are not sent, because a member may not have received the withdrawal yet.
+    """
     record_set, now = core.record_set, core.clock.now()
     usable = {
         record.id: record.record
@@ -69,7 +80,7 @@ def send_code_statements(core: BaseCore, records: Iterable[AnyRecord], members: 
 def send_missing_code_statements(
     core: BaseCore, vote: SignedRecord, attached: Iterable[SignedRecord]
 ) -> None:
-    """If an own vote needs a review, offer the requester the statements about its code that its ask did not bring."""
+    """If this node's vote requires a code review, send the requester any statements that its vote request lacked."""
     if CODE_REVIEW.encode() in (vote.body_bytes or b""):
         attached_ids = {record.id for record in attached}
         for intent in core.record_set.get_all(vote.header.subject, Intent):
@@ -83,7 +94,7 @@ def send_missing_code_statements(
 
 
 def find_statements_for_source(core: BaseCore, source: bytes) -> list[VerifiedRecord[Observation]]:
-    """The statements about a source, also those that have ended, the newest first."""
+    """Return the review and authorship statements about a source code digest, newest first, including expired ones."""
     statements = [
         record
         for record in filter_by_body_type(Observation, core.record_set.list_by_subject(source))

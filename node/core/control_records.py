@@ -1,4 +1,4 @@
-"""Signs and reads the node's records of control: a log's beginning, lost records, audit mode, pruning."""
+"""Signs and reads the node's control records: the start of a log, lost records, audit mode, and pruning."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ def write_control_record(
     claim: ControlClaim,
     parameters: Mapping[str, Parameter],
 ) -> SignedRecord:
-    """Sign a change of control, and append it to the log. It is on disk when this returns."""
+    """Sign a control record, such as a change to audit mode, and durably append it to the node's log."""
     body = Observation(salt=NO_SALT, claim=claim, parameters=dict(parameters))
-    # The number tells equal statements of one second apart.
+    # The number distinguishes identical statements that are made within the same second.
     record = identity.create_record(
         "observation",
         body,
@@ -35,12 +35,15 @@ def write_control_record(
 
 
 def list_control_records(store: Store, claim: ControlClaim) -> list[Observation]:
-    """The changes of control of one claim that this node has signed, the oldest first."""
+    """List the bodies of this node's control records of one type, such as `audit_mode`, oldest first."""
     return [body for _, _, body in iter_control_records(store, claim)]
 
 
 def iter_control_records(store: Store, claim: ControlClaim) -> Iterator[tuple[int, int, Observation]]:
-    """As `controls`, each after its place in the store and its time."""
+    """Yield `(store position, time, body)` for this node's control records of one type, oldest first.
+
+    Control records document events such as pruning and changes to audit mode.
+    """
     after = 0
     while page := store.list_rows_by_subject(compute_control_subject(claim), after):
         for record in page:

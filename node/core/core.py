@@ -1,8 +1,9 @@
-"""`CoalitionCore` runs voter and requester on the store, stores records and epochs, and resumes intents.
+"""Defines `CoalitionCore`, which runs the voter and requester, stores records and epochs, and resumes intents.
 
-It runs in one thread, one call after the other.
-No call waits for the network. Messages to peers are put into the outbox, which the service empties after every call.
-Records of the machines are stored before their messages are put into the outbox.
+The core runs in one thread and handles one call at a time.
+
+No call waits for the network. Messages to peers are added to the outbox, which the service empties after every call.
+The records that the state machines produce are stored before their messages are added to the outbox.
 """
 
 from __future__ import annotations
@@ -116,17 +117,20 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, ha
 log = structlog.get_logger("comity.node")
 
 LARGE_INTENT_BYTES: Final = 16_384
-"""The body of an intent with some 500 inputs."""
+"""The size of an intent body with about 500 inputs."""
 _GOVERNANCE_CHANGE_KINDS: Final = list_kinds_with_trait("followed")
 
 EVICT_AFTER_S: Final = 60.0
-"""Records of decisions leave the memory if they were not used for so long. They are loaded again when needed."""
+"""Decision records are evicted from memory after this many seconds without use, and reloaded when needed."""
 REFUSALS_MAX: Final = 256
-"""Refusals of the bridge that are kept for `comity why`, the newest."""
+"""The number of the Dagster bridge's most recent refusals that are retained for `comity why`."""
 
 
 class RecentChallenges:
-    """The challenges that all steps of some seconds share. Evidence is bound to its intent as well."""
+    """The attestation challenges that are shared by all steps that start within a few seconds of each other.
+
+    Sharing is safe because evidence is also bound to its intent.
+    """
 
     def __init__(self) -> None:
         self.ids: tuple[bytes, ...] = ()
@@ -155,14 +159,14 @@ class CoreCallbacks:
 
 
 class CoalitionCore(BaseCore):
-    """One node in one coalition.
+    """The part of a node that serves one coalition by voting, requesting votes, and storing records.
 
     Args:
-        store: the node's store. Its governance records are read at once.
-        engines: the engines that this node can judge by, by their ids.
-        epochs: the epoch chain to begin with, from the coalition file and the store.
-        catches_up: whether the node votes only after it has gone through the records that others hold. A node with a
-            service does that.
+        store: the node's store. Its governance records are loaded immediately.
+        engines: the evaluation engines that this node can use, keyed by ID.
+        epochs: the initial chain of epochs, from the coalition file and the store.
+        catches_up: whether the node votes only after it has caught up on other members' records. This is the case for a
+            node that runs a service.
     """
 
     def __init__(
@@ -179,22 +183,28 @@ class CoalitionCore(BaseCore):
         super().__init__(identity, store, clock, engines, epochs, has_left=callbacks.has_left)
         self.callbacks = callbacks
         self.shares: Mapping[str, Share] = {}
-        """The own assets that the operator shares in this coalition, by their whole ids."""
+        """This organization's assets that the operator shares in this coalition, keyed by full asset ID."""
         self.stopped_shares: Mapping[str, Share] = {}
-        """Shares without recipients. A restriction still applies to the data that partners fetched."""
+        """The shares that have no recipients. Their restrictions still apply to data that partners have already
+        fetched.
+        """
         self.shares_revision = secrets.token_bytes(32)
-        """Changes with the shares, so that partners can poll for changes cheaply."""
+        """A token that changes whenever the shares do, so that partners can poll for changes cheaply."""
         self.partner_shares = PartnerShares()
         self.traced_sources: dict[bytes, frozenset[tuple[str, str]]] = {}
-        """The cache of `derived_state/recipient_lists.py`: the partners' assets in each version's lineage."""
+        """The partner assets in each version's lineage, cached for `node/derived_state/recipient_lists.py`."""
         self.reported_subjects: set[bytes] = set()
-        """If there are shares: the subjects of new approvals and reports. The node looks at their shared files next."""
+        """The subjects of new approvals and reports, whose shared files the node checks next.
+
+        The set is filled only if the node has shares.
+        """
         self.home: Path | None = None
-        """The node directory, which has the workers' tokens and the things that the operator lets end."""
+        """The node directory, which contains the workers' tokens and the list of items that the operator lets expire.
+        """
         self.refusals: deque[tuple[int, RefusalRequest]] = deque(maxlen=REFUSALS_MAX)
-        """The refusals of the bridge itself since this node started, each with its time."""
+        """The refusals that the Dagster bridge itself has issued since this node started, each with its time."""
         self.node_versions: dict[str, str] = {}
-        """The versions of Comity that other members' nodes say they run; empty for a release that does not say it."""
+        """The Comity version that each peer node reports. The string is empty for a release that doesn't report it."""
         self.challenges = RecentChallenges()
         self.voucher_state = VoucherState()
         self.waiting_at_startup: frozenset[bytes] = frozenset()
@@ -224,7 +234,7 @@ class CoalitionCore(BaseCore):
         self.shares_revision = secrets.token_bytes(32)
 
     def _load_governance_records(self) -> None:
-        """Verify the stored governance records that are new, and take note of those that were verified before."""
+        """Load the stored governance records, verifying only those that have not been verified before."""
         with pause_gc():
             self.record_set.register_stored_headers(self._verified_feed.load_verified_headers())
             for page in self._verified_feed.iter_unverified_pages():
@@ -239,7 +249,7 @@ class CoalitionCore(BaseCore):
         )
 
     def run_maintenance(self) -> None:
-        """Do the maintenance of the store. It takes time, so call it between requests."""
+        """Run periodic maintenance on the store and caches. This is slow, so call it between requests."""
         if (
             not any(core.versions_to_recheck for core in self.coalitions)
             and not self.record_set.acknowledgments.has_pending
@@ -249,14 +259,14 @@ class CoalitionCore(BaseCore):
             self._next_eviction_at = self.clock.monotonic() + EVICT_AFTER_S
             self.record_set.evict_unused()
         if self.restore_state.poll_confirmation():
-            # An approval that is held may count now.
+            # Confirming the restore may make a stored approval valid.
             self.on_members_connected((self.identity.member,))
         self.restore_state.save_inferred_statuses()
         self.store.checkpoint_wal()
 
     @property
     def pending_approvals(self) -> PendingApprovals:
-        """Partners' intents that may wait for an approval by this organization's people. Read on first use."""
+        """The partners' intents that may be waiting for approval from people in this organization, loaded on first use."""
         if self._pending_approvals is None:
             self._pending_approvals = PendingApprovals(self)
         return self._pending_approvals
@@ -273,7 +283,7 @@ class CoalitionCore(BaseCore):
             self._has_new_certificate |= record.header.kind == "node_certificate"
 
     def switch_to_latest_certificate(self) -> None:
-        """Sign under the newest certificate in force for this node's key. So a renewal needs no restart."""
+        """Start signing under the newest valid certificate for this node's key, so that a renewal needs no restart."""
         self._has_new_certificate = False
         identity, record_set = self.identity, self.record_set
         valid = (
@@ -292,7 +302,7 @@ class CoalitionCore(BaseCore):
         current = record_set.get(identity.signing_identity.authority, NodeCertificate)
         has_begun = current is not None and current.body.not_before <= self.clock.now()
         if current is not None and has_begun and current.header.number > newest.header.number:
-            # A later certificate replaces an earlier one, even if it ends sooner.
+            # A later certificate replaces an earlier one, even if the later one expires sooner.
             return
         self.identity = identity.with_certificate(newest.id)
         for machine in (self.voter, self.requester, self.epoch_chooser, self.log):
@@ -304,11 +314,14 @@ class CoalitionCore(BaseCore):
 
     @property
     def has_work(self) -> bool:
-        """Whether a call of another core of this node has left something for `drain`."""
+        """Whether a call to another of this node's cores has left work here for `drain_outbox` to process."""
         return bool(self.outbox or self.versions_to_recheck)
 
     def drain_outbox(self) -> list[Outgoing]:
-        """Publish what the node owes, unless it signs nothing. Then empty the outbox, and return its messages."""
+        """Publish any pending records, and then empty the outbox and return its messages.
+
+        No records are published if the node has stopped signing because its disk was reverted.
+        """
         self.voter.adjust_for_clock_rollback(self.clock.now())
         self.requester.adjust_for_clock_rollback(self.clock.now())
         if self._has_new_certificate:
@@ -319,12 +332,12 @@ class CoalitionCore(BaseCore):
         return outgoing
 
     def _publish_pending_records(self) -> None:
-        """Publish the records that the node owes since the last call.
+        """Publish the records that the node has become obliged to sign since the last call.
 
-        - proofs of new contradictions;
-        - acknowledgements of revocations, which are on disk since the call that admitted them. If a peer's records
-          are admitted a few at a time, one acknowledgement after the last of them names all;
-        - records about versions that were found wrong, a few at a time.
+        - Proofs of newly found contradictions.
+        - Acknowledgments of revocations. The revocations were written to disk by the call that admitted them. If a
+          peer's records are admitted in batches, a single acknowledgment after the last batch covers all of them.
+        - Records about invalidated versions, a few at a time.
         """
         signing_identity, now = self.identity.signing_identity, self.clock.now()
         pending = (
@@ -345,7 +358,7 @@ class CoalitionCore(BaseCore):
     # Peers
 
     def vote_on_own_request(self, outgoing: OutgoingVoteRequest) -> None:
-        """Judge an ask of this node. Its organization votes like any other member, but without the network."""
+        """Vote on this node's own vote request, as any other member would, but without using the network."""
         with self.store.open_batch():
             response = self.evaluate_vote_request(
                 VoteRequestArrived(outgoing.vote_request, outgoing.attached)
@@ -360,11 +373,14 @@ class CoalitionCore(BaseCore):
                 )
 
     def evaluate_vote_request(self, event: VoteRequestArrived) -> SignedRecord | DeclineFrame | ProblemFrame:
-        """Judge an ask. The vote and the records that it rests on are stored before the vote is returned."""
+        """Evaluate a vote request, and return this node's vote or a frame that explains why it doesn't vote.
+
+        The vote and the records that it relies on are stored before the vote is returned.
+        """
         if self.is_disk_reverted:
             return DeclineFrame(code="store_set_back")
         effects = self.voter.handle(self.clock.now(), event)
-        # One commit for the vote and the records that it rests on, before the vote is sent.
+        # Commit the vote and the records that it relies on in one transaction, before the vote is sent.
         with self.store.open_batch():
             return self._apply_voter_effects(effects)
 
@@ -382,8 +398,8 @@ class CoalitionCore(BaseCore):
                 case StoreVote(intent, t, vote):
                     stored = self.store.put_vote_once(intent, t, vote)
                     if stored.id != vote.id:
-                        # An earlier process has voted on this t. The voter's margin should rule that out, but the
-                        # store decides.
+                        # An earlier process already voted on this intent at this time `t`. The voter's safety margin
+                        # should rule that out, but the store is authoritative.
                         return DeclineFrame(code="voted_before")
                     self._update_pending_approvals(vote)
                 case SendVote(_, vote):
@@ -395,7 +411,7 @@ class CoalitionCore(BaseCore):
         return response
 
     def receive_vote_response(self, member: str, vote_request: bytes, payload: bytes) -> None:
-        """Pass a peer's vote to the requester. Any other answer counts as an abstention."""
+        """Pass a peer's vote to the requester state machine, treating any other response as an abstention."""
         try:
             response = decode_response(payload)
             vote = decode_record(response.vote) if isinstance(response, VoteFrame) else None
@@ -412,10 +428,10 @@ class CoalitionCore(BaseCore):
             self.dispatch_requester_event(VoterAbstained(member, vote_request, "answer_unreadable"))
 
     def decode_page_and_accept_epochs(self, payload: bytes) -> PageFrame:
-        """Read one page of a peer's governance records and take its epochs.
+        """Decode one page of a peer's governance records, accept the epochs in it, and return the page.
 
         Raises:
-            DecodeError: the payload is not a page, or too many epochs before its own have not begun.
+            `DecodeError`: if the payload is not a page, or if too many earlier epochs have not started yet.
         """
         page = decode_response(payload)
         if not isinstance(page, PageFrame):
@@ -430,7 +446,7 @@ class CoalitionCore(BaseCore):
         pending_count = len(self.record_set.chain) - len(self.record_set.epochs)
         newest = self.record_set.newest_epoch.number
         if pending_count >= FUTURE_EPOCHS_MAX and any(record.header.number > newest for record in epochs):
-            # The page comes again, and its epochs are taken when the clock is right.
+            # The page will be fetched again, and its epochs will be accepted once the clock has caught up.
             raise DecodeError(
                 f"cannot accept a newer epoch, because according to this machine's clock, {pending_count} earlier"
                 " epochs have not started yet"
@@ -438,12 +454,12 @@ class CoalitionCore(BaseCore):
         return page
 
     def get_rule_explanations(self) -> dict[str, str]:
-        """The sentences for people that the policies in force give their rules, by the id of the rule."""
+        """Return the human-readable explanation of each rule in the active policies, keyed by rule ID."""
         governance = self.record_set.get_governance()
         return governance.rule_explanations if governance is not None else {}
 
     def notify_requester_of_new_records(self) -> None:
-        """Let the requester look at deferred intents again, if records were admitted since the last time."""
+        """Have the requester state machine recheck deferred intents, if records have arrived since the last call."""
         if self._has_unannounced_records:
             self._has_unannounced_records = False
             self.dispatch_requester_event(UpdatesArrived())
@@ -451,20 +467,22 @@ class CoalitionCore(BaseCore):
     # Records
 
     def receive_epoch_or_draft(self, record: SignedRecord, commits: Iterable[SignedRecord] = ()) -> None:
-        """Take the next epoch, or a draft of it. Other epochs are ignored."""
+        """Accept a record as the next epoch or as a draft of it. Any other epoch record is ignored."""
         try:
             self.accept_epoch(record, commits)
         except (VerificationError, DecodeError):
             self.epoch_chooser.receive_peer_draft(record)
 
     def accept_epoch(self, record: SignedRecord, commits: Iterable[SignedRecord] = ()) -> bool:
-        """Store the next epoch. When it begins, deferred intents are looked at again. Returns whether it was new.
+        """Verify and store the next epoch, and return whether it was new.
+
+        Deferred intents are rechecked when the epoch starts.
 
         Args:
-            commits: commits of the ballot that chose it, beside those that are held.
+            commits: commits from the ballot that chose the epoch, in addition to those that the node already has.
 
         Raises:
-            VerificationError, DecodeError: the record is not the next epoch.
+            `VerificationError`, `DecodeError`: if the record is not the next epoch.
         """
         if self.record_set.has_epoch(record.id):
             return False
@@ -487,7 +505,7 @@ class CoalitionCore(BaseCore):
             self.outbox.append(ScheduledWakeup(float(begins)))
 
     def _activate_due_epochs(self) -> None:
-        """Put the epochs in force whose time has come."""
+        """Activate the stored epochs whose start time has arrived."""
         if self.record_set.next_activation_time is None:
             return
         if self.record_set.activate_due_epochs(self.clock.now()):
@@ -503,11 +521,13 @@ class CoalitionCore(BaseCore):
         notify: bool = True,
         durable: bool = False,
     ) -> AdmissionResult:
-        """Verify and store records, raise heads, and let the requester look at deferred intents again.
+        """Verify and store records, update the latest version of each affected partition, and recheck deferred intents.
 
         Args:
-            durable: whether the records are on disk when this returns. Adverse records always are.
-            tell: whether the requester looks at deferred intents at once. Otherwise it does so in `notify_requester_of_new_records`.
+            durable: whether the records must be on disk when this method returns. Adverse records, such as revocations,
+                always are.
+            notify: whether to recheck deferred intents immediately. Otherwise, `notify_requester_of_new_records` does
+                so later.
         """
         offered = list(records)
         for draft in (record for record in offered if record.header.kind == "epoch"):
@@ -515,7 +535,8 @@ class CoalitionCore(BaseCore):
         offered = [record for record in offered if record.header.kind != "epoch"]
         admission = self._admit_to_record_set(offered, source)
         new_records = [record.record for record in admission.admitted]
-        # An actuation that was held already may have come with an ask, and may be a head that was not raised yet.
+        # A materialization record that is already known may have arrived with a vote request, in which case it may not
+        # have been made the head yet.
         known = (self.record_set.peek(record.id) for record in offered if record.header.kind == "actuation")
         arrived = {record.id: record for record in (*admission.admitted, *known) if record is not None}
         heads: list[Head] = []
@@ -549,9 +570,10 @@ class CoalitionCore(BaseCore):
         ]
 
     def _index_records(self, records: Iterable[AnyRecord]) -> None:
-        """File actuations under their slot and their crossed inputs, and intents under their launch ticket.
+        """Index records in the store, so that a later process can look them up.
 
-        A later process finds the records in the store by these keys.
+        Materialization records are indexed by their slot and their cross-coalition inputs, and intents by their launch
+        ticket.
         """
         for record in records:
             index_code_statement(self, record)
@@ -575,11 +597,11 @@ class CoalitionCore(BaseCore):
         own: bool = True,
         durable: bool = False,
     ) -> AdmissionResult:
-        """Store records and offer them to other members at once (anti-entropy follows).
+        """Store records and immediately send them to other members. Anti-entropy sync delivers any that are missed.
 
         Args:
-            members: the members that the records are offered to; None: all members.
-            own: whether this organization has written them.
+            members: the members to send the records to, or `None` for all members.
+            own: whether this organization wrote the records.
         """
         admission = self.admit_records(list(records), own=own, durable=durable)
         self.send_records((verified.record for verified in admission.admitted), members)
@@ -588,20 +610,20 @@ class CoalitionCore(BaseCore):
     # Intents
 
     def submit_intent(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **options: Any) -> None:
-        """Ask for an intent of this node, from now on. `how` are fields of `IntentFiled`."""
+        """Start requesting votes on one of this node's intents. `options` are passed to `IntentFiled`."""
         if len(intent.body_bytes or b"") > LARGE_INTENT_BYTES:
-            # Reading thousands of inputs from the store takes seconds. Members vote on an ask for half a minute, so the
-            # inputs are read before the ask gets its time.
+            # Reading thousands of inputs from the store takes seconds, and members vote on a request for only half a
+            # minute. The inputs are therefore read before the vote request gets its timestamp.
             collect_lineage(decode_body(intent, Intent).collect_input_ids(), self.record_set.get)
         self.dispatch_requester_event(IntentFiled(intent, offered, **options))
         if options.get("collects"):
             self.outbox.append(VouchersNeeded())
 
     def _store_requester_records(self, records: Iterable[SignedRecord]) -> bool:
-        """Store the records of the requester: this node's own records in its logs, the votes of others beside them.
+        """Store the requester state machine's records, and return whether all of them may be used.
 
-        Returns whether all records may be used. An ask may not be used if the store already has another ask for the
-        same intent and t.
+        This node's own records go into its logs, and other members' votes are stored outside the logs. A vote request
+        may not be used if the store already has a different one for the same intent and time `t`.
         """
         usable = True
         own: list[SignedRecord] = []
@@ -624,7 +646,7 @@ class CoalitionCore(BaseCore):
         return usable
 
     def _send_decision(self, intent: bytes) -> None:
-        """Offer a refusal to all members, and a permit to those whose people approved the intent or declined to."""
+        """Send an intent's refusal to all members, or its permit to the members whose people approved or declined it."""
         tracked = self.requester.get_tracked_intent(intent)
         decision = (tracked.permit or tracked.refusal) if tracked is not None else None
         if decision is None:
@@ -638,7 +660,7 @@ class CoalitionCore(BaseCore):
         self.send_records([decision.record], others)
 
     def _store_intent_status(self, intent: bytes, status: str) -> None:
-        """Store the standing of an intent, so that it is known when the intent is no longer in memory."""
+        """Store an intent's status, so that it remains available after the intent is evicted from memory."""
         row, tracked = self.store.get_intent(intent), self.requester.peek(intent)
         if row is None or row.status == status:
             return
@@ -652,7 +674,7 @@ class CoalitionCore(BaseCore):
         self.store.save_intent(row)
 
     def count_intents_by_status(self) -> dict[str, int]:
-        """The number of this node's intents by standing. The store counts the finished ones once, on the first call."""
+        """Count this node's intents by status. Finished intents are counted in the store only on the first call."""
         if self._status_counts is None:
             self._status_counts = Counter(self.store.count_intents_by_status())
         finished = {
@@ -666,9 +688,10 @@ class CoalitionCore(BaseCore):
         return dict(sorted(counts.items()))
 
     def resume_intents(self) -> int:
-        """Resume this node's undecided intents from earlier processes. Returns their number.
+        """Resume the intents that earlier processes of this node left undecided, and return how many there are.
 
-        `waited` contains the intents that waited for something at that time, whatever happens to them later.
+        This also sets `waiting_at_startup` to the intents that are waiting for something at this point. That set
+        doesn't change afterward.
         """
         waiting_rows = self.store.list_intents(status=WAITING_STATUSES, limit=UNDECIDED_INTENTS_MAX)
         self.waiting_at_startup = frozenset(row.intent for row in waiting_rows)
@@ -698,13 +721,14 @@ class CoalitionCore(BaseCore):
         self.dispatch_requester_event(UpdatesArrived(members))
 
     def dispatch_requester_event(self, event: Event) -> None:
-        """Run the requester, and carry out its effects. Messages go into the outbox."""
-        # A resumed intent is only held, and so can say why it waits.
+        """Pass an event to the requester state machine and apply its effects, adding any messages to the outbox."""
+        # If the disk was reverted, only resumed intents are accepted. They are merely kept in memory, so that they can
+        # report why they are waiting.
         if self.is_disk_reverted and not (isinstance(event, IntentFiled) and event.request_count):
             return
         effects = self.requester.handle(self.clock.get_precise_time(), event)
         if any(isinstance(effect, StoreOwnRecords | StatusChanged) for effect in effects):
-            # One commit for all effects, and no message leaves the outbox before it.
+            # Commit all effects in one transaction. No message is sent from the outbox before the commit.
             with self.store.open_batch():
                 self._apply_requester_effects(effects)
         else:
@@ -720,8 +744,8 @@ class CoalitionCore(BaseCore):
                     if usable:
                         self.outbox.append(OutgoingVoteRequest(vote_request, attached, members))
                     else:
-                        # An earlier process sent another ask for this t. So this ask is not sent, and a new one
-                        # follows later.
+                        # An earlier process sent a different vote request for this time `t`. This request is therefore
+                        # not sent, and a new one follows later.
                         log.warning("asked_before", ask=vote_request.id.hex())
                 case StatusChanged(intent, status):
                     self._store_intent_status(intent, status)
@@ -734,9 +758,9 @@ class CoalitionCore(BaseCore):
 def _sign_contradiction_proofs(
     record_set: RecordSet, signing_identity: SigningIdentity, now: int
 ) -> list[SignedRecord]:
-    """Write proofs of the contradictions that were found since the last call, and log them.
+    """Sign and log a proof for each pair of contradictory records that was found since the last call.
 
-    Contradictions of this node's own organization are logged without a proof.
+    Contradictions by this node's own organization are logged without a proof.
     """
     proofs: list[SignedRecord] = []
     for contradiction in prove_contradictions(record_set, signing_identity, now):

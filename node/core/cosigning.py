@@ -1,4 +1,4 @@
-"""Cosigns the checkpoints of other members' nodes as their witness, and publishes proofs of two histories.
+"""Cosigns other members' checkpoints as their witness, and publishes proof if a log has two conflicting histories.
 
 The functions run on the core.
 
@@ -38,11 +38,15 @@ from comity.protocol.serialization.verified import VerifiedRecord
 log = structlog.get_logger("comity.node")
 
 LOGS_MAX: Final = NOTES_MAX
-"""Logs of one node that a witness keeps. It cosigns no further one: a log that it forgot could get another history."""
+"""The maximum number of one node's logs that a witness tracks.
+
+The witness refuses to cosign additional logs instead of evicting one, because a forgotten log could be given a
+different history.
+"""
 
 
 def list_node_certificates(core: CoalitionCore, node: str | None = None) -> list[NodeCertificate]:
-    """The certificates of all nodes or of one, of any time, the oldest first."""
+    """List the certificates of one node, or of all nodes, oldest first and regardless of their validity period."""
     records = sorted(
         core.record_set.list_by_type(NodeCertificate), key=lambda r: (r.header.at, r.header.number)
     )
@@ -50,7 +54,7 @@ def list_node_certificates(core: CoalitionCore, node: str | None = None) -> list
 
 
 def list_valid_node_certificates(core: CoalitionCore, node: str) -> list[NodeCertificate]:
-    """The certificates of a node whose keys may sign and cosign now."""
+    """List a node's certificates whose keys may currently sign and cosign."""
     valid = list_valid_certificates(core.record_set, core.clock.now())
     return [record.body for record in valid if record.body.node == node]
 
@@ -58,7 +62,10 @@ def list_valid_node_certificates(core: CoalitionCore, node: str) -> list[NodeCer
 def list_log_fork_proofs(
     core: CoalitionCore,
 ) -> list[tuple[VerifiedRecord[MisbehaviorProof], SignedCheckpoint]]:
-    """The valid proofs about logs of this coalition, each with the first of its checkpoints."""
+    """List the valid proofs that a log in this coalition has two conflicting histories.
+
+    Each proof is paired with the first of its checkpoints.
+    """
     proofs = core.record_set.list_by_type(MisbehaviorProof)
     certificates = list_node_certificates(core) if proofs else []
     valid: list[tuple[VerifiedRecord[MisbehaviorProof], SignedCheckpoint]] = []
@@ -70,22 +77,25 @@ def list_log_fork_proofs(
 
 
 def list_cosigned_notes(core: CoalitionCore) -> tuple[bytes, ...]:
-    """The newest notes that this node has cosigned of this coalition's logs, for another witness to compare."""
+    """Return the latest signed checkpoints (notes) that this node has cosigned for this coalition's logs.
+
+    Another witness compares them with the checkpoints that it has cosigned.
+    """
     ranked: list[tuple[int, bytes]] = []
     for node in {certificate.node for certificate in list_node_certificates(core)}:
         rows = sorted(core.store.find_all(CosignedCheckpointRow, node), key=lambda row: -row.at)
-        # The newest of each node comes first, so that a node with many logs crowds out no other.
+        # Each node's newest note comes first, so that a node with many logs doesn't crowd out the others.
         ranked += enumerate(row.note for row in rows if is_origin_in_coalition(row.origin, core.coalition))
     return tuple(note for _, note in sorted(ranked)[:NOTES_MAX])
 
 
 def handle_cosign_request(core: CoalitionCore, frame: CosignFrame, peer: str) -> CosignatureFrame:
-    """Cosign a checkpoint of a peer if it continues the last one, and tell the peer which ones this node holds.
+    """Cosign a peer's checkpoint if it extends the previous one, and report which of its checkpoints this node has.
 
     Raises:
-        DecodeError: the request is malformed.
+        `DecodeError`: if the request is malformed.
     """
-    # Most notes equal those of this node, and need no verification.
+    # Most notes are identical to this node's, and need no verification.
     certificates, notes = (
         list_node_certificates(core),
         sorted(set(frame.seen).difference(list_cosigned_notes(core))),
@@ -109,7 +119,10 @@ def handle_cosign_request(core: CoalitionCore, frame: CosignFrame, peer: str) ->
 def _find_last_cosigned_checkpoint(
     core: CoalitionCore, new: SignedCheckpoint, certificates: Sequence[NodeCertificate]
 ) -> SignedCheckpoint | None:
-    """The newest checkpoint of a log that this node has cosigned. A member can give its key to a second node."""
+    """Return the latest checkpoint that this node has cosigned for the same log as `new`, or `None`.
+
+    All nodes of the log's member are searched, because a member can give its key to a second node.
+    """
     nodes = {
         other.node
         for other in certificates
@@ -141,7 +154,7 @@ def _cosign_checkpoint(
         )
         return b""
     if previous is None or previous.checkpoint != new.checkpoint:
-        # A witness that forgot a checkpoint in a power cut could cosign another history.
+        # Write durably, because a witness that forgot a checkpoint in a power failure could cosign a different history.
         row = CosignedCheckpointRow(
             peer, new.checkpoint.origin, new.checkpoint.size, now, new.note.to_bytes()
         )
@@ -153,7 +166,11 @@ def _cosign_checkpoint(
 
 
 def _publish_log_fork_proofs(core: CoalitionCore, misbehaviours: Iterable[MisbehaviorProof | None]) -> None:
-    """Publish one proof for each key, if readers will accept it. Logs of other coalitions are not told here."""
+    """Publish proofs that a log has two conflicting histories, at most one per signing key.
+
+    Only proofs that readers will accept are published. Proofs about the logs of other coalitions are not published in
+    this coalition.
+    """
     proofs = list(filter(None, misbehaviours))
     proved = {signed.certificate.key for _, signed in (list_log_fork_proofs(core) if proofs else ())}
     for proof in proofs:

@@ -1,6 +1,8 @@
-"""Says which assets a coalition may decide on while the node cannot open it, and words `governance_missing`.
+"""Describes which assets a coalition may govern while it is unavailable, and builds `governance_missing` errors.
 
-`comity.node.coalition.asset_coverage` keeps it in a file. Spec: docs/spec/crossing.md section 1.
+`comity.node.coalition.asset_coverage` saves this information in a file.
+
+Spec: docs/spec/crossing.md section 1.
 """
 
 from __future__ import annotations
@@ -14,18 +16,19 @@ from comity.protocol.serialization.identifiers import matches_pattern
 
 EVERY_ASSET: Final = "*/**"
 GOVERNANCE_MISSING: Final = "governance_missing"
-"""The code of a request that needs a coalition which is out. Runs wait on it."""
+"""The error code for a request that needs an unavailable coalition. Runs wait when they get this code."""
 
 
 class CoalitionCoverage(msgspec.Struct, frozen=True):
-    """One coalition of a home, as far as the other ones have to know it.
+    """A summary of which assets a coalition may govern, for use by the node's other coalitions.
 
     Attributes:
-        coalition: its id in hex; empty if it is not known.
-        patterns: the patterns of its policies.
-        domains: the domains in which its members write, or wrote.
-        assets: own assets that have a version in it, and that no pattern matches. None if they are not known.
-        problem: why the coalition is out; empty if the node has opened it.
+        coalition: the coalition's ID in hex, or an empty string if it is unknown.
+        patterns: the asset patterns in the coalition's policies.
+        domains: the domains in which its members write assets, or wrote them earlier.
+        assets: this organization's assets that have a version in the coalition but match no pattern, or `None` if they
+            are unknown.
+        problem: why the coalition is unavailable, or an empty string if the node has opened it.
     """
 
     name: str
@@ -36,13 +39,16 @@ class CoalitionCoverage(msgspec.Struct, frozen=True):
     problem: str = ""
 
     def may_govern(self, asset: str) -> bool:
-        """Whether the coalition may decide on a step that makes or reads an asset. If in doubt, it may."""
+        """Check whether the coalition may govern a step that reads or writes `asset`. Returns `True` if in doubt."""
         if self.assets is None or asset in self.assets:
             return True
         return any(matches_pattern(pattern, asset) for pattern in self.patterns)
 
     def build_unavailable_error(self, subject: str = "") -> RequestRefusedError:
-        """The answer to a request that needs the coalition. `subject` is the asset that it has a say on."""
+        """Build the error for a request that needs this coalition while it is unavailable.
+
+        `subject` is the asset that the coalition governs or may govern.
+        """
         decides = "may govern" if self.assets is None else "governs"
         role = f", which {decides} {subject}," if subject else ""
         message = f"The coalition {self.name}{role} is unavailable: {self.problem}"

@@ -1,4 +1,7 @@
-"""Finds the intents of a step in all of a node's coalitions, and the versions that have crossed into them.
+"""Finds a step's intents across all of a node's coalitions, and their inputs from other coalitions.
+
+An intent refers to cross-coalition inputs by an *origin*, an opaque ID that only the writer's node can resolve to
+versions.
 
 Spec: docs/spec/crossing.md sections 2 and 3.
 """
@@ -24,9 +27,12 @@ def load_intent_state(core: BaseCore, intent: bytes) -> IntentState:
 
 
 def list_linked_intents(core: C, intent: bytes) -> list[tuple[C, bytes]]:
-    """All intents of the step of an intent, each with the core of its coalition, beginning with the first."""
+    """List all intents of the same step as `intent`, starting with the first, each paired with its coalition's core.
+
+    A step has one intent in each coalition that decides on it.
+    """
     if not core.coalitions.has_multiple:
-        # There can be no link, which saves each request a read of the store.
+        # With one coalition there can be no linked intents, so each request saves a read from the store.
         return [(core, intent)]
     core = core.coalitions.find_core_with_record(intent, core)
     ids = map(bytes.fromhex, load_intent_state(core, intent).together_with)
@@ -36,7 +42,10 @@ def list_linked_intents(core: C, intent: bytes) -> list[tuple[C, bytes]]:
 
 
 def get_crossing_slots(core: BaseCore, intent: bytes) -> dict[bytes, list[VersionSlot]]:
-    """The versions behind each origin that an intent of this node names."""
+    """Return the version slots of the cross-coalition inputs of one of this node's intents, keyed by origin.
+
+    An origin is the opaque ID by which the intent refers to such an input.
+    """
     intent_record = core.record_set.get(intent, Intent)
     if intent_record is None or not any(group.crossings for group in intent_record.body.classes):
         return {}
@@ -44,7 +53,7 @@ def get_crossing_slots(core: BaseCore, intent: bytes) -> dict[bytes, list[Versio
 
 
 def _get_crossing_origins(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> set[bytes]:
-    """The origins of the crossings into a version of this organization."""
+    """Return the opaque IDs (origins) of the cross-coalition inputs of one of this organization's versions."""
     is_own = version.member == core.identity.member
     intent = core.record_set.get(version.body.intent, Intent) if is_own else None
     groups = (group for group in intent.body.classes if group.asset == version.body.asset) if intent else ()
@@ -54,7 +63,10 @@ def _get_crossing_origins(core: BaseCore, version: VerifiedRecord[Materializatio
 def iter_cross_coalition_inputs(
     core: BaseCore, version: VerifiedRecord[MaterializationRecord]
 ) -> Iterator[tuple[bytes, VersionSlot]]:
-    """The versions of other coalitions that a version of this organization is made from, each with its origin."""
+    """Yield `(origin, slot)` for each input from another coalition to one of this organization's versions.
+
+    The origin is the opaque ID by which the version's intent refers to the input.
+    """
     origins = _get_crossing_origins(core, version)
     if origins:
         for origin, slots in get_crossing_slots(core, version.body.intent).items():
@@ -62,9 +74,10 @@ def iter_cross_coalition_inputs(
 
 
 def find_lost_origin(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bytes | None:
-    """The origin of an own version, if a restore or a pruning has lost the versions behind it; otherwise None.
+    """Return the origin ID of a version's cross-coalition inputs, if a restore or pruning has lost track of them.
 
-    It is empty if there are several, or if the intent is gone.
+    Only this organization's versions are checked. Returns `None` if nothing was lost, and empty bytes if there are
+    several origins or the intent itself is gone.
     """
     if version.member == core.identity.member and core.record_set.get(version.body.intent) is None:
         return b""
@@ -75,7 +88,10 @@ def find_lost_origin(core: BaseCore, version: VerifiedRecord[MaterializationReco
 
 
 def find_retained_rows_source(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bytes | None:
-    """The version before an own version of a table that may have kept its rows, if a list was applied to its data."""
+    """Return the ID of the previous version of a table if `version` may still contain its rows, or `None`.
+
+    This applies only to this organization's versions, and only if a filter list was applied to their data.
+    """
     may_keep = version.member == core.identity.member and version.body.content.media_type.endswith(
         OLDER_ROWS_SUFFIX
     )
@@ -88,5 +104,5 @@ def find_retained_rows_source(core: BaseCore, version: VerifiedRecord[Materializ
 
 
 def compute_crossing_key(coalition: bytes, slot: VersionSlot) -> bytes:
-    """Stands for a version of another coalition among the inputs in the store of `coalition`."""
+    """Compute the key that represents another coalition's version as an input in the store of `coalition`."""
     return sha256(encode([coalition, sha256(encode(list(slot)))]))

@@ -1,6 +1,6 @@
-"""Keeps the cursor in each peer's governance records, and notes when a pull has caught up with that peer.
+"""Tracks this node's cursor in each peer's governance records, and detects when a pull has caught up.
 
-The records come page by page. The functions run on the core.
+The records are pulled one page at a time. The functions run on the core.
 
 Spec: docs/spec/peer.md section 5.
 """
@@ -17,11 +17,12 @@ from comity.node.store.rows import FeedCursor
 from comity.protocol.exchange.frames import FeedFrame, PageFrame, encode_frame
 
 READER_VERSION: Final = 2
-"""Raise this number when a release takes records that the one before refused. It then reads all records again."""
+"""Increment this when a release accepts records that the previous one rejected, so that nodes pull all records again.
+"""
 
 
 def get_feed_cursor(core: CoalitionCore, peer: str) -> FeedCursor | None:
-    """The position up to which this release has read a peer's governance records."""
+    """Return the position up to which this release has read a peer's governance records, or `None`."""
     return core.store.get_cursor(_build_cursor_name(peer), core.coalition)
 
 
@@ -30,7 +31,7 @@ def _build_cursor_name(peer: str) -> str:
 
 
 def build_feed_request(core: CoalitionCore, peer: str) -> bytes:
-    """The next request to a peer."""
+    """Build the encoded request for the next page of a peer's governance records."""
     cursor = get_feed_cursor(core, peer)
     if cursor is None:
         return encode_frame(FeedFrame(version=__version__))
@@ -38,12 +39,12 @@ def build_feed_request(core: CoalitionCore, peer: str) -> bytes:
 
 
 def admit_next_batch(core: CoalitionCore, records: Sequence[bytes], position: int, source: str) -> int:
-    """Admit the next few records of a peer, in one commit. Returns the position after them.
+    """Verify and store the next batch of a peer's records in one transaction, and return the next position.
 
-    Call `CoalitionCore.notify_requester_of_new_records` after the last portion, so that deferred intents are looked at again.
+    Call `CoalitionCore.notify_requester_of_new_records` after the last batch, so that deferred intents are rechecked.
 
     Raises:
-        DecodeError: one of them is not a record. Then no record of this portion is admitted.
+        `DecodeError`: if an item is not a valid record. In that case, none of the batch is stored.
     """
     batch, next_position = decode_next_batch(records, position, core.record_set.state)
     if batch:
@@ -52,20 +53,20 @@ def admit_next_batch(core: CoalitionCore, records: Sequence[bytes], position: in
 
 
 def advance_feed_cursor(core: CoalitionCore, peer: str, page: PageFrame) -> bool:
-    """Store the position up to which a peer's governance records were admitted. Returns whether there are more."""
+    """Save the position reached in a peer's governance records, and return whether there are more pages."""
     before = get_feed_cursor(core, peer)
     cursor = FeedCursor(page.incarnation, page.position)
     if cursor != before:
         core.store.set_cursor(_build_cursor_name(peer), core.coalition, cursor)
-    # A page that does not move the cursor ends the round, even if the peer claims that there are more.
+    # A page that doesn't advance the cursor ends the round, even if the peer claims that there are more.
     return page.more and cursor != before
 
 
 def finish_pull_round(core: CoalitionCore, member: str, page: PageFrame) -> None:
-    """Note that the last page of a member was read.
+    """Update whether this node has caught up with a member, after reading the member's last page of records.
 
-    A page that stays at position 0 has only the epochs: to that member, this organization has left the coalition. If it
-    is admitted again, this node first has to read the other records.
+    A page that stays at position 0 contains only epochs, which means that the member considers this organization to
+    have left the coalition. If the organization is admitted again, this node must first read the remaining records.
     """
     if page.position:
         core.voter.mark_synced(member)

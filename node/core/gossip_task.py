@@ -1,7 +1,7 @@
-"""A node's part in gossip: it announces new records of its organization, and pulls records that others announce.
+"""Announces this organization's new records through gossip, and pulls the records that other nodes announce.
 
-The node also works without gossip. Gossip is faster than anti-entropy, reaches nodes without a direct connection, and
-informs consumers of a new version before they ask.
+The node also works without gossip. However, gossip is faster than anti-entropy sync, reaches nodes that have no direct
+connection, and informs consumers of a new version before they request it.
 """
 
 from __future__ import annotations
@@ -26,23 +26,30 @@ from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import get_member_id, sha256
 
 FALLBACK_NODES_MAX: Final = 3
-"""Nodes that are asked instead of an author that is not connected."""
+"""The number of other nodes to query when a notice's author is not connected."""
 PULL_TIMEOUT_S: Final = 10.0
-"""Time limit for all pulls that one notice causes."""
+"""The time limit for all of the pulls that one notice triggers."""
 FALLBACK_ROUNDS: Final = 2
-"""Rounds in which others are asked. If three of a dozen nodes lie, they cannot fill both rounds."""
+"""The number of rounds of querying other nodes. If three of a dozen nodes are dishonest, they can't fill both rounds.
+"""
 RETRY_DELAY_S: Final = 1.0
-"""Pause before the next round. A node that forwards a notice may still be pulling the records that it names."""
+"""The pause before the next round. A node that forwards a notice may still be pulling the records that it lists."""
 NOTICES_WAITING_MAX: Final = 4
-"""Notices of one author that wait while an earlier notice is processed. If there are more, the oldest are dropped."""
+"""The number of notices per author that can be queued while one is processed. Beyond that, the oldest are dropped."""
 
 log = structlog.get_logger("comity.node")
 PENDING_MAX: Final = 1_024
-"""Ids, and heads, that wait for a notice. If there are more, the oldest are dropped, and peers get them by pulling."""
+"""The number of record IDs, and of heads, that can be queued for announcement.
+
+Beyond that, the oldest are dropped, and peers get them by pulling.
+"""
 
 
 class GossipTask:
-    """Publishes and receives notices until `run` is cancelled. The service calls `tell` when it has news."""
+    """A background task that publishes and receives gossip notices about new records until `run` is canceled.
+
+    The service calls `queue_announcement` when there are new records to announce.
+    """
 
     def __init__(self, service: CoalitionService, gossip: Gossip) -> None:
         self._service = service
@@ -53,7 +60,7 @@ class GossipTask:
         service.on_news = self.queue_announcement
 
     def queue_announcement(self, news: Announcement) -> None:
-        """Announce news with the next notice."""
+        """Queue new records and asset versions to be announced in the next gossip notice."""
         self._pending.add(news)
         self._news_available.set()
 
@@ -67,9 +74,9 @@ class GossipTask:
                     self._queue_notice(message, nursery)
 
     def _queue_notice(self, message: GossipMessage, nursery: trio.Nursery) -> None:
-        """Process one notice of each author at a time.
+        """Queue a received gossip notice, so that each author's notices are processed one at a time.
 
-        An author that announces records that do not exist therefore delays only its own notices.
+        An author that announces nonexistent records therefore delays only its own notices.
         """
         waiting = self._queued_notices.get(message.author)
         if waiting is not None:
@@ -89,7 +96,10 @@ class GossipTask:
             del self._queued_notices[author]
 
     async def _publish_notices(self) -> None:
-        """Publish notices at the pace that the number of connected nodes allows. Later news waits for the next one."""
+        """Publish queued announcements as gossip notices, at a rate that depends on the number of connected nodes.
+
+        Announcements that are queued in the meantime wait for the next notice.
+        """
         while True:
             await self._news_available.wait()
             self._news_available = trio.Event()
@@ -98,7 +108,7 @@ class GossipTask:
                 await trio.sleep(compute_publish_interval_s(1 + len(self._service.get_connected_nodes())))
 
     async def _pull_announced_records(self, author: str, payload: bytes) -> None:
-        """Pull the records that a notice names and this node lacks, from the author or from a few other nodes."""
+        """Pull the records that a gossip notice lists and this node lacks, from the author or from a few other nodes."""
         core = self._service.core
         try:
             missing = await self._service.call(
@@ -114,7 +124,7 @@ class GossipTask:
                 subject = f"{asset} {partition}".encode()
                 for name in self._choose_source_nodes(author, subject):
                     await self._service.fetch_head_from_nodes(asset, partition, [name])
-                    # If a node answers with nothing or with an older version, the next node is asked.
+                    # If a node responds with nothing or with an older version, query the next node.
                     still_missing = await self._service.call(
                         partial(find_missing_records, core, get_member_id(author), payload)
                     )
@@ -122,7 +132,10 @@ class GossipTask:
                         break
 
     async def _fetch_records(self, author: str, records: tuple[bytes, ...]) -> None:
-        """Ask for records. If the author is not connected, other nodes are asked in up to `TURNS` rounds."""
+        """Fetch records from the node that announced them.
+
+        If that node is not connected, other nodes are queried in up to `FALLBACK_ROUNDS` rounds.
+        """
         subject = b"".join(records)
         for round_index in range(1 if author in self._service.get_connected_nodes() else FALLBACK_ROUNDS):
             if round_index:
@@ -142,16 +155,16 @@ class GossipTask:
 def choose_fallback_nodes(
     own_node: str, subject: bytes, connected: Iterable[str], round_index: int = 0
 ) -> list[str]:
-    """The nodes to ask for announced records if the author of the notice is not connected.
+    """Choose the nodes to query for announced records when the author of the gossip notice is not connected.
 
-    The choice depends on the asking node and on the records. If all nodes asked the same few nodes, these few could
-    withhold a record from everybody. Equal arguments give equal nodes.
+    The choice is deterministic, but depends on the querying node and on the records. If all nodes queried the same few
+    nodes, those few could withhold a record from everyone.
 
     Args:
-        own: the node that asks.
-        about: the records or the slot that it asks for.
-        turn: the number of earlier rounds without success. Each round asks the next nodes in the order, and continues
-            with the first nodes after the last.
+        own_node: the node that is querying.
+        subject: the records or the asset partition that it is requesting.
+        round_index: the number of earlier rounds that failed. Each round uses the next nodes in the order, wrapping
+            around at the end.
     """
     ranked = sorted(connected, key=lambda name: sha256(encode([own_node, subject, name])))
     begin = round_index * FALLBACK_NODES_MAX
@@ -159,7 +172,7 @@ def choose_fallback_nodes(
 
 
 class AnnouncementQueue:
-    """The news that this node has not published in a notice yet."""
+    """The new records and asset versions that this node has not yet announced in a gossip notice."""
 
     def __init__(self, coalition: bytes) -> None:
         self._coalition = coalition
@@ -170,7 +183,7 @@ class AnnouncementQueue:
         return bool(self._records or self._heads)
 
     def add(self, news: Announcement) -> None:
-        """Add news. Only the newest head of each slot is kept."""
+        """Queue records and asset versions for announcement, keeping only the newest version of each partition."""
         self._records.update(dict.fromkeys(news.records))
         for head in news.heads:
             self._heads.pop((head.asset, head.partition), None)
@@ -180,7 +193,7 @@ class AnnouncementQueue:
                 del pending[next(iter(pending))]  # type: ignore[arg-type]
 
     def pop_notice(self) -> bytes:
-        """The next notice, with the news that has waited longest, up to the size of a notice."""
+        """Remove the oldest queued announcements that fit in one gossip notice, and return the encoded notice."""
         records = tuple(self._records)[:NOTICE_RECORDS_MAX]
         heads = tuple(self._heads.values())[:NOTICE_HEADS_MAX]
         for record in records:
@@ -194,19 +207,20 @@ class AnnouncementQueue:
 
 @dataclass(frozen=True, slots=True)
 class PendingPulls:
-    """The records and heads to pull: records by id, heads by asset and partition."""
+    """The records to pull from peers, by ID, and the latest versions (heads) to pull, by asset and partition."""
 
     records: tuple[bytes, ...] = ()
     heads: tuple[tuple[str, str], ...] = ()
 
 
 def find_missing_records(core: CoalitionCore, member: str, payload: bytes) -> PendingPulls:
-    """The records and heads in a member's notice that this node lacks and can use.
+    """Return the records and heads (latest versions) in a member's gossip notice that this node should pull.
 
-    A head is useful if this node knows an older head of the slot, or no head of the asset at all.
+    A record is needed if this node lacks it. A head is needed if this node knows an older head of the same partition,
+    or no head of the asset at all.
 
     Raises:
-        DecodeError: the payload is not a notice.
+        `DecodeError`: if the payload is not a notice.
     """
     notice = decode_notice(payload)
     if notice.coalition != core.coalition or member not in core.record_set.epoch.members:

@@ -1,14 +1,14 @@
-"""Finds the newest version of each partition, for production or a preview, and notices overtaken intents.
+"""Finds the latest version of each partition, in production or a preview, and detects outdated intents.
 
-A head is the newest actuation of a slot that this node knows.
-A head decides which generation is asked for next and which version a step reads. An actuation without a permit must not
-become a head, whoever signed it.
+A *head* is the latest materialization record that this node knows for a partition. The head determines which generation
+(version number) is requested next, and which version a step reads. A materialization record without a permit must never
+become a head, regardless of who signed it.
 
-Generations only go up. If the newest version was rolled back, an earlier version counts in its place. The next version
-still gets the generation after the highest one.
+Generations only increase. If the latest version was rolled back, an earlier version takes its place, but the next
+version still gets the generation after the highest one.
 
-Each realm has heads of its own, and the generations of a slot are numbered across all realms: a version's identity
-(asset, partition, generation) has no realm.
+Each environment has its own heads. A partition's generations are numbered across all environments, because a version's
+identity (asset, partition, and generation) doesn't include the environment.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ from comity.protocol.serialization.verified import (
 )
 
 Partitions: TypeAlias = str | Collection[str] | None
-"""One partition, several, or all."""
+"""One partition, a collection of partitions, or `None` for all partitions."""
 
 
 def iter_new_heads(record_set: RecordSet, coalition: bytes, arrived: Iterable[AnyRecord]) -> Iterator[Head]:
-    """The heads that records raise as they arrive.
+    """Yield the new heads (latest versions of partitions) that result from the records that just arrived.
 
-    If the permit or the intent of an actuation is not held, the actuation becomes a head when they arrive.
+    If a materialization record's permit or intent is missing, the record becomes a head when they arrive.
     """
     seen: set[bytes] = set()
     for record in arrived:
@@ -62,7 +62,7 @@ def iter_new_heads(record_set: RecordSet, coalition: bytes, arrived: Iterable[An
 def get_highest_generations(
     cores: Iterable[BaseCore], asset: str, partitions: Collection[str]
 ) -> dict[str, int]:
-    """The highest generation of some slots that was promoted, over all realms; 0 if none was promoted."""
+    """Return each partition's highest committed generation (version number) in any environment, or 0 if it has none."""
     highest = dict.fromkeys(partitions, 0)
     for core in cores:
         for name in (asset, build_head_name(asset, ALL_PREVIEWS)):
@@ -72,7 +72,7 @@ def get_highest_generations(
 
 
 def has_preview_version(core: BaseCore, asset: str) -> bool:
-    """Whether a version of an asset was made in a preview."""
+    """Check whether any version of `asset` was created in a preview."""
     return bool(
         core.store.list_heads(build_head_name(asset, ALL_PREVIEWS), coalition=core.coalition, limit=1)
     )
@@ -81,7 +81,7 @@ def has_preview_version(core: BaseCore, asset: str) -> bool:
 def _read_stored_heads(core: BaseCore, name: str, partitions: Partitions) -> list[Head]:
     if partitions is None or isinstance(partitions, str):
         return core.store.list_heads(name, partitions, coalition=core.coalition)
-    # Most names have no heads in other coalitions and in previews.
+    # Shortcut: most names have no heads in other coalitions or in previews.
     if len(partitions) > 1 and not core.store.list_heads(name, coalition=core.coalition, limit=1):
         return []
     return core.store.list_partition_heads(name, partitions, core.coalition)
@@ -90,11 +90,11 @@ def _read_stored_heads(core: BaseCore, name: str, partitions: Partitions) -> lis
 def list_effective_heads(
     core: BaseCore, asset: str, partition: str | None = None, realm: str = PRODUCTION
 ) -> list[Head]:
-    """The versions that count as the newest of the slots of an asset, by partition, for work in a realm.
+    """List the latest version (head) of each of an asset's partitions, as seen by a step in the given environment.
 
-    Versions that were rolled back do not count. A preview sees its own versions. For partitions that it has not made,
-    it sees the versions of production. Work in a less harmful way (`comity.protocol.decision_inputs.execution_modes`) sees the
-    newer of both.
+    Versions that were rolled back are ignored. A preview sees its own versions, and falls back to production for the
+    partitions that it has not written. A step in a lower-impact execution mode (see
+    `comity.protocol.decision_inputs.execution_modes`) sees whichever of the two is newer.
     """
     newest = {head.partition: head for head in list_environment_heads(core, asset, partition, PRODUCTION)}
     if realm != PRODUCTION:
@@ -106,14 +106,20 @@ def list_effective_heads(
 
 
 def find_latest_heads(cores: Iterable[C], asset: str, partition: str, realm: str) -> dict[C, bytes]:
-    """The ids of the version of a slot with the highest generation. Generations count across all coalitions."""
+    """Return the record IDs of a partition's latest version, keyed by the core of each coalition that has it.
+
+    The latest version is the one with the highest generation, and generations are numbered across all coalitions.
+    """
     heads = {core: head for core in cores for head in list_effective_heads(core, asset, partition, realm)}
     highest = max((head.generation for head in heads.values()), default=0)
     return {core: head.actuation for core, head in heads.items() if head.generation == highest}
 
 
 def find_readable_head(core: BaseCore, head: Head) -> Head | None:
-    """The version of a slot that this organization can read. None if a partner has approved no version for it yet."""
+    """Return the latest version of a partition that this organization can read, starting from `head`.
+
+    Returns `None` if the asset belongs to a partner that has not yet approved any version for this organization.
+    """
     record_set, member = core.record_set, core.identity.member
     is_copy = record_set.epoch.find_asset_writer(head.asset) != member
     version = record_set.get(head.actuation, MaterializationRecord) if is_copy else None
@@ -124,7 +130,10 @@ def find_readable_head(core: BaseCore, head: Head) -> Head | None:
 
 
 def list_environment_heads(core: BaseCore, asset: str, partitions: Partitions, realm: str) -> list[Head]:
-    """The versions of one realm alone that count as the newest of the slots of an asset, by partition."""
+    """List the latest version (head) of each of an asset's partitions in one environment, with no fallback.
+
+    Versions that were rolled back, and versions from a preview that has been closed, are ignored.
+    """
     heads = _read_stored_heads(core, build_head_name(asset, realm), partitions)
     effective_heads = (resolve_effective_head(core.record_set, replace(head, asset=asset)) for head in heads)
     is_preview = realm != PRODUCTION and realm not in ISOLATED_ENVIRONMENTS
@@ -137,7 +146,7 @@ def list_environment_heads(core: BaseCore, asset: str, partitions: Partitions, r
 
 
 def _is_preview_closed(record_set: RecordSet, version: bytes) -> bool:
-    """Whether the preview that made a version has ended. Its credential is revoked then, and its data are deleted."""
+    """Check whether the preview that created a version is closed, with its credential revoked and its data deleted."""
     materialization = record_set.get(version, MaterializationRecord)
     intent = record_set.get(materialization.body.intent, Intent) if materialization is not None else None
     if intent is None:
@@ -148,9 +157,10 @@ def _is_preview_closed(record_set: RecordSet, version: bytes) -> bool:
 
 
 def get_previous_versions(core: BaseCore, asset: str, partitions: Partitions, realm: str) -> dict[str, bytes]:
-    """The versions that the next ones made in a realm replace, by partition: the item's `previous`.
+    """Return the IDs of the versions that the next write in an environment would replace, keyed by partition.
 
-    Versions that are made in one of the less harmful ways name the version of production, but do not replace it.
+    These IDs become each partition's `previous` field in an intent. A version that is created in a lower-impact
+    execution mode refers to the production version, but doesn't replace it.
     """
     target_realm = PRODUCTION if realm in ISOLATED_ENVIRONMENTS else realm
     return {
@@ -160,7 +170,10 @@ def get_previous_versions(core: BaseCore, asset: str, partitions: Partitions, re
 
 
 def resolve_effective_head(record_set: RecordSet, head: Head) -> Head | None:
-    """The version that counts in a slot, if `head` is the newest version made; None if no version counts."""
+    """Return the version that is in effect after any rollbacks, given a partition's most recently created version.
+
+    Returns `None` if no version is in effect.
+    """
     version = resolve_head_version(record_set, head.actuation)
     if version == head.actuation:
         return head
@@ -175,7 +188,11 @@ def resolve_effective_head(record_set: RecordSet, head: Head) -> Head | None:
 def _find_related_materializations(
     record_set: RecordSet, record: AnyRecord
 ) -> list[VerifiedRecord[MaterializationRecord]]:
-    """The actuations that a new record may make heads: the record itself, those under a permit, those of an intent."""
+    """Return the materialization records that may become the latest version now that `record` has arrived.
+
+    These are the record itself if it is a materialization record, or the records written under it if it is a permit or
+    an intent.
+    """
     if has_body_type(record, MaterializationRecord):
         return [record]
     if has_body_type(record, Permit):
@@ -191,9 +208,11 @@ def _find_related_materializations(
 def _can_be_head(
     record_set: RecordSet, coalition: bytes, record: VerifiedRecord[MaterializationRecord]
 ) -> bool:
-    """Whether an actuation may be a head: its writer promoted it, under its own permit in an epoch of this coalition.
+    """Check whether a materialization record is eligible to be the latest version (head) of its partition.
 
-    The permit's intent must be the writer's, and name the slot. The votes are checked when the lineage is used.
+    The asset's writer must have committed the version under its own permit, in an epoch of this coalition. The permit's
+    intent must be the writer's, and must list the version's asset, partition, and generation. The votes are checked
+    later, when the lineage is used.
     """
     body = record.body
     if record.header.outcome != "promoted" or record.header.coalition != coalition:
@@ -213,20 +232,20 @@ def _can_be_head(
 
 
 def _includes_version_slot(group: PartitionGroup, body: MaterializationRecord) -> bool:
-    """Whether a class of an intent has the slot of an actuation."""
+    """Check whether an intent's partition group lists a materialization's asset, partition, and generation."""
     if group.asset != body.asset:
         return False
     index = group.find_partition_index(body.partition)
     if index is not None and group.items[index].generation == body.generation:
         return True
-    # An intent of another member may name a partition twice.
+    # Another member's intent may list the same partition twice.
     return any((item.partition, item.generation) == (body.partition, body.generation) for item in group.items)
 
 
 def is_intent_outdated(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
-    """Whether an intent has an expired credential or ticket, or an input or output whose version has changed.
+    """Check whether an intent's credential or ticket has expired, or one of its inputs or outputs has a new version.
 
-    A new request for the same work would need a new intent, so an approval of this intent is useless.
+    Requesting the same work again would create a new intent, so approving an outdated intent is pointless.
     """
     return (
         _has_expired(core.record_set, intent, core.clock.now())
@@ -236,7 +255,7 @@ def is_intent_outdated(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
 
 
 def _has_expired(record_set: RecordSet, intent: VerifiedRecord[Intent], now: int) -> bool:
-    """Whether the credential or the launch ticket of an intent has expired."""
+    """Check whether an intent's credential or launch ticket has expired."""
     authorizations = (
         record_set.get(record_id) for record_id in (intent.body.credential, *intent.header.subject)
     )
@@ -248,7 +267,7 @@ def _has_expired(record_set: RecordSet, intent: VerifiedRecord[Intent], now: int
 
 
 def has_newer_inputs(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
-    """Whether an input that an intent names has a newer version, which the work would read instead."""
+    """Check whether any input of an intent has a newer version, which the step would read instead."""
     for input_id in intent.body.collect_input_ids():
         version = core.record_set.get(input_id, MaterializationRecord)
         if version is None:
@@ -260,7 +279,7 @@ def has_newer_inputs(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
 
 
 def _has_newer_outputs(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
-    """Whether a version that an intent would make exists already, or the version that it would replace has changed."""
+    """Check whether a version that an intent would create already exists, or the one it would replace has changed."""
     for group in intent.body.classes:
         partitions = {item.partition for item in group.items}
         highest = get_highest_generations([core], group.asset, partitions)

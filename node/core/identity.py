@@ -1,4 +1,4 @@
-"""The names and signing keys of a running node in one coalition, with a check before each signature."""
+"""The names and signing keys of a running node in one coalition, with a check that runs before each signature."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ class NodeIdentity:
 
     Attributes:
         member: the organization's trust domain.
-        node: the node's SPIFFE id.
-        automation: id of the credential for runs that name no credential, if the settings contain it.
-        earlier: earlier keys of the node, for the ballots of an epoch that names one of them.
+        node: the node's SPIFFE ID.
+        automation: the ID of the default credential for runs that don't specify one, if it is configured.
+        previous_keys: the node's earlier keys, which are needed for ballots in an epoch that lists one of them.
     """
 
     member: str
@@ -42,7 +42,7 @@ class NodeIdentity:
         return replace(self, signing_identity=replace(self.signing_identity, authority=certificate))
 
     def with_signing_check(self, check: Callable[[], None]) -> NodeIdentity:
-        """The same identity, whose keys call `check` before each signature."""
+        """Return a copy of this identity whose keys call `check` before each signature."""
         current, *previous = (
             _GuardedKey(key, check) for key in (self.signing_identity.signer, *self.previous_keys)
         )

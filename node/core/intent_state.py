@@ -1,7 +1,8 @@
-"""The state that a node keeps beside its own intents: the launch ticket, the ways, the abstentions, the crossings.
+"""The extra state that a node stores with its own intents, because it can't be derived from the records later.
 
-This state cannot be derived from the records later. A launch ticket names no intent. The forecast for a way depended on
-the records that were held then. A member that abstains signs nothing.
+The state includes the launch ticket, the execution modes that were considered, the abstentions, and the cross-coalition
+inputs. A launch ticket doesn't refer to any intent. The forecast for an execution mode depended on the records that the
+node had at the time. A member that abstains signs nothing.
 """
 
 from __future__ import annotations
@@ -17,22 +18,23 @@ from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
 REASONS_STORED_MAX: Final = 16
-"""Causes, and needs, that are kept for one way. That is more than people read."""
+"""The maximum number of causes, and of needs, stored per execution mode. It is more than anyone would read."""
 
 
 @dataclass(frozen=True, slots=True)
 class IntentState:
-    """The state of a row of the store.
+    """The extra state that is stored in the database row of one of this node's intents.
 
     Attributes:
-        ticket: id of the launch ticket; empty if the intent has no ticket.
-        ways: the ways that were looked at before the intent was asked for, the least harmful first.
-        together: whether the outputs of the intent have to be made together or not at all.
-        declined: the reasons of members that did not vote on the last ask. Saved when the intent is finished.
-        together_with: if several coalitions decide on the step, the ids of all of its intents, in hex.
-        crossed: the versions behind each origin that the intent names, by the origin in hex.
-        column_copies: the copies of columns that the step had found when it asked.
-        later_copies: the copies that it has named in its next intent.
+        ticket: the ID of the launch ticket, or empty if the intent has none.
+        ways: the execution modes that were considered before votes were requested, lowest impact first.
+        together: whether the intent's outputs must be written either all together or not at all.
+        declined: the reasons given by the members that didn't vote on the last vote request. Saved when the intent is
+            finished.
+        together_with: the hex IDs of all of the step's intents, if several coalitions decide on the step.
+        crossed: the version slots of the intent's cross-coalition inputs, keyed by origin ID in hex.
+        column_copies: the column copies that the step had detected when it submitted the intent.
+        later_copies: the column copies that the step listed in its next intent.
     """
 
     ticket: bytes = b""
@@ -45,7 +47,7 @@ class IntentState:
     later_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
 
     def encode(self) -> bytes:
-        """The state in bytes. If only the ticket is set, these are the id of the ticket alone."""
+        """Encode the state as bytes. If only `ticket` is set, the result is just the ticket's ID."""
         if self == IntentState(self.ticket):
             return self.ticket
         truncated = [
@@ -56,16 +58,17 @@ class IntentState:
         ]
         fields = msgspec.to_builtins(replace(self, ways=truncated))
         del fields["ticket"]
-        # The id is padded, so that the rest always begins at the same position.
+        # The ID is padded, so that the JSON always starts at the same offset.
         return self.ticket.ljust(DIGEST_BYTES, b"\0") + msgspec.json.encode(fields)
 
 
 def decode_intent_state(state: bytes) -> IntentState:
-    """The state in the bytes of a row."""
+    """Decode an `IntentState` from the bytes in an intent's database row."""
     ticket, rest = state[:DIGEST_BYTES], state[DIGEST_BYTES:]
     if not rest:
         return IntentState(ticket)
     stored = msgspec.json.decode(rest, type=list[Any] | dict[str, Any])
-    # Earlier releases wrote the ways alone as a list. Their first maps lacked `together`, and all were `together`.
+    # Earlier releases stored only the execution modes, as a list. The first map format had no `together` key, and all
+    # of its intents were `together`.
     fields: dict[str, Any] = {"ways": stored} if isinstance(stored, list) else {"together": True, **stored}
     return replace(msgspec.convert(fields, IntentState), ticket=ticket if any(ticket) else b"")

@@ -1,6 +1,8 @@
-"""Writes this node's records about versions that were found wrong: takes them back, marks others, and logs it.
+"""Signs and logs this node's records about invalidated versions, which retract them and taint derived versions.
 
-The node's other coalitions are told, too. Spec: docs/spec/crossing.md section 5.
+The node's other coalitions are also notified.
+
+Spec: docs/spec/crossing.md section 5.
 """
 
 from __future__ import annotations
@@ -41,16 +43,16 @@ from comity.protocol.serialization.verified import VerifiedRecord, filter_by_bod
 
 log = structlog.get_logger("comity.node")
 INVALIDATED_ELSEWHERE: Final = Cause(code="found_wrong_elsewhere")
-"""The only reason that one coalition is told for what was found in another."""
+"""The only cause that a coalition receives for a problem that was found in another coalition."""
 
 
 def build_invalidation_records(
     core: BaseCore, may_roll_back_to: Callable[[VerifiedRecord[MaterializationRecord]], bool]
 ) -> list[SignedRecord]:
-    """Write the records that take back or mark the next few unsettled versions, and log them.
+    """Sign and log the records that retract invalidated versions or taint derived ones, a few versions per call.
 
-    Nothing is written until the taxonomy and the policies of the epoch have arrived, because adverse records cannot be
-    weighed without them.
+    Nothing is signed until the epoch's taxonomy and policies have arrived, because adverse records, such as failure
+    reports, can't be evaluated without them.
     """
     to_recheck, record_set, store = core.versions_to_recheck, core.record_set, core.store
     if not to_recheck or record_set.get_governance() is None:
@@ -100,9 +102,10 @@ def build_invalidation_records(
 def _iter_origin_validity(
     core: BaseCore, version: VerifiedRecord[MaterializationRecord]
 ) -> Iterator[tuple[VersionValidity, bytes]]:
-    """The origins of the versions of other coalitions that a version is made from, each with its state there.
+    """Yield `(validity, origin ID)` for each of a version's inputs from other coalitions.
 
-    A table that may have kept its earlier rows is also made from its version before, if that is out of date.
+    The validity is the input's status in its own coalition. If a table may have retained rows from its previous
+    version, and that version is out of date, it is yielded as an input too.
     """
     now, others = core.clock.now(), core.coalitions.list_other_cores(core)
     if (before := find_retained_rows_source(core, version)) is not None and is_version_out_of_date(
@@ -116,13 +119,13 @@ def _iter_origin_validity(
             for i in c.record_set.get_committed_version_ids(slot)
         )
     if (lost := find_lost_origin(core, version)) is not None:
-        # The twins still name these versions as their inputs.
+        # The version's records in the other coalitions still list these versions as their inputs.
         for other, counterpart in core.coalitions.find_counterpart_records(core, version):
             yield infer_input_validity(other.record_set, counterpart, now), lost
 
 
 def _can_resolve_all_origins(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
-    """Whether the node can look at all versions that have crossed into a version. Their coalition may be out."""
+    """Check whether the node can inspect all of a version's inputs from other coalitions, which may be unavailable."""
     input_records = (
         core.coalitions.find_versions_in_slot(slot) for _, slot in iter_cross_coalition_inputs(core, version)
     )
@@ -130,7 +133,11 @@ def _can_resolve_all_origins(core: BaseCore, version: VerifiedRecord[Materializa
 
 
 def propagate_invalidation(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> None:
-    """Have the other coalitions look at what was made from a version. If it failed here, say so of its twins."""
+    """Have the node's other coalitions recheck everything that was derived from an invalidated version.
+
+    If the version failed verification in this coalition, a failure report is also published for its records in the
+    other coalitions.
+    """
     slot, now = get_version_slot(version), core.clock.now()
     if (
         slot is None
@@ -144,7 +151,8 @@ def propagate_invalidation(core: BaseCore, version: VerifiedRecord[Materializati
             validity=get_version_validity(core.record_set, version.id, now),
         )
     _propagate_failed_checks(core, version)
-    # A mark does not go to the twins: they have the same inputs, and get marks of their own.
+    # Taint is not copied to the version's records in other coalitions. They have the same inputs, so they are tainted
+    # independently.
     reports = _exclude_withdrawn_reports(
         core, filter_by_body_type(Verification, core.record_set.list_adverse_records({version.id}))
     )
@@ -160,7 +168,10 @@ def propagate_invalidation(core: BaseCore, version: VerifiedRecord[Materializati
 
 
 def sign_out_of_date_report(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> SignedRecord:
-    """Sign that a withdrawal has reached a version. The number tells it from a report that was just taken back."""
+    """Sign a report that a version is out of date because a person's withdrawal of consent affects it.
+
+    The report includes a number, to distinguish it from an earlier report that was just revoked.
+    """
     number = len(core.record_set.list_adverse_records({version.id}))
     return _sign_failed_verification(
         core, version, Cause(code=OUT_OF_DATE, parameters={"number": number} if number else {})
@@ -179,7 +190,10 @@ def _sign_failed_verification(
 def group_check_results(
     core: BaseCore, version: VerifiedRecord[MaterializationRecord]
 ) -> dict[str, list[VerifiedRecord[Observation]]]:
-    """The results that this organization's node has recorded for a version, by check, also the withdrawn ones."""
+    """Return the asset check results that this organization's node recorded for a version, grouped by check name.
+
+    Withdrawn results are included.
+    """
     by_check: dict[str, list[VerifiedRecord[Observation]]] = {}
     for record in (
         *core.record_set.list_by_subject(version.id),
@@ -192,7 +206,10 @@ def group_check_results(
 
 
 def _propagate_failed_checks(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> None:
-    """Record a failed check for the twins that lack it. After a restore, only a partner may have sent it back."""
+    """Copy a version's failed asset checks to its records in other coalitions that lack them.
+
+    After a restore, a failed check may exist in only one coalition, because a partner sent it back.
+    """
     for other, counterpart in core.coalitions.find_counterpart_records(core, version):
         counterpart_results = group_check_results(other, counterpart)
         for check, results in group_check_results(core, version).items():

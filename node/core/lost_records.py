@@ -1,8 +1,8 @@
-"""Chooses the own records to ask peers for after a restore or a power cut, and answers such requests of peers.
+"""Recovers this node's own records from peers after a restore or power failure, and serves peers that do the same.
 
-A store that is a copy, or that was not closed before the machine went down, has a new incarnation and may lack its
-newest records. Governance records come back by the usual pull. For all others the node asks every member once. They are
-history: the node resumes no intent, permit or vote from them.
+A store that is a copy, or that was not closed before the machine went down, gets a new incarnation ID and may lack its
+newest records. Governance records come back through the regular pull. The node requests all other records once from
+every member. Recovered records serve only as history, so the node never resumes an intent, permit, or vote from them.
 """
 
 from __future__ import annotations
@@ -21,30 +21,39 @@ from comity.protocol.serialization.identifiers import get_member_id
 from comity.protocol.serialization.kinds import KINDS
 
 LOST_RECORDS_MAX: Final = 64
-"""Own records of one answer. To find the newest of all kinds, a node reads as many of each kind."""
+"""The maximum number of the requesting member's records in one response.
+
+To find the newest records across all kinds, a node reads this many records of each kind.
+"""
 WINDOW_S: Final = 24 * 3_600
-"""Seconds before the time in a request that one answer covers. The store has no index by member, so a node may have to
-look at every record of that day."""
+"""The number of seconds before the requested time that one response covers.
+
+The store has no index by member, so a node may have to scan every record of that day.
+"""
 VOTES_MAX: Final = 2 * DEPENDENCY_RECORDS_MAX - LOST_RECORDS_MAX
-"""Votes of one answer: a frame has room for `2 * RELIED_MAX` records."""
+"""The maximum number of votes in one response. A frame has room for twice `DEPENDENCY_RECORDS_MAX` records."""
 MARGIN_S: Final = 60
-"""A vote states the time of its ask, which may lie some seconds ahead of the clock that wrote it."""
+"""A margin for clock skew. A vote carries the time of its vote request, which may be ahead of the voter's clock."""
 _DECISIONS: Final = ("permit", "refusal")
 _KINDS: Final = tuple(kind.name for kind in KINDS.values() if kind.log == "execution")
 
 
 def determine_loss_start_time(core: CoalitionCore) -> int:
-    """The time since which this store may lack records of its node. Call this before the node writes any."""
+    """Determine and save the time from which this store may be missing its own node's records.
+
+    Call this function before the node writes any records.
+    """
     store, coalition = core.store, core.coalition
     loss = store.find(RecordLossRow, coalition)
     if loss is None or loss.incarnation != store.incarnation:
-        # An earlier release did not note the incarnation, and may have written records since the store was copied.
+        # An earlier release didn't record the incarnation, and may have written records since the store was copied.
         before = (store.copied_at, b"") if loss is None and store.copied_at else None
         query_own_records = partial(
             store.find_by_kind, coalition=coalition, member=core.identity.member, before=before, limit=1
         )
         newest = (*query_own_records("ask"), *query_own_records("vote"))
-        # A store without own records is that of a new node, or it replaces a lost store and counts as a copy.
+        # A store without any of its own records either belongs to a new node, or replaces a lost store and is treated
+        # as a copy.
         founded = next(iter(core.record_set.epochs.values())).body.started
         default_start = founded if store.copied_at else core.clock.now()
         at = max((record.header.at for record in newest), default=default_start)
@@ -54,8 +63,12 @@ def determine_loss_start_time(core: CoalitionCore) -> int:
 
 
 def build_lost_records_request(core: CoalitionCore, peer: str) -> HistoryCursor | None:
-    """The next records to ask a peer for; None if it has sent all that it holds, or runs a release that sends none."""
-    # After a disk was set back, the records belong in the log of the next key.
+    """Build the next request to a peer for records that this node may have lost.
+
+    Returns `None` if the peer has already sent everything that it has, or runs a release that doesn't support these
+    requests.
+    """
+    # After a disk is reverted, the recovered records belong in the log of the node's next key.
     if not core.node_versions.get(peer) or core.is_disk_reverted:
         return None
     incarnation, since = core.store.incarnation, determine_loss_start_time(core)
@@ -68,7 +81,10 @@ def build_lost_records_request(core: CoalitionCore, peer: str) -> HistoryCursor 
 
 
 def find_lost_intents(core: CoalitionCore, records: Iterable[bytes]) -> tuple[bytes, ...]:
-    """The intents that the store lacks, and that own votes among some records name. Rows of a report need them."""
+    """Return the IDs of the intents that this organization voted on in `records` but that the store lacks.
+
+    A report needs these intents to build its rows.
+    """
     headers = (record.header for record in map(decode_record, records))
     votes = (header for header in headers if (header.kind, header.member) == ("vote", core.identity.member))
     intent_ids = {intent for vote in votes for intent in vote.subject[:1]}
@@ -78,10 +94,11 @@ def find_lost_intents(core: CoalitionCore, records: Iterable[bytes]) -> tuple[by
 def save_recovery_progress(
     core: CoalitionCore, peer: str, lost: HistoryCursor, records: Iterable[bytes]
 ) -> None:
-    """Note how far a peer has sent the records that were asked for."""
+    """Save how far a peer has progressed in sending back the records that this node may have lost."""
     headers = [(record.header, record.id) for record in map(decode_record, records)]
     own = [(header.at, i) for header, i in headers if header.member == core.identity.member]
-    # Without own records, the next answer is about an earlier time. So a peer cannot send the same ones without end.
+    # If the response has none of this member's records, move on to an earlier time. This keeps a peer from sending the
+    # same records forever.
     earlier = (lost.at - WINDOW_S if lost.at - WINDOW_S > lost.since else 0, b"")
     at, last = min(
         (position for position in own if position < (lost.at, lost.before or b"")), default=earlier
@@ -90,7 +107,7 @@ def save_recovery_progress(
 
 
 def collect_lost_records(core: CoalitionCore, peer: str, lost: HistoryCursor) -> list[SignedRecord]:
-    """The records that a peer asks for, and the votes of other members that carry the decisions among them."""
+    """Return the records that a peer has requested after losing them, plus the votes behind any decisions among them."""
     member = get_member_id(peer)
     records = [
         record
@@ -113,5 +130,5 @@ def collect_lost_records(core: CoalitionCore, peer: str, lost: HistoryCursor) ->
         chosen.append(record)
         body: Any = decode_body(record) if record.header.kind in _DECISIONS and record.body_bytes else None
         votes.update(dict.fromkeys(body.votes if body is not None else ()))
-    # Votes of the peer's own organization come in their own place.
+    # Votes from the peer's own organization are sent among its own records instead.
     return [*chosen, *(vote for vote in core.store.get(votes) if vote.header.member != member)]

@@ -1,7 +1,8 @@
-"""Runs the ballots on the next epoch in a node: publishes votes, adopts the chosen epoch, waits after a restore.
+"""Runs a node's side of the ballots on the next epoch, by publishing its votes and adopting the chosen epoch.
 
-It also keeps the drafts, and the records of newcomers.
-The functions run on the core. The node's statements in a ballot are on disk before a peer gets them.
+This module also tracks the drafts and the records of invitees, and delays voting after a restore.
+
+The functions run on the core. The node's ballot statements are written to disk before any peer receives them.
 
 Spec: docs/spec/epochs.md section 6.
 """
@@ -27,11 +28,11 @@ from comity.protocol.serialization.envelope import SignedRecord
 log = structlog.get_logger("comity.node")
 
 SILENCE_TIMEOUT_S: Final = 24 * 3_600
-"""Seconds after which a node with a restored store counts a member as silent for good."""
+"""The number of seconds after which a node with a restored store stops waiting for an unresponsive member."""
 
 
 class EpochChooser:
-    """The drafts of the next epoch on one node, and its part in the ballots on them."""
+    """The component that tracks drafts of the next epoch and casts this node's votes in the ballots on them."""
 
     def __init__(self, core: BaseCore) -> None:
         self._core = core
@@ -46,28 +47,32 @@ class EpochChooser:
         return self._machine.drafts
 
     def update_certificate(self, identity: SigningIdentity) -> None:
-        """Go on with the same key, under a new certificate."""
+        """Switch to a signing identity that has the same key but a new certificate."""
         self._machine.update_certificate(identity)
 
     def get_ballot_resume_time(self) -> int | None:
-        """As `EpochDrafts.get_voting_resume_time`."""
+        """Return when this organization can take part in ballots again, or `None` if it can already.
+
+        See `EpochDrafts.get_voting_resume_time`.
+        """
         return self._machine.get_voting_resume_time(self._core.clock.now())
 
     def get_invitee_records(self, draft: bytes) -> tuple[SignedRecord, ...]:
-        """The records that newcomers have signed, and that verify when the draft is the epoch in force."""
+        """Return the records signed by a draft's invitees, which become valid once the draft is the active epoch."""
         return self._invitee_records.get(draft, ())
 
     def add_draft(
         self, record: SignedRecord, invitee_records: Iterable[SignedRecord] = (), *, broadcast: bool = False
     ) -> bool:
-        """Take a draft, or more signatures for it. Returns whether anything was new.
+        """Add a draft of the next epoch, or more signatures for a known draft, and return whether anything was new.
 
         Args:
-            newcomers: records that newcomers have signed, to publish when the draft is in force.
-            offer: whether the other members get it at once. Otherwise they find it in the next page.
+            invitee_records: records that invitees have signed, to be published when the draft becomes the active epoch.
+            broadcast: whether to send the draft to the other members immediately. Otherwise, they get it with the next
+                page of records that they pull.
 
         Raises:
-            VerificationError, DecodeError: as `EpochDrafts.add_draft`.
+            `VerificationError`, `DecodeError`: in the same cases as `EpochDrafts.add_draft`.
         """
         is_new = self._machine.add_draft(record)
         known = {signed.id: signed for signed in (*self.get_invitee_records(record.id), *invitee_records)}
@@ -80,19 +85,20 @@ class EpochChooser:
         return is_new
 
     def receive_peer_draft(self, record: SignedRecord) -> None:
-        """Take an epoch record of a peer as a draft. One that could not follow the newest epoch is ignored."""
+        """Add a peer's epoch record as a draft, ignoring it if it is not a valid successor of the latest epoch."""
         try:
             self.add_draft(record)
         except (VerificationError, DecodeError) as exc:
             log.debug("draft_ignored", epoch=record.id.hex(), detail=str(exc))
 
     def advance_ballots(self, voter: Voter, accept_epoch: Callable[[SignedRecord], object]) -> None:
-        """Say what is due in the ballots, and take the epoch that was chosen."""
+        """Publish this node's ballot statements that are due, and accept the epoch if the ballots have chosen one."""
         core, now = self._core, self._core.clock.now()
         while True:
             chosen = self._machine.find_chosen_epoch()
             if chosen is not None:
-                # If too many epochs wait for their time, this one is taken when the first of them has begun.
+                # If too many epochs are waiting for their start time, this epoch is accepted after the first of them
+                # starts.
                 with suppress(VerificationError):
                     accept_epoch(chosen)
             self._publish_invitee_records()
@@ -109,7 +115,7 @@ class EpochChooser:
             core.outbox.append(ScheduledWakeup(wakes_at))
 
     def _publish_invitee_records(self) -> None:
-        """Publish the newcomers' records if their epoch is known, also if another member has brought it."""
+        """Publish the invitees' records once their epoch is accepted, even if it arrived from another member."""
         drafts = [draft for draft in self._invitee_records if self._core.record_set.has_epoch(draft)]
         admitted = [record for draft in drafts for record in self._invitee_records[draft]]
         if admitted:
@@ -117,13 +123,14 @@ class EpochChooser:
             self._core.publish(admitted, own=False)
 
     def _has_complete_ballot_history(self, voter: Voter) -> bool:
-        """Whether this node knows all that it has said in the ballots on the next epoch.
+        """Check whether this node has every statement that it has made in the ballots on the next epoch.
 
-        A store that was restored from a backup may lack the newest of it. The other members have it. So the node waits
-        until it has read the records of all of them, or until there is an epoch that began after the restoration.
+        A store that was restored from a backup may lack the newest statements, but the other members have them. The
+        node therefore waits until it has read the records of all other members, or until an epoch has started after the
+        restore.
 
-        After `SILENCE_TIMEOUT_S` it no longer waits for members that stay silent, up to as many as may be faulty. Otherwise the
-        others could never dismiss such a member.
+        After `SILENCE_TIMEOUT_S`, the node stops waiting for unresponsive members, up to the number that may be faulty.
+        Otherwise, the other members could never remove an unresponsive member.
         """
         core = self._core
         epoch, copied = core.record_set.epoch, core.store.copied_at

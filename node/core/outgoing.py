@@ -1,4 +1,4 @@
-"""The messages that the machines leave in the outbox. The service sends them after every call."""
+"""The messages that the state machines put in the core's outbox. The service processes them after every call."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 
 @dataclass(frozen=True, slots=True)
 class OutgoingVoteRequest:
-    """An ask on its way to some members' nodes; `attached` are the records that travel with it."""
+    """A vote request to send to the nodes of `members`, together with the `attached` records."""
 
     vote_request: SignedRecord
     attached: tuple[SignedRecord, ...]
@@ -27,7 +27,7 @@ class OutgoingVoteRequest:
 
 @dataclass(frozen=True, slots=True)
 class OutgoingRecords:
-    """Records that concern other members."""
+    """An encoded frame of records to send to the members that they concern."""
 
     frame: bytes
     members: tuple[str, ...]
@@ -35,14 +35,14 @@ class OutgoingRecords:
 
 @dataclass(frozen=True, slots=True)
 class Announcement:
-    """New records of this organization that others may want to pull: ids of governance records, and heads."""
+    """An announcement of this organization's new governance records and asset versions, which peers may pull."""
 
     records: tuple[bytes, ...]
     heads: tuple[PartitionHead, ...]
 
 
 def build_announcement(records: Iterable[SignedRecord], heads: Iterable[Head]) -> Announcement:
-    """The news about records that this organization has just written, and about the heads that they raised."""
+    """Build an announcement of the records that this organization just wrote and the resulting latest versions."""
     governance = tuple(r.id for r in records if r.kind.select_log(r.header.outcome) == "governance")
     slot_heads = (
         PartitionHead(head.asset, head.generation, head.actuation, head.partition) for head in heads
@@ -52,26 +52,29 @@ def build_announcement(records: Iterable[SignedRecord], heads: Iterable[Head]) -
 
 @dataclass(frozen=True, slots=True)
 class ScheduledWakeup:
-    """Call `tick` at this time."""
+    """A request for the service to call `CoalitionCore.process_timers` at the time `at`."""
 
     at: float
 
 
 @dataclass(frozen=True, slots=True)
 class IntentChanged:
-    """An intent's standing changed. Callers that wait for the intent look again."""
+    """A notification that an intent's status changed, so callers that are waiting on the intent should check again."""
 
     intent: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class GovernanceChanged:
-    """An epoch, a certificate, a policy or a revocation is new. The peers and the governed assets may have changed."""
+    """A notification that a new epoch, certificate, policy, or revocation has arrived.
+
+    The peers and the governed assets may have changed as a result.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class VouchersNeeded:
-    """The first ask of an intent waits for vouchers."""
+    """A notification that an intent needs vouchers before its first vote request can be sent."""
 
 
 Outgoing: TypeAlias = (

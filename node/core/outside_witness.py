@@ -1,7 +1,7 @@
-"""Calls a witness of `[witness] outside` over HTTP (C2SP tlog-witness), and words its failures.
+"""Calls a witness from `[witness] outside` over HTTP (C2SP tlog-witness), and describes its failures.
 
-It gets the checkpoints of the node's log in each coalition, with their proofs. A URL may hold a secret, and an answer
-may repeat it. So no problem quotes a URL or an answer. Redirects are not followed.
+The witness receives the checkpoints of the node's log in each coalition, with their proofs. A URL may contain a secret,
+and a response may echo it, so error messages never quote a URL or a response. Redirects are not followed.
 
 Spec: docs/spec/logs.md section 3.
 """
@@ -38,9 +38,9 @@ from comity.protocol.limits import NOTE_BYTES_MAX
 from comity.protocol.serialization.identifiers import sha256
 
 TIMEOUT_S: Final = RESPONSE_TIMEOUT_S - 2
-"""The time for all requests of one turn. The node still takes a cosignature if only the monitoring prefix is slow."""
+"""The time limit for all requests in one round. A cosignature is still accepted if only the monitoring URL is slow."""
 THREADS_MAX: Final = 2
-"""The thread that asks a witness, and one that still waits for a name server after its timeout."""
+"""One thread calls the witness, and another may still be waiting for a DNS server after it has timed out."""
 _SIZE: Final = re.compile(rf"{NUMBER}\n".encode())
 _INCONSISTENT_LOG_MESSAGE: Final = (
     "the witness reports that this log is inconsistent with the one it cosigned earlier. If the node's disk"
@@ -49,10 +49,13 @@ _INCONSISTENT_LOG_MESSAGE: Final = (
 
 
 class OutsideWitness:
-    """Implements `Witness` for one coalition's log. The arguments are the checked fields of a `ExternalWitness`."""
+    """An HTTP client for an external witness, which implements `Witness` for one coalition's log.
+
+    The constructor's arguments are the validated fields of an `ExternalWitness`.
+    """
 
     def __init__(self, core: CoalitionCore, key: str, url: str, monitor: str) -> None:
-        # Some lists of witnesses give the key the type of a log's key. Its cosignatures have their own type.
+        # Some witness lists give the key the type of a log key, but cosignatures use their own key type.
         self._key = replace(parse_verifier(key), type=COSIGNATURE_KEY_TYPE)
         self._core, self._url, self._monitor = core, url, monitor or url
         self._threads = trio.CapacityLimiter(THREADS_MAX)
@@ -68,7 +71,7 @@ class OutsideWitness:
             if isinstance(response, str):
                 return response
             reply = self._parse_reply(origin, request, *response)
-        # A size proves nothing. Only the node's own signature shows that its store lacks records.
+        # A reported size proves nothing. Only the node's own signature shows that its store is missing records.
         origins_to_fetch = [origin] if request is None or reply.problem == _INCONSISTENT_LOG_MESSAGE else []
         if self._is_first_request:
             origins_to_fetch += [log.origin for log in self._core.log.logs[-2:-1]]
@@ -88,7 +91,7 @@ class OutsideWitness:
         if status == HTTPStatus.OK:
             return WitnessReply([self._key], body)
         if status in (HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY):
-            # Some witnesses answer 409 without a size if they hold another root.
+            # Some witnesses respond with 409 and no size if they have a different root hash.
             size = int(body) if status == HTTPStatus.CONFLICT and _SIZE.fullmatch(body) else request.old_size
             is_behind = request.old_size != size <= parse_checkpoint(parse_note(request.note)).size
             return WitnessReply(size=size, problem="" if is_behind else _INCONSISTENT_LOG_MESSAGE)
@@ -105,7 +108,7 @@ class OutsideWitness:
     async def _call_endpoint(
         self, prefix: str, path: str, body: bytes | None, deadline: float
     ) -> tuple[int, bytes] | str:
-        """The status and the body of an answer, or the reason why the witness gives none now."""
+        """Call one of the witness's HTTP endpoints, and return the status and body, or an error message."""
         url, sockets = urlsplit(prefix), list[socket.socket | None]()
         try:
             route = build_http_route(url._replace(path=f"{url.path.rstrip('/')}/{path}"), TIMEOUT_S)
@@ -124,7 +127,11 @@ class OutsideWitness:
 def _send_http_request(
     route: HttpRoute, body: bytes | None, sockets: list[socket.socket | None]
 ) -> tuple[int, bytes] | str:
-    """Runs in a thread. `opened` gets the socket, because a connection forgets it while the last answer is read."""
+    """Send an HTTP request to a witness from a worker thread, and return the status and body, or an error message.
+
+    The socket is appended to `sockets` so that the caller can close it, because the connection drops its reference
+    while the last response is being read.
+    """
     connection, headers = route.connection, {"User-Agent": f"comity/{__version__}", **route.headers}
     try:
         connection.connect()

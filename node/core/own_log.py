@@ -1,6 +1,7 @@
-"""Begins the node's log in a coalition, signs checkpoints, checks cosignatures, and detects a disk that was set back.
+"""Starts the node's log in a coalition, signs checkpoints, verifies cosignatures, and detects a reverted disk.
 
-The store appends the leaves. No call waits for the network: `witnessing` sends the requests, and brings the replies.
+The store appends the log's leaves. No call waits for the network, because `node/core/witnessing.py` sends the requests
+and delivers the replies.
 
 Spec: docs/spec/logs.md.
 """
@@ -41,20 +42,24 @@ from comity.protocol.limits import COSIGNED_AHEAD_S, COSIGNED_WITHIN_S
 log = structlog.get_logger("comity.node")
 
 SIGN_EVERY_S: Final = 60
-"""Seconds between two checkpoints, except for a report and a stop. Each costs every witness a write to its disk."""
+"""The minimum number of seconds between checkpoints, except for a report or a shutdown.
+
+Each checkpoint costs every witness a disk write.
+"""
 HOURLY_CHECKPOINT_RECORDS_MIN: Final = 64
-"""New records for which a checkpoint of each hour stays. With fewer, one of each day stays."""
+"""The number of new records at which one checkpoint per hour is retained. With fewer, one per day is retained."""
 
 
 @dataclass(frozen=True, slots=True)
 class WitnessReply:
-    """The answer of a witness. Nothing in it is believed without a signature.
+    """A witness's reply to a request to cosign a checkpoint. Nothing in it is trusted without a signature.
 
     Attributes:
-        lines: its cosignatures, as lines of a note. They count if one of `keys` has made them.
-        held: the newest notes that it holds of this node's logs.
-        size: the size of the log that it says it knows.
-        problem: why it has not cosigned, in words.
+        lines: the witness's cosignatures, as lines of a signed note. They are valid only if one of `keys` produced
+            them.
+        stored_notes: the latest signed checkpoints of this node's logs that the witness has.
+        size: the log size that the witness claims to know.
+        problem: a message that explains why the witness did not cosign.
     """
 
     keys: Sequence[Verifier] = ()
@@ -65,12 +70,13 @@ class WitnessReply:
 
 
 class NodeLog:
-    """The logs in a node's store. The last one is that of the node's key, after `begin`.
+    """The node's append-only logs in one coalition's store, with their checkpoints and cosignatures.
 
-    The argument `certificates` has those of all keys of this node, the oldest first.
+    After `start_or_verify`, the last log is the one for the node's current key. Methods that take `certificates` expect
+    the certificates of all of this node's keys, oldest first.
 
     Attributes:
-        problems: by witness, why its last answer had no cosignature.
+        problems: the reason why each witness's last reply had no cosignature, keyed by witness.
     """
 
     def __init__(self, identity: NodeIdentity, store: Store, clock: Clock) -> None:
@@ -82,15 +88,17 @@ class NodeLog:
         self.logs = store.find_all(LogRow, self._coalition)
         self.problems: dict[str, str] = {}
         self.witnesses: Callable[[], dict[str, str]] = dict
-        """Returns all witnesses, each with its problem or an empty text. `WitnessTask` sets it."""
+        """A callback that returns each witness with its problem, or an empty string. `WitnessTask` sets it."""
         self._witness_sizes: dict[str, int] = {}
         self._signed_at: float | None = None
         self._up_to_date_at = 0
-        """When the newest checkpoint was last seen to have all leaves. The monotonic clock would miss a suspension."""
+        """When the latest checkpoint was last seen to cover all leaves. This is wall-clock time, because the monotonic
+        clock would miss a system suspend.
+        """
 
     @property
     def origin(self) -> str:
-        """The name of the log that this node's key signs; empty if it has begun none."""
+        """The name of the log that this node's current key signs, or an empty string if that log has not been started."""
         is_own = self.logs and self.logs[-1].key == self._signing_identity.signer.key_id
         return self.logs[-1].origin if is_own else ""
 
@@ -100,21 +108,21 @@ class NodeLog:
 
     @property
     def is_disk_reverted(self) -> bool:
-        """Whether this node has signed a checkpoint that its store does not lead to. It then signs nothing more."""
+        """Whether this node has signed a checkpoint that its store can't reproduce, in which case it stops signing."""
         return bool(self.origin and self.logs[-1].ahead)
 
     def update_certificate(self, identity: SigningIdentity) -> None:
-        """Go on with the same key, under a new certificate."""
+        """Switch to a signing identity that has the same key but a new certificate."""
         self._signing_identity = identity
 
     def get_latest_checkpoint(self) -> CheckpointRow | None:
         return next(iter(self._store.find_all(CheckpointRow, self.origin, last=1)), None)
 
     def list_cosignatures(self) -> list[WitnessCosignatureRow]:
-        """The newest cosignature of each witness."""
+        """List the latest cosignature from each witness."""
         return self._store.find_all(WitnessCosignatureRow, self.origin)
 
-    # The beginning
+    # Starting the log
 
     def start_or_verify(
         self,
@@ -123,14 +131,17 @@ class NodeLog:
         is_lost: bool = False,
         restored: tuple[int, int] | None = None,
     ) -> None:
-        """Begin the log of the node's key, or check the one that it has. Call this before the node signs anything else.
+        """Start the log for the node's current key, or verify the existing log against its latest checkpoint.
+
+        Call this method before the node signs anything else.
 
         Args:
-            is_lost: whether the store takes the place of one that is gone.
-            restored: if the home was restored since the last log began, the times of the backup and of the restore.
+            is_lost: whether this store replaces one that was lost.
+            restored: the times of the backup and of the restore, if the node directory was restored since the last log
+                started.
 
         Raises:
-            StoreError: the store has lost the row of a log. A new beginning would be a false record.
+            `StoreError`: if the store has lost a log's row. Starting a new log would then create a false record.
         """
         if self.origin:
             self.check_notes_against_store(
@@ -158,7 +169,8 @@ class NodeLog:
                     "root": root.hex(),
                 }
             elif store.count_leaves():
-                # The epochs are enough: a node whose steps all ran in audit mode has signed no decision.
+                # Epochs alone are enough to indicate an upgrade, because a node whose steps all ran in audit mode has
+                # signed no decisions.
                 parameters |= {
                     "cause": "upgrade",
                     "pruned": store.read_prune_cutoff(),
@@ -170,7 +182,8 @@ class NodeLog:
             write_control_record(store, identity, now, "log_begins", parameters)
             self.logs = store.find_all(LogRow, self._coalition)
             self.check_notes_against_store([before.ahead] if before is not None else [], certificates)
-            # The first root over the records of an earlier release takes seconds, which no decision should wait for.
+            # Computing the first root hash over an earlier release's records takes seconds, so do it here instead of
+            # delaying a decision.
             self._get_merkle_tree().compute_root(0, self.size)
 
     def _get_merkle_tree(self) -> LogTree:
@@ -179,9 +192,10 @@ class NodeLog:
     # Checkpoints
 
     def sign_checkpoint(self, *, at_once: bool = False) -> bool:
-        """Sign a checkpoint if the log has grown, and a minute has passed. Returns whether there is a new one.
+        """Sign a checkpoint if the log has grown and a minute has passed, and return whether one was signed.
 
-        The checkpoint is on disk with all of its leaves when this returns. Otherwise a power cut would fork the log.
+        `immediately` skips the one-minute wait. The checkpoint and all of its leaves are on disk when this method
+        returns, because a power failure would otherwise fork the log.
         """
         if not self.origin or self.is_disk_reverted:
             return False
@@ -212,7 +226,10 @@ class NodeLog:
         return True
 
     def _prune_last_checkpoint(self) -> None:
-        """Before a new checkpoint, drop the last if it is close to the one before, unless only it is witnessed."""
+        """Before a new checkpoint is saved, delete the last one if it is close in time to its predecessor.
+
+        The last checkpoint is retained if it has been cosigned and its predecessor has not.
+        """
         if len(stored := self._store.find_all(CheckpointRow, self.origin, last=2)) <= 1:
             return
         earlier, last = stored
@@ -223,7 +240,7 @@ class NodeLog:
     # Witnesses
 
     def needs_cosignature(self, witness: str) -> bool:
-        """Whether a witness has not cosigned the newest checkpoint."""
+        """Check whether `witness` has yet to cosign the latest checkpoint."""
         newest, cosigned = (
             self.get_latest_checkpoint(),
             self._store.find(WitnessCosignatureRow, self.origin, witness),
@@ -231,7 +248,11 @@ class NodeLog:
         return newest is not None and (cosigned is None or cosigned.size != newest.size)
 
     def build_cosign_request(self, witness: str) -> tuple[AddCheckpointRequest, bytes] | None:
-        """The request to cosign the newest checkpoint, and the root at its old size. None if the store lacks a part."""
+        """Build the request for a witness to cosign the latest checkpoint.
+
+        Returns the request and the log's root hash at the size that the witness last saw, or `None` if the store lacks
+        any of the required data.
+        """
         newest, cosigned = (
             self.get_latest_checkpoint(),
             self._store.find(WitnessCosignatureRow, self.origin, witness),
@@ -251,7 +272,7 @@ class NodeLog:
         reply: WitnessReply,
         certificates: Sequence[NodeCertificate],
     ) -> bool:
-        """Take the reply of a witness. Returns whether to ask again, because it knows another size."""
+        """Process a witness's reply, and return whether to retry because the witness knows a different log size."""
         witness_checkpoints = (
             signed.checkpoint for signed in self.check_notes_against_store(reply.stored_notes, certificates)
         )
@@ -278,9 +299,10 @@ class NodeLog:
         return False
 
     def _store_cosignature(self, witness: str, sent: SignedCheckpoint, reply: WitnessReply) -> str:
-        """Store a cosignature. Returns why it does not count, if it does not."""
+        """Verify and store a witness's cosignature. Return an error message if it is invalid, or an empty string."""
         full_note, size = _try_parse_note(sent.note.to_bytes() + reply.lines), sent.checkpoint.size
-        # An empty line in the answer would make more of the note its text.
+        # Reuse the sent text, because an empty line in the response would make part of the signatures parse as the
+        # note's text.
         note = SignedNote(sent.note.text, full_note.lines if full_note is not None else ())
         valid = [(key, *dated) for key in reply.keys if (dated := note.find_valid_cosignature(key))]
         if not valid:
@@ -291,7 +313,8 @@ class NodeLog:
         if at < self._clock.now() - COSIGNED_WITHIN_S:
             return f"the witness's clock is more than {COSIGNED_WITHIN_S} seconds behind this node's"
         if size < self.size and self._clock.now() >= self._up_to_date_at + 2 * SIGN_EVERY_S:
-            # A new time on an old checkpoint would make the records after it look late. The next checkpoint has them.
+            # A new timestamp on an old checkpoint would make the records after it appear late. The next checkpoint
+            # covers them.
             return ""
         with self._store.open_batch():
             cosigned = sent.note.with_signatures(line).to_bytes()
@@ -307,9 +330,10 @@ class NodeLog:
     def check_notes_against_store(
         self, notes: Iterable[bytes], certificates: Sequence[NodeCertificate]
     ) -> list[SignedCheckpoint]:
-        """Compare notes with the store. Returns those that a key of this node has signed in this coalition.
+        """Check signed checkpoints (notes) against the store, and return those that this node signed in this coalition.
 
-        A note that the store does not lead to stops the node. If it is of an earlier log, the loss is put on record.
+        If the store can't reproduce one of this node's checkpoints, the node stops signing. If that checkpoint belongs
+        to an earlier log, the node records the loss instead.
         """
         signed = filter(None, (verify_checkpoint(note, certificates) for note in dict.fromkeys(notes)))
         own = [note for note in signed if is_origin_in_coalition(note.checkpoint.origin, self._coalition)]
@@ -325,7 +349,7 @@ class NodeLog:
                 origin < self.origin if key == current_key else current_key in keys[keys.index(key) :]
             )
             if is_earlier_log:
-                # The node signs nothing while the log of another coalition is set back.
+                # The node can't sign anything while another coalition's log shows that the disk was reverted.
                 with suppress(RequestRefusedError):
                     self._report_lost_records(signed_note.checkpoint)
                 continue
@@ -341,7 +365,7 @@ class NodeLog:
         return own
 
     def _get_leaf_range(self, origin: str) -> tuple[int, int]:
-        """The position of a log's first leaf, and the number of its leaves in the store."""
+        """Return the position of a log's first leaf in the store, and the number of its leaves that the store has."""
         ends = [*(row.first for row in self.logs[1:]), self._store.count_leaves()]
         for row, end in zip(self.logs, ends, strict=True):
             if row.origin == origin:

@@ -10,17 +10,17 @@ from comity.protocol.exchange.frames import ShareTerms
 
 @dataclass(frozen=True, slots=True)
 class PartnerListing:
-    """The terms of every asset that one partner node has ever listed."""
+    """The sharing terms of every asset that one partner node has ever listed as shared."""
 
     revision: bytes | None = None
     terms: list[ShareTerms] = field(default_factory=list[ShareTerms])
     restores: int = 0
-    """How often this node had been restored when the listing arrived. A later restore makes the listing stale."""
+    """How many times this node had been restored when the listing arrived. A later restore makes the listing stale."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartnerShares:
-    """The listings of the partner nodes in one coalition."""
+    """The lists of shared assets that this node has received from the partner nodes in one coalition."""
 
     by_node: dict[str, PartnerListing] = field(default_factory=dict[str, PartnerListing])
     was_damaged: bool = False
@@ -28,7 +28,7 @@ class PartnerShares:
 
 
 def index_share_terms(coalitions: Iterable[PartnerShares]) -> dict[str, ShareTerms]:
-    """Return the terms by asset. If an asset is listed more than once, an active share wins."""
+    """Return partners' sharing terms, keyed by asset. If an asset is listed more than once, an active share wins."""
     listings = (listing for shares in coalitions for listing in shares.by_node.values())
     listed = (terms for listing in listings for terms in listing.terms)
     return {terms.asset: terms for terms in sorted(listed, key=lambda terms: terms.is_shared)}

@@ -1,9 +1,10 @@
-"""Load this node's intents from its store, after a restart or on demand.
+"""Loads this node's intents from its store, after a restart or on demand.
 
-Undecided intents are loaded when the process begins. A finished intent is loaded when it is needed.
+Undecided intents are loaded at startup. A finished intent is loaded when it is needed.
 
-Only this node's own records decide the standing of its intents, whichever of its keys signed them. Other members may
-have written asks and certificates that name these intents. The store keeps such records, but they do not count here.
+Only this node's own records determine the status of its intents, regardless of which of its keys signed them. Other
+members may have written vote requests and certificates that refer to these intents. The store retains those records,
+but this module ignores them.
 """
 
 from __future__ import annotations
@@ -41,12 +42,12 @@ from comity.protocol.serialization.verified import (
 )
 
 UNDECIDED_INTENTS_MAX: Final = 1_000_000
-"""Undecided intents that a process resumes. The earlier process had all of them in memory, too."""
+"""The maximum number of undecided intents to resume. The previous process also had all of them in memory."""
 
 
 @dataclass(frozen=True, slots=True)
 class PastIntent:
-    """An intent from the store, with the records that came with it, and those that this node wrote about it."""
+    """An intent loaded from the store, with the records submitted with it and those that this node wrote about it."""
 
     intent: VerifiedRecord[Intent]
     offered: tuple[AnyRecord, ...]
@@ -55,17 +56,18 @@ class PastIntent:
 
     @property
     def vote_requests(self) -> dict[int, VerifiedRecord[VoteRequest]]:
-        """The asks for it, by their t."""
+        """This node's vote requests for the intent, keyed by their time `t`."""
         return {record.body.t: record for record in filter_by_body_type(VoteRequest, self.own)}
 
 
 def load_undecided_intents(
     store: Store, record_set: RecordSet, identity: SigningIdentity
 ) -> Iterator[PastIntent]:
-    """This node's undecided intents from earlier processes, the last updated first.
+    """Yield the intents that earlier processes of this node left undecided, most recently updated first.
 
-    If the store is a copy, intents from before the copy are not resumed. The node with the other store may have
-    finished them, and a slot is filled only once. These intents expire. A caller that still wants the work asks again.
+    If the store is a copy, intents from before the copy was made are marked as expired instead. The node with the
+    original store may have finished them, and each version can be written only once. A caller that still wants to run
+    the step must submit a new intent.
     """
     for row in store.list_intents(status=UNDECIDED_STATUSES, limit=UNDECIDED_INTENTS_MAX):
         intent = record_set.get(row.intent, Intent)
@@ -80,7 +82,7 @@ def load_undecided_intents(
 def load_finished_intent(
     store: Store, record_set: RecordSet, identity: SigningIdentity, intent_id: bytes
 ) -> TrackedIntent | None:
-    """A finished intent of this node, in its last state; None if there is no such intent."""
+    """Load one of this node's finished intents in its final state, or return `None` if there is no such intent."""
     row = store.get_intent(intent_id)
     intent = (
         record_set.get(intent_id, Intent)
@@ -126,13 +128,13 @@ def load_finished_intent(
 
 
 def _load_valid_votes(tracked: TrackedIntent, store: Store, record_set: RecordSet) -> dict[str, VoteRecord]:
-    """The valid votes on the last ask, by member."""
+    """Load the valid votes on an intent's last vote request, keyed by member."""
     vote_request, intent = tracked.ask, tracked.intent
     epoch = record_set.epochs.get(vote_request.body.epochs[0].epoch) if vote_request is not None else None
     if vote_request is None or epoch is None:
         return {}
     votes = find_subject_records_per_member(store, intent.id, epoch.members, "vote")
-    # Only votes that name the ask are verified, because members may have written many votes.
+    # Verify only the votes that refer to this vote request, because members may have written many votes.
     vote_ids = (
         vote.id for vote in votes if vote.body_bytes is not None and vote_request.id in vote.body_bytes
     )
@@ -143,7 +145,7 @@ def _load_valid_votes(tracked: TrackedIntent, store: Store, record_set: RecordSe
 def _find_undecided_reasons(
     tracked: TrackedIntent, record_set: RecordSet
 ) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
-    """The causes and needs that left an intent undecided at its last ask."""
+    """Return the causes and unmet needs that left an intent undecided at its last vote request."""
     vote_request, votes = tracked.ask, tuple(tracked.votes.values())
     if vote_request is None or not votes:
         return (), ()
@@ -177,7 +179,7 @@ def _load_intent(
 
 
 def _is_signed_by_this_node(record: AnyRecord, record_set: RecordSet, identity: SigningIdentity) -> bool:
-    """Whether this node wrote a record, with its current key or with an earlier one."""
+    """Check whether this node signed a record, with either its current key or an earlier one."""
     if record.header.key == identity.signer.key_id:
         return True
     current, signing_certificate = (

@@ -1,4 +1,4 @@
-"""Answer the requests of peers: votes, records, and pages of the governance log. The functions run on the core.
+"""Handles peers' requests for votes, records, and pages of the governance log. The functions run on the core.
 
 Spec: docs/spec/peer.md sections 4 to 6.
 """
@@ -66,9 +66,9 @@ from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from comity.protocol.serialization.identifiers import PRODUCTION, get_member_id
 
 UNBATCHED_RECORDS_MAX: Final = 256
-"""Records of an ask that are admitted at once. If there are more, they are admitted a few at a time."""
+"""The maximum number of a vote request's records to admit at once. Larger sets are admitted in small batches."""
 _COUNT_BYTES: Final = 4
-"""Bytes of the number of epochs that a former member has read."""
+"""The size in bytes of the counter that tracks how many epochs a former member has read."""
 
 
 def handle_peer_request(
@@ -80,14 +80,15 @@ def handle_peer_request(
     only_feed: bool = False,
     only_epochs: bool = False,
 ) -> bytes | RequestWithRecords | SiteQueryFrame:
-    """Answer one request of a peer, or return the records that have to be admitted first.
+    """Return the response to a peer's request, or the attached records if they must be verified and stored first.
 
-    A request for the answer to a question is returned, because a runner has to work on it.
+    A request for this site's response to a pooled query is returned unprocessed, because a runner has to compute that
+    response.
 
     Args:
-        admitted: whether the records in the request were already offered to the core.
-        only_feed: whether the peer gets only governance records, because its certificate has ended.
-        only_epochs: whether the peer gets only the epochs, because its organization has left the coalition.
+        admitted: whether the request's records have already been passed to the core.
+        only_feed: whether the peer may get only governance records, because its certificate has expired.
+        only_epochs: whether the peer may get only epochs, because its organization has left the coalition.
     """
     try:
         request = decode_request(payload)
@@ -107,14 +108,14 @@ def handle_peer_request(
     return response if isinstance(response, RequestWithRecords | SiteQueryFrame) else encode_frame(response)
 
 
-def _dispatch_request(  # noqa: PLR0912  # one case for each request
+def _dispatch_request(  # noqa: PLR0912  # one case per request type
     core: CoalitionCore, request: PeerRequest, peer: str, *, admitted: bool
 ) -> PeerResponse | RequestWithRecords | SiteQueryFrame:
     match request:
         case VoteRequestFrame():
             return _handle_vote_request(core, request, peer, admitted=admitted)
         case FetchFrame():
-            # Epochs travel in pages, where their order is known.
+            # Epochs are sent only in pages, which preserve their order.
             records = (record for record in core.store.get(request.ids) if record.header.kind != "epoch")
             return _build_records_frame(core, records)
         case FeedFrame():
@@ -177,7 +178,10 @@ def _handle_vote_request(
 
 
 def _handle_voucher_request(core: CoalitionCore, request: VoucherRequestFrame) -> PeerResponse:
-    """Answer for a voucher, but decline until the node has caught up: it may lack an adverse record."""
+    """Respond to a request for a voucher signature, but decline until this node has caught up with its peers.
+
+    Until then, the node may be missing an adverse record, such as a revocation.
+    """
     if not core.voter.is_ready_to_vote(core.clock.now()):
         return DeclineFrame(code="starting")
     return core.callbacks.handle_voucher_request(core, request)
@@ -186,7 +190,10 @@ def _handle_voucher_request(core: CoalitionCore, request: VoucherRequestFrame) -
 def _depends_on_suspended_approval(
     core: CoalitionCore, vote_request: SignedRecord, attached: Iterable[SignedRecord]
 ) -> bool:
-    """Whether an ask names an approval that may have been made with a revoked key. The backup lacks such news."""
+    """Check whether a vote request relies on an approval that is suspended after a restore from backup.
+
+    Such an approval may have been signed with a key whose revocation is missing from the backup.
+    """
     body = decode_body(vote_request)
     dependency_ids = frozenset(body.relied if isinstance(body, VoteRequest) else ())
     dependencies = (
@@ -205,7 +212,7 @@ def _build_governance_page(core: CoalitionCore, request: FeedFrame) -> PageFrame
         page = store.read_feed_page(core.coalition, 0, records_max=PAGE_RECORDS_MAX, bytes_max=PAGE_BYTES_MAX)
     more = page.next < page.end
     epochs = [record for record in page.records if record.header.kind == "epoch"]
-    # An epoch travels with the commits that chose it, because they may be on another page.
+    # An epoch is sent with the commits that chose it, because they may otherwise be on a different page.
     commits_by_epoch = {state.id: state.commits for state in core.record_set.chain} if epochs else {}
     chain = [record for epoch in epochs for record in (*commits_by_epoch.get(epoch.id, ()), epoch)]
     chain += [] if more else [draft.record for draft in core.epoch_chooser.drafts]
@@ -219,10 +226,11 @@ def _build_governance_page(core: CoalitionCore, request: FeedFrame) -> PageFrame
 
 
 def _build_epochs_page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
-    """The next epochs of the chain, each after the commits that chose it, and no other record.
+    """Build a page for a former member that contains only the next epochs, each preceded by its ballot commits.
 
-    The position stays at the beginning, so the peer misses nothing if it becomes a member again. The number of epochs
-    that the peer has read stands behind the incarnation, because peers of every release send that back unchanged.
+    The page's position stays at 0, so that the peer misses no records if it becomes a member again. The number of
+    epochs that the peer has read is appended to the store's incarnation ID, because peers of every release send that
+    field back unchanged.
     """
     incarnation, states = core.store.incarnation, tuple(core.record_set.epochs.values())
     count = request.incarnation[len(incarnation) :] if request.incarnation.startswith(incarnation) else b""
@@ -237,7 +245,7 @@ def _build_epochs_page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
         page += records
         next_index += 1
     more = next_index < len(states)
-    # The last page comes again, in case the peer could not take all of its epochs yet.
+    # The last page is sent again, in case the peer could not accept all of its epochs yet.
     read_count = next_index if more else first
     return PageFrame(
         incarnation + read_count.to_bytes(_COUNT_BYTES), position=0, epochs=tuple(page), more=more
@@ -245,7 +253,7 @@ def _build_epochs_page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
 
 
 def _build_records_frame(core: CoalitionCore, records: Iterable[SignedRecord]) -> RecordsFrame:
-    """The first records of this coalition that fit into one frame."""
+    """Build a frame from as many of the leading `records` as fit, skipping records of other coalitions."""
     chosen: list[bytes] = []
     size = 0
     for record in records:
@@ -262,10 +270,11 @@ def _build_records_frame(core: CoalitionCore, records: Iterable[SignedRecord]) -
 def collect_head_records(
     core: CoalitionCore, asset: str, partition: str, realm: str = PRODUCTION
 ) -> list[SignedRecord]:
-    """The newest promoted actuation of a slot, its certificate, and the authorities over the keys in it.
+    """Collect the records that a peer needs to verify the latest committed version of a partition.
 
-    If the actuation was rolled back, the version that counts in its place is included. For a preview, the preview's own
-    version is included, too. Under `each_version`, so are the versions back to the one that each member got last.
+    These are the materialization record, its certificate, and the records that authorize the keys in it. If the version
+    was rolled back, the version that takes its place is included. For a preview, the preview's own version is also
+    included. If releases use `each_version`, so are all versions back to the last one that each member received.
     """
     names = {asset} if realm in ISOLATED_ENVIRONMENTS else {asset, build_head_name(asset, realm)}
     version_ids: set[bytes] = set()
@@ -294,7 +303,11 @@ def collect_head_records(
 
 
 def get_agent_sql_for_peer(core: CoalitionCore, intent: bytes) -> SqlStatement | None:
-    """The statement of an own intent, if people were asked to judge it and the coalition knows all of its tables."""
+    """Return the agent's SQL statement behind one of this node's intents if peers may see it, or `None`.
+
+    Peers may see the statement only if people were asked to approve or review the intent, and the coalition knows all
+    of the tables that the statement reads.
+    """
     tracked, requests = core.requester.get_tracked_intent(intent), core.coalitions.agent_requests
     if tracked is None or requests is None:
         return None
@@ -314,7 +327,7 @@ def get_agent_sql_for_peer(core: CoalitionCore, intent: bytes) -> SqlStatement |
 
 
 def _build_votes_frame(core: CoalitionCore, time_range: HistoryCursor) -> VoteHistoryFrame:
-    """The answer to a peer: the intents of some of this organization's votes."""
+    """Build a response that lists the intents that this organization voted on in the requested time range."""
     votes = core.store.find_by_kind(
         "vote",
         coalition=core.coalition,

@@ -1,4 +1,4 @@
-"""Lists the peers to connect to from their certificates and addresses, and tracks which are connected since when."""
+"""Builds the list of peers from certificates and addresses, and tracks which peers are connected and since when."""
 
 from __future__ import annotations
 
@@ -29,26 +29,25 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def get_expired_peers(core: CoalitionCore) -> dict[PeerName, int]:
-    """The other members' nodes that are peers although their certificate has ended, each with its end."""
+    """Return the other members' nodes that remain peers despite an expired certificate, with each expiry time."""
     expired = list_expired_certificates(core.record_set, core.clock.now())
     return {r.body.node: r.body.not_after for r in expired if r.member != core.identity.member}
 
 
 def get_former_member_nodes(core: CoalitionCore) -> frozenset[PeerName]:
-    """The nodes of organizations that have left the coalition and may not know it yet."""
+    """Return the nodes of organizations that have left the coalition but may not know it yet."""
     return frozenset(r.body.node for r in list_former_member_certificates(core.record_set, core.clock.now()))
 
 
 def build_peer_list(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> list[Peer]:
-    """The other members' nodes, by their newest certificates, with the addresses that are known for them.
+    """Build the list of other members' nodes to connect to, from their newest certificates and known addresses.
 
-    Nodes whose certificates have ended are among them (`CoalitionService.expired_peers`), so that they can bring a new one.
-
-    If a member certifies too many nodes, or a node with another member's transport key, no other member loses its
-    connection.
+    Nodes with expired certificates are included (see `CoalitionService.expired_peers`), so that they can deliver a new
+    certificate. A member can't cost another member its connection by certifying too many nodes, or by certifying a node
+    with that member's transport key.
 
     Args:
-        addresses: node name to addresses, from the coalition file and the configuration.
+        addresses: each node's addresses from the coalition file and the configuration, keyed by node name.
     """
     now = core.clock.now()
     certificates = [
@@ -63,8 +62,9 @@ def build_peer_list(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) 
         if record.member != core.identity.member and len(member_nodes) < NODES_PER_MEMBER_MAX:
             member_nodes.setdefault(record.body.node, record)
     chosen = [record for member_nodes in nodes.values() for record in member_nodes.values()]
-    # If two nodes claim one transport key, the node with a certificate in force wins, then the one with a known
-    # address, then the older certificate: a copied key was read in an earlier certificate. Members come first.
+    # If two nodes claim the same transport key, current members take precedence. After that, prefer a valid
+    # certificate, then a known address, and then the older certificate, because a copied key must have been read from
+    # an earlier certificate.
     members = core.record_set.epoch.members
     chosen.sort(
         key=lambda r: (
@@ -87,7 +87,7 @@ def build_peer_list(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) 
 
 
 def _is_usable_address(address: str) -> bool:
-    """Whether the transport takes an address. Records and cards allow more, such as an IPv6 scope."""
+    """Check whether the transport supports an address. Records and cards allow more formats, such as an IPv6 scope."""
     try:
         return parse_address(address)[2] != 0
     except ConfigError:
@@ -96,13 +96,14 @@ def _is_usable_address(address: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class PeerConnection:
-    """One node of another member.
+    """The state of this node's connection to one node of another member.
 
     Attributes:
-        since: when it connected, or when it was lost, in whole seconds since 1970; 0 if it never connected.
-        fault: what is wrong with its connection, if that is known.
-        relay, dialled: the relay of its connection, and whether this node dialled it, when the node last looked.
-        is_relay_unwilling: tables cannot travel, because no relay has agreed to carry them.
+        since: when the node connected or disconnected, as a Unix timestamp in seconds, or 0 if it has never connected.
+        fault: what is wrong with the connection, if known.
+        relay, dialled: the relay that the connection uses, and whether this node dialed the connection, as of the last
+            check.
+        is_relay_unwilling: whether tables can't be transferred because no relay has agreed to forward them.
     """
 
     connected: bool
@@ -114,7 +115,7 @@ class PeerConnection:
 
 
 class PeerTracker:
-    """Notes when nodes connect and disconnect. It knows nothing of the time before this process."""
+    """A tracker of when peer nodes connect and disconnect. It has no history from before this process started."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -123,9 +124,9 @@ class PeerTracker:
         self._transport: Transport | None = None
 
     def get_connections(self) -> Mapping[PeerName, PeerConnection]:
-        """Every node that was connected at some time since this process began, or whose connection has a fault.
+        """Return the state of every node that has connected since this process started, or has a connection fault.
 
-        This node itself is among them only if another node uses its key.
+        This node itself is included only if another node is using its key.
         """
         self._connections = {
             name: self._add_route_details(name, connection) for name, connection in self._connections.items()
@@ -141,11 +142,11 @@ class PeerTracker:
         return peers
 
     async def watch(self, transport: Transport, own_name: PeerName) -> None:
-        """Note every change until cancelled. `own` is the name of this node."""
+        """Track every connect and disconnect until canceled. `own_name` is the name of this node."""
         self._transport, self._own_name = transport, own_name
         while True:
             async with transport.subscribe() as events:
-                # There was no event for nodes that disconnected before this subscription.
+                # Nodes that disconnected before this subscription started produce no event.
                 for name in self._connections.keys() - transport.get_connected_peers():
                     self._update_connection_state(name, up=False)
                 async for event in events:

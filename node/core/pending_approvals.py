@@ -1,7 +1,8 @@
-"""Partners' intents that may wait for an approval or a review by this organization's people.
+"""Tracks the partners' intents that may be waiting for approval or review by people in this organization.
 
-The organization's own votes name these intents. This module remembers only the candidates. The records tell each time
-which of them still wait. So a waiting intent is not hidden by its age or by many intents of other members.
+The organization's own votes identify these intents. This module remembers only the candidates, and the records are
+consulted each time to see which of them are still waiting. A waiting intent is therefore never hidden by its age, or by
+a large number of intents from other members.
 """
 
 from __future__ import annotations
@@ -19,15 +20,21 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 INTENTS_PER_MEMBER_MAX: Final = 200
-"""Intents that are kept for each member, the newest ones. So a member with many intents hides no others."""
+"""The number of recent intents to track per member, so that a member with many intents can't crowd out the others."""
 VOTES_READ_MAX: Final = 20_000
-"""Votes that are read from the store: the newest ones of this organization from one week. It takes half a second."""
+"""The maximum number of this organization's votes from the last week to read from the store, newest first.
+
+Reading this many votes takes half a second.
+"""
 _APPROVAL_MARKERS: Final = (b"approval", b"code_review")
-"""Bytes that are in every vote that needs an approval or a review, and in few other votes."""
+"""Byte strings that appear in every vote that requires an approval or a review, and in few other votes."""
 
 
 def iter_recent_records(core: BaseCore, kind: str, member: str) -> Iterator[SignedRecord]:
-    """A member's records of a kind, the newest first: at least all of the last week, for which an intent is open."""
+    """Yield a member's records of one kind, newest first, going back at least one week.
+
+    One week is how long an intent stays open.
+    """
     before: tuple[int, bytes] | None = None
     while True:
         page = core.store.find_by_kind(kind, coalition=core.coalition, member=member, before=before)
@@ -38,7 +45,7 @@ def iter_recent_records(core: BaseCore, kind: str, member: str) -> Iterator[Sign
 
 
 class PendingApprovals:
-    """The partners' intents that may wait for an approval. It begins with the organization's recent votes."""
+    """The partners' intents that may be waiting for an approval, initialized from this organization's recent votes."""
 
     def __init__(self, core: BaseCore) -> None:
         self._member = core.identity.member
@@ -49,7 +56,7 @@ class PendingApprovals:
             self.track_vote(vote)
 
     def track_vote(self, vote: SignedRecord) -> None:
-        """Note the intents in a vote that needs an approval. Votes by other members are ignored."""
+        """Track the intents in a vote if the vote requires an approval. Other members' votes are ignored."""
         if vote.header.member != self._member or not any(
             need in (vote.body_bytes or b"") for need in _APPROVAL_MARKERS
         ):
@@ -65,11 +72,14 @@ class PendingApprovals:
                 del intent_ids[next(iter(intent_ids))]
 
     def remove_intent(self, intent: AnyRecord) -> None:
-        """Remove an intent that no longer waits for an approval."""
+        """Stop tracking an intent that is no longer waiting for an approval."""
         self._intents_by_member[intent.member].pop(intent.id, None)
 
     def list_own_intents(self) -> list[VerifiedRecord[Intent]]:
-        """This organization's own intents. A permit may have left some of their outputs out."""
+        """List this organization's own intents that may be waiting for an approval.
+
+        This can include a permitted intent, because a permit may cover only some of an intent's outputs.
+        """
         return self._record_set.get_all(self._intents_by_member[self._member], Intent)
 
     def __iter__(self) -> Iterator[AnyRecord]:

@@ -1,10 +1,11 @@
-"""The credentials that a node sets aside after it was restored from a backup.
+"""Determines which credentials a node must distrust after it has been restored from a backup.
 
-A backup lacks the revocations and suspensions that were signed later. Partners send back those of their own coalition.
-Only the organization's key could sign them again for the other coalitions, so the node applies them there by itself.
-It does not know what else is lost, so credentials of people and agents wait for the operator.
+A backup lacks the revocations and suspensions that were signed after it was taken. Partners send back the ones from
+their own coalition. Only the organization key could sign them again for the other coalitions, so the node applies them
+there implicitly. The node can't know what else was lost, so the credentials of people and agents are unusable until the
+operator confirms them.
 
-`comity.node.derived_state.unconfirmed_restore` refuses the requests, and does the same for lists.
+`comity.node.derived_state.unconfirmed_restore` refuses the affected requests, and does the same for filter lists.
 
 Spec: docs/spec/crossing.md section 6.
 """
@@ -28,7 +29,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import VerifiedRecord, has_body_type
 
 _KEY_COMPROMISE_REASONS: Final = ("key_stolen", "key_lost")
-"""Reasons of revocations that hold for every credential of a key, in every coalition."""
+"""The revocation reasons that apply to every credential of a key, in every coalition."""
 _CREDENTIAL_RECORD_KINDS: Final = ("credential", "revocation", "suspension")
 
 _RevocationOrSuspension: TypeAlias = VerifiedRecord[Revocation | Suspension]
@@ -36,18 +37,18 @@ RevocationStatus: TypeAlias = Literal["", "revoked", "suspended"]
 RevocationsByKey: TypeAlias = dict[
     PublicKey, list[tuple[_RevocationOrSuspension, VerifiedRecord[Credential]]]
 ]
-"""Revocations and suspensions, each with its credential, by the key of that credential."""
+"""Revocations and suspensions, each paired with the credential that it targets, keyed by that credential's key."""
 
 
 class RestoreEntry(msgspec.Struct, frozen=True):
-    """One restore of a home. Times are in seconds since 1970.
+    """The details of one restore of a node directory from a backup. Times are Unix timestamps in seconds.
 
     Attributes:
-        backup: when the backup was begun.
-        number: below the number of each credential that is issued after the restore.
-        key: the id of the key that the restore gave the node, in hex.
-        confirmed: when the operator confirmed the lists and credentials; 0 until then.
-        set_back: the logs that showed a disk that was set back, if that disk stands for the backup.
+        backup: when the backup was started.
+        number: a number that is lower than that of every credential issued after the restore.
+        key: the hex ID of the key that the restore gave the node.
+        confirmed: when the operator confirmed the filter lists and credentials, or 0 until then.
+        set_back: the logs that revealed a reverted disk, if that disk is treated as the backup.
     """
 
     backup: int
@@ -58,22 +59,22 @@ class RestoreEntry(msgspec.Struct, frozen=True):
     set_back: tuple[str, ...] = ()
 
     def is_before_record(self, record: SignedRecord) -> bool:
-        """Whether a credential or a version was signed after the restore."""
+        """Check whether this restore happened before `record` (a credential or a version) was signed."""
         header = record.header
         return (header.at, header.number) > (self.at, self.number) or header.key.hex() == self.key
 
     def needs_confirmation(self, credential: VerifiedRecord[Credential]) -> bool:
-        """Whether a credential is that of a person or an agent, and from before the restore."""
+        """Check whether a credential belongs to a person or an agent, and was issued before this restore."""
         return credential.body.subject_kind != "automation" and not self.is_before_record(credential.record)
 
 
 def find_unconfirmed_restore(restores: Sequence[RestoreEntry]) -> RestoreEntry | None:
-    """The last restore, unless the operator has confirmed it. It stands for the earlier ones."""
+    """Return the latest restore if the operator has not confirmed it, or `None`. It covers all earlier restores."""
     return restores[-1] if restores and not restores[-1].confirmed else None
 
 
 def index_revocations_by_key(coalitions: Iterable[RecordSet], member: str) -> RevocationsByKey:
-    """The revocations and suspensions of an organization's credentials."""
+    """Collect the revocations and suspensions of an organization's credentials, keyed by the credential's key."""
     by_key: RevocationsByKey = {}
     for record_set in coalitions:
         own_credentials = {
@@ -97,9 +98,10 @@ def infer_revocation_status(
     credential: VerifiedRecord[Credential],
     now: int,
 ) -> RevocationStatus:
-    """`revoked` or `suspended` if a restore may have lost such a record, by those for the same key; otherwise empty.
+    """Infer whether a restore lost a credential's revocation or suspension, from the records for the same key.
 
-    A revocation wins, and ended suspensions do not count. Nothing carries over if a record names the credential itself.
+    Returns `revoked`, `suspended`, or an empty string. A revocation takes precedence, and expired suspensions are
+    ignored. Nothing is inferred if a record refers to the credential itself.
     """
     state: RevocationStatus = ""
     for link in _iter_credential_and_predecessors(record_set, credential):
@@ -117,7 +119,10 @@ def infer_revocation_status(
 def _iter_credential_and_predecessors(
     record_set: RecordSet, credential: VerifiedRecord[Credential]
 ) -> Iterator[VerifiedRecord[Credential]]:
-    """A credential, and those for automation that it continues under a new key. A restore signs these again."""
+    """Yield a credential, followed by the earlier automation credentials that it continues under a new key.
+
+    A restore reissues automation credentials in this way.
+    """
     yield credential
     while credential.body.subject_kind == "automation" and credential.body.previous:
         before = record_set.get(credential.body.previous, Credential)
@@ -134,10 +139,11 @@ def _applies_to_credential(
     *,
     is_earlier: bool,
 ) -> bool:
-    """Whether a record that takes back `target` also counts for `link`, a credential of the same key.
+    """Check whether a revocation or suspension of `target` also applies to `link`, a credential of the same key.
 
-    `link` must be from before the last restore, and not newer than the record. A stolen or lost key counts unless it
-    was replaced. Other reasons count only between a backup and its restore, for `target` and its counterparts.
+    `link` must predate the last restore, and must not be newer than the record. A record about a stolen or lost key
+    applies unless the key was replaced. A record with any other reason applies only if it was signed between a backup
+    and its restore, and only to `target` and its counterparts in other coalitions.
     """
     at, issued = record.header.at, link.header.at
     if restores[-1].is_before_record(link.record) or issued > at:
@@ -147,8 +153,8 @@ def _applies_to_credential(
     is_counterpart = target.header.coalition != link.header.coalition and (
         (target.body.subject, target.body.realms[0]) == (link.body.subject, link.body.realms[0])
     )
-    # Outside of the lost time, a record for one coalition was meant for that one. A credential of the same second
-    # takes the place of the suspended one, unless the backup has it.
+    # Outside the period that the backup lost, a record in one coalition was meant only for that coalition. A credential
+    # issued in the same second replaces the suspended one, unless the backup contains it.
     return (is_counterpart or target.id == link.id) and any(
         restore.backup <= at <= restore.at and (issued < at or issued <= restore.backup)
         for restore in restores
@@ -156,11 +162,11 @@ def _applies_to_credential(
 
 
 class RestoreState:
-    """The restores of a node's home, as they bear on one coalition.
+    """The effects that restores of the node directory have on the credentials in one coalition.
 
     Attributes:
-        read: reads the restores, the oldest first. The operator may confirm at any time.
-        command: the command that confirms, as the operator types it.
+        read_restores: a callback that reads the restores, oldest first. The operator may confirm a restore at any time.
+        confirm_command: the command that confirms a restore, exactly as the operator should type it.
     """
 
     def __init__(self, core: BaseCore) -> None:
@@ -179,13 +185,16 @@ class RestoreState:
         return restore
 
     def poll_confirmation(self) -> bool:
-        """Whether the operator has confirmed a restore that something has waited for. True once for each."""
+        """Check whether the operator has confirmed a restore that something was waiting for.
+
+        Returns `True` only once for each confirmation.
+        """
         is_confirmed = self._has_waited and self.find_unconfirmed_restore() is None
         self._has_waited &= not is_confirmed
         return is_confirmed
 
     def save_inferred_statuses(self) -> None:
-        """Note the states that other coalitions give credentials."""
+        """Save the revoked or suspended status that each credential inherits from other coalitions after a restore."""
         core = self._core
         if (
             self.read_restores()
@@ -201,7 +210,10 @@ class RestoreState:
             self._saved_counts = counts
 
     def find_unconfirmed_credential(self, credential: bytes) -> VerifiedRecord[Credential] | None:
-        """The first link of a credential's chain that waits for the operator; None if there is none."""
+        """Return the first credential in a delegation chain that awaits the operator's confirmation after a restore.
+
+        Returns `None` if there is no such credential.
+        """
         restore = self.find_unconfirmed_restore()
         return (
             next(filter(restore.needs_confirmation, self._get_own_credential_chain(credential)), None)
@@ -210,7 +222,10 @@ class RestoreState:
         )
 
     def get_inferred_status(self, credential: VerifiedRecord[Credential]) -> RevocationStatus:
-        """As `carried_over`, by the records of all coalitions. For one that is out, the last note counts."""
+        """Infer whether a restore lost a credential's revocation or suspension, using the records of all coalitions.
+
+        See `infer_revocation_status`. If a coalition is unavailable, the last saved status is used.
+        """
         core, restores = self._core, self.read_restores()
         if not restores or credential.member != core.identity.member:
             return ""
@@ -244,9 +259,11 @@ class RestoreState:
         )
 
     def _may_be_withdrawn(self, record_id: bytes) -> bool:
-        """Whether a record is a statement about code from before a restore, whose withdrawal no partner could keep.
+        """Check whether a record is a statement about code whose withdrawal a restore may have lost for good.
 
-        The word of an agent that it wrote some code stays, because it only asks for more.
+        This is the case if the statement predates a restore, and the coalition had no partner that could have retained
+        the withdrawal. An agent's statement that it wrote some code is exempt, because that statement only adds
+        requirements.
         """
         record_set = self._core.record_set
         record = record_set.get(record_id)

@@ -1,8 +1,10 @@
-"""Runs a core's network tasks: sends asks, takes peers' requests, fetches and pulls records, and fires timers.
+"""Runs a core's network tasks, which send vote requests, serve peers' requests, pull records, and fire timers.
 
-The tasks connect the core with its peers and with local programs.
-Every call that judges or writes runs in the worker's thread (`core`). The tasks here send the messages from the outbox
-of the core, pull from peers every few seconds, and call `tick` at the times that the core asks for.
+The tasks connect the core to its peers and to local programs.
+
+Every call that evaluates or writes runs in the worker thread (see `node/core/core.py`). The tasks in this module send
+the messages from the core's outbox, pull from peers every few seconds, and call `CoalitionCore.process_timers` at the
+times that the core requests.
 """
 
 from __future__ import annotations
@@ -67,33 +69,40 @@ P = ParamSpec("P")
 
 PULL_TIMEOUT_S: Final = 10.0
 PULL_EVERY_S: Final = 3.0
-"""Interval of anti-entropy. Gossip may be faster, but nothing may depend on gossip."""
+"""The interval between anti-entropy pulls. Gossip may be faster, but nothing may depend on it."""
 MAINTAIN_EVERY_S: Final = 5.0
 PAGES_PER_ROUND_MAX: Final = 256
-"""Pages of one round with one peer. A peer that always has more leaves the worker's thread to others between rounds."""
+"""The maximum number of pages to pull from one peer in one round.
+
+This keeps a peer that always has more pages from monopolizing the worker thread.
+"""
 FETCH_HEDGE_DELAY_S: Final = 1.0
-"""If a node has not answered a fetch by then, the next node is asked as well."""
+"""If a node has not responded to a fetch after this long, the next node is queried in parallel."""
 WAIT_S_MAX: Final = 600.0
 CLOCK_READ_EVERY_S: Final = 60.0
-"""Interval in which a waiting node reads its clock again. Somebody may have set it."""
+"""How often a waiting node reads its clock again, in case someone has changed the time."""
 
 log = structlog.get_logger("comity.node")
 
 
 class CallRunner(Protocol):
-    """Runs calls one after the other: in the worker's thread, or in tests in the thread of the caller."""
+    """An executor that runs calls one at a time, in the worker thread or, in tests, in the caller's thread."""
 
     async def run(self, function: Callable[[], T]) -> T: ...
 
 
 class CoalitionService:
-    """One coalition's core, running. From now on only the thread of `runner` uses the core."""
+    """The async service that runs one coalition's core and connects it to the network.
+
+    After the service is created, only the thread of `runner` may use the core.
+    """
 
     def __init__(self, core: CoalitionCore, runner: CallRunner) -> None:
         self.core = core
         self._runner = runner
         self._transport: Transport | None = None
-        # An event is kept while a task waits for it, and the lock of a peer while the peer has requests.
+        # Weak references keep an event only while a task waits on it, and a peer's lock only while that peer has
+        # requests.
         self._intent_events: WeakValueDictionary[bytes, trio.Event] = WeakValueDictionary()
         self._peer_locks: WeakValueDictionary[PeerName, trio.Lock] = WeakValueDictionary()
         self._wake_times: list[float] = []
@@ -106,25 +115,29 @@ class CoalitionService:
         self._failure: StoreError | None = None
         self._failed = trio.Event()
         self.other_services: Sequence[CoalitionService] = ()
-        """The services of the node's other coalitions. A call may concern their cores, too."""
+        """The services of the node's other coalitions. A call may affect their cores too."""
         self.on_news: Callable[[Announcement], None] | None = None
         self.on_peer_connected: Callable[[PeerName], Awaitable[None]] | None = None
-        """Called when a node has connected, before its records are read."""
+        """A callback that runs when a node has connected, before its records are pulled."""
         self.handle_pooled_query: Callable[[str, SiteQueryFrame], Awaitable[SiteResponseFrame]] | None = None
-        """Replies to a member that asks for the answer to its question."""
+        """A callback that replies to a member that requests this site's response to a pooled query."""
         self.last_synced_at: dict[str, int] = {}
-        """By member: the time when the records of one of its nodes were last read to the end, by this node's clock."""
+        """When this node last finished reading all records from one of each member's nodes, by this node's clock."""
         self.expired_peers: Mapping[PeerName, int] = {}
-        """Peers whose certificate has ended, with its end. They get and bring governance records, and nothing else."""
+        """The peers whose certificate has expired, each with its expiry time. They may exchange only governance
+        records.
+        """
         self.former_peers: frozenset[PeerName] = frozenset()
-        """Nodes of organizations that have left the coalition. They get the epochs, and bring nothing."""
+        """The nodes of organizations that have left the coalition. They receive only epochs, and nothing is pulled from
+        them.
+        """
 
-    # What the connections call
+    # Called by the transport
 
     async def handle_request(self, peer: PeerName, payload: bytes) -> bytes:
-        """Answer one request of a peer (the transport's handler)."""
-        # Each peer has one request at a time in the core. So a peer with many or expensive requests delays only itself.
-        # The peer's name is used for this and proves nothing about the content of the request.
+        """Handle one request from a peer and return the encoded response. This is the transport's request handler."""
+        # Each peer has only one request in the core at a time, so a peer with many or expensive requests delays only
+        # itself. The peer's name is used for this purpose, and proves nothing about the content of the request.
         peer_lock = self._peer_locks.setdefault(peer, trio.Lock())
         try:
             peer_lock.acquire_nowait()
@@ -141,25 +154,27 @@ class CoalitionService:
             peer_lock.release()
         if isinstance(response, bytes):
             return response
-        # A site needs time for its answer. The asker's other requests, such as for votes, go on meanwhile.
+        # A site needs time to compute its response to a pooled query. The lock has been released, so that the
+        # requester's other requests, such as vote requests, can proceed in the meantime.
         return encode_frame(
             await self.handle_pooled_query(get_member_id(peer), response)
             if self.handle_pooled_query
             else SiteResponseFrame("working")
         )
 
-    # What programs beside the node call
+    # Called on behalf of local programs
 
     async def call(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run a function in the worker's thread, and send the messages that it leaves in the outbox.
+        """Run a function in the worker thread, and send any messages that it adds to the core's outbox.
 
-        The records that it has signed are on the disk before its result, its error or a message leaves the thread.
+        Any records that the function signed are on disk before its result, its exception, or a message leaves the
+        thread.
         """
 
         def run_and_drain() -> tuple[T, list[tuple[CoalitionService, list[Outgoing]]]]:
             try:
                 result, own_messages = function(*args, **kwargs), _drain_and_vote_if_sole_member(self.core)
-                # Each core may leave work for those after it.
+                # Draining one core may create work for the cores after it.
                 others = (
                     other
                     for other in (*self.other_services, self)
@@ -176,31 +191,34 @@ class CoalitionService:
         try:
             result, outgoing = await self._runner.run(run_and_drain)
         except StoreError as exc:
-            # The caller gets the error, and the node stops, because it could not store its next steps.
+            # The caller gets the error, and the node stops, because it could no longer store its work.
             if not self._failed.is_set():
-                log.error("store_failed", detail=str(exc))  # noqa: TRY400  the sentence names the file and why
+                log.error("store_failed", detail=str(exc))  # noqa: TRY400  the message has the file and the reason
             self._failure = exc
             self._failed.set()
             raise
         for service, messages in outgoing:
-            service._dispatch_outgoing(messages)  # noqa: SLF001  # an object of this class
+            service._dispatch_outgoing(messages)  # noqa: SLF001  # same class
         return result
 
     def list_all_services(self) -> list[CoalitionService]:
-        """The services of all coalitions of this node."""
+        """List the services of all of this node's coalitions, starting with this service."""
         return [self, *self.other_services]
 
     def get_service_for_core(self, core: CoalitionCore) -> CoalitionService:
         return next(service for service in self.list_all_services() if service.core is core)
 
     def get_reachable_members(self) -> frozenset[str]:
-        """The members that could vote now in any coalition of this node, its own among them."""
+        """Return the members that could currently vote in any of this node's coalitions, including this organization."""
         return frozenset({self.core.identity.member}).union(
             *(other.get_connected_members() for other in self.list_all_services())
         )
 
     async def wait_for_intent(self, intent: bytes, done: Callable[[], bool], wait_s: float) -> bool:
-        """Wait until `done` is true, at most `wait_s` and `WAIT_S_MAX`. `done` runs in the worker's thread."""
+        """Wait until `done` returns true, rechecking whenever the intent's status changes. Return `False` on timeout.
+
+        The timeout is `wait_s`, capped at `WAIT_S_MAX`. `done` runs in the worker thread.
+        """
         with trio.move_on_after(min(max(wait_s, 0.0), WAIT_S_MAX)):
             while True:
                 event = self.get_intent_change_event(intent)
@@ -210,14 +228,17 @@ class CoalitionService:
         return False
 
     def get_intent_change_event(self, intent: bytes) -> trio.Event:
-        """An event that is set when the intent's standing changes next."""
+        """Return an event that is set the next time that the intent's status changes."""
         return self._intent_events.setdefault(intent, trio.Event())
 
     async def fetch_head(self, asset: str, partition: str, realm: str = PRODUCTION) -> None:
-        """Ask an asset's writer for its newest promoted actuation. Without an answer nothing changes.
+        """Fetch the record of a partition's latest committed version from the asset's writer.
+
+        Nothing changes if the writer doesn't respond.
 
         Args:
-            realm: the realm of the work that reads the asset. A preview sees its own version beside production's.
+            realm: the environment of the step that reads the asset. A preview sees its own version as well as
+                production's.
         """
         writer = await self.call(lambda: self.core.record_set.epoch.find_asset_writer(asset))
         if writer is not None and writer != self.core.identity.member:
@@ -228,13 +249,13 @@ class CoalitionService:
     async def fetch_head_from_nodes(
         self, asset: str, partition: str, nodes: Iterable[PeerName], realm: str = PRODUCTION
     ) -> None:
-        """Ask nodes for a slot's newest promoted actuation, one after the other, until one of them answers."""
+        """Fetch the record of a partition's latest committed version, trying each of `nodes` until one responds."""
         preview = None if realm == PRODUCTION or realm in ISOLATED_ENVIRONMENTS else realm
         frame = HeadFrame(asset=asset, partition=partition, realm=preview)
         await self._fetch_from_first_responder(nodes, encode_frame(frame))
 
     async def fetch_records(self, ids: tuple[bytes, ...], nodes: Iterable[PeerName]) -> bool:
-        """Ask nodes for records by their ids, one after the other, until all are held. Returns whether they are."""
+        """Fetch records by ID, trying each of `nodes` until all have arrived, and return whether they have."""
         for node in nodes:
             name = await self._fetch_from_first_responder([node], encode_frame(FetchFrame(ids=ids)))
             if name is not None:
@@ -244,14 +265,17 @@ class CoalitionService:
         return False
 
     async def request_from_member(self, member: str, payload: bytes) -> bytes:
-        """The answer of the first node of a member that gives one; empty if none does."""
+        """Send a request to a member's nodes in turn, and return the first response, or empty bytes if there is none."""
         for name in self.list_connected_member_nodes(member):
             if (data := await self.send_peer_request(name, payload, PULL_TIMEOUT_S)) is not None:
                 return data
         return b""
 
     async def _fetch_from_first_responder(self, nodes: Iterable[PeerName], payload: bytes) -> PeerName | None:
-        """Admit the records of the first node that answers. Returns the name of that node; None if no node answers."""
+        """Send a request to each node in turn, and verify and store the records in the first response.
+
+        Returns the name of the node that responded, or `None` if none did.
+        """
         for name in nodes:
             data = await self.send_peer_request(name, payload, PULL_TIMEOUT_S)
             if data is not None:
@@ -262,9 +286,10 @@ class CoalitionService:
     async def fetch_missing_records(
         self, missing: Callable[[], tuple[bytes, ...]], within_s: float
     ) -> tuple[bytes, ...]:
-        """Fetch records from the connected nodes, until all are held, no node has more of them, or the time is over.
+        """Fetch the records that `missing` lists from the connected nodes, and return the IDs that are still missing.
 
-        Returns the ids that are still `missing`. That function runs in the worker's thread, after every answer.
+        Fetching stops when all records have arrived, no node has any more of them, or `within_s` has elapsed. `missing`
+        is called in the worker thread after every response.
         """
 
         async def fetch_from_node(name: PeerName, responded: trio.Event) -> None:
@@ -288,35 +313,35 @@ class CoalitionService:
                         if not missing_ids:
                             break
                     if missing_ids != before:
-                        # The next round does not wait for nodes that are slow.
+                        # Don't make the next round wait for slow nodes.
                         nursery.cancel_scope.cancel()
                 missing_ids = await self.call(missing)
         return missing_ids
 
     def get_governance_change_event(self) -> trio.Event:
-        """An event that is set when an epoch, a certificate, an address, a policy or a revocation arrives next."""
+        """Return an event that is set when the next epoch, certificate, address, policy, or revocation arrives."""
         return self._governance_event
 
     def get_vouchers_needed_event(self) -> trio.Event:
-        """An event that is set when the next intent waits for vouchers."""
+        """Return an event that is set the next time that an intent starts waiting for vouchers."""
         return self._vouchers_event
 
     def get_connected_members(self) -> frozenset[str]:
-        """The members with at least one connected node."""
+        """Return the members that have at least one connected node."""
         return frozenset(get_member_id(name) for name in self.get_connected_nodes())
 
     def get_connected_nodes(self) -> frozenset[PeerName]:
-        """The connected nodes whose certificate is in force."""
+        """Return the connected nodes of current members whose certificate is valid."""
         return self._get_nodes_to_pull_from() - self.expired_peers.keys()
 
     def _get_nodes_to_pull_from(self) -> frozenset[PeerName]:
-        """The nodes that governance records are pulled from: all that are connected, and of a member."""
+        """Return the nodes to pull governance records from, which are all connected nodes of current members."""
         if self._transport is None:
             return frozenset()
         return self._transport.get_connected_peers() - self.former_peers
 
     async def set_expired_peers(self, expired: Mapping[PeerName, int]) -> None:
-        """Set the peers whose certificate has ended. A peer that has a new one is asked again for what waits."""
+        """Set the peers whose certificate has expired, and recheck deferred intents for any peer that has renewed."""
         renewed = self._get_nodes_to_pull_from() & (self.expired_peers.keys() - expired.keys())
         for name in sorted(expired.keys() - self.expired_peers.keys()):
             log.warning("peer_certificate_ended", peer=name, ended=format_utc_timestamp(expired[name]))
@@ -324,15 +349,15 @@ class CoalitionService:
         for name in sorted(renewed):
             await self._report_member_up(name)
 
-    # Running
+    # Main loop
 
     async def run(
         self, transport: Transport, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Send messages, pull from peers and wake the core until cancelled.
+        """Send messages, pull from peers, and fire the core's timers until canceled.
 
         Raises:
-            StoreError: the disk failed.
+            `StoreError`: if the disk fails.
         """
         self._transport = transport
         async with trio.open_nursery() as nursery:
@@ -344,7 +369,7 @@ class CoalitionService:
                 task_status.started()
                 await self._failed.wait()
             finally:
-                # The services of other coalitions may run longer, and leave messages for this one.
+                # Other coalitions' services may outlive this one, and still leave messages for it.
                 self._nursery = None
             if self._failure is not None:
                 raise self._failure
@@ -353,7 +378,7 @@ class CoalitionService:
         for message in outgoing:
             match message:
                 case ScheduledWakeup(at):
-                    # All times are kept, because the core names each of them only once.
+                    # Keep every wakeup time, because the core requests each one only once.
                     heapq.heappush(self._wake_times, at)
                     self._wake_scheduled.set()
                 case IntentChanged(intent):
@@ -372,23 +397,23 @@ class CoalitionService:
                 case OutgoingVoteRequest():
                     self._start_task(self._send_vote_request, message)
                 case OutgoingRecords():
-                    # Nobody reads the answers.
+                    # The responses are ignored.
                     for member in message.members:
                         self._start_task(self.request_from_member, member, message.frame)
 
     def _start_task(self, function: Callable[..., Awaitable[object]], *args: object) -> None:
-        """Start a task whose calls are in the lane of this coalition."""
+        """Start a background task whose calls to the worker thread are queued in this coalition's lane."""
         if self._nursery is not None:
             lane = LANE.set(self)
             self._nursery.start_soon(function, *args)
             LANE.reset(lane)
 
     def list_connected_member_nodes(self, member: str) -> list[PeerName]:
-        """The nodes of a member that are connected, in the order of their names."""
+        """List a member's connected nodes, sorted by name."""
         return sorted(name for name in self.get_connected_nodes() if get_member_id(name) == member)
 
     async def wait_until_idle(self) -> None:
-        """Wait until no ask waits for an answer."""
+        """Wait until no vote request is waiting for a response."""
         if self._pending_vote_requests:
             await self._idle.wait()
 
@@ -397,7 +422,7 @@ class CoalitionService:
         frame = outgoing.to_frame()
         try:
             async with trio.open_nursery() as nursery:
-                # Other members are asked first, so that they judge at the same time as this node.
+                # Send to the other members first, so that they evaluate the request in parallel with this node.
                 within_s = compute_vote_timeout_s(outgoing.attached)
                 for member in outgoing.members:
                     if member != self.core.identity.member:
@@ -429,16 +454,16 @@ class CoalitionService:
         await self.run_and_log_errors(member, lambda: self.call(self.core.process_timers))
 
     async def run_and_log_errors(self, source: str, work: Callable[[], Awaitable[object]]) -> None:
-        """Process data from another member. If that raises an unexpected exception, log it and go on.
+        """Run `work`, which processes another member's data, and log any unexpected exception instead of raising it.
 
-        Every parser and every judge handles bad input itself. This method is for defects that are still unknown.
-        Without it a liar could use such a defect to stop all other nodes.
+        Every parser and evaluator handles bad input itself, so this method guards only against unknown bugs. Without
+        it, a malicious member could exploit such a bug to stop all other nodes.
 
         Args:
-            whose: the member or node that the data came from, for the log.
+            source: the member or node that the data came from, for the log.
 
         Raises:
-            StoreError: the disk failed, which no peer can cause.
+            `StoreError`: if the disk fails, which no peer can cause.
         """
         try:
             await work()
@@ -448,7 +473,7 @@ class CoalitionService:
             log.exception("peer_unbearable", peer=source)
 
     async def send_peer_request(self, name: PeerName, payload: bytes, timeout_s: float) -> bytes | None:
-        """The answer of a node; None if it gives none."""
+        """Send a request to a peer node and return its response, or `None` if it doesn't respond."""
         if self._transport is None:
             return None
         try:
@@ -458,7 +483,11 @@ class CoalitionService:
             return None
 
     async def send_file_request(self, name: PeerName, payload: bytes, idle_timeout_s: float) -> bytes:
-        """The answer of a node on the stream for files. Raises: RequestError: it gives none."""
+        """Send a request to a peer node on the file transfer stream, and return its response.
+
+        Raises:
+            `RequestError`: if the node doesn't respond.
+        """
         if self._transport is None:
             raise RequestError(RequestFailureReason.UNREACHABLE, name)
         return await self._transport.request_files(name, payload, timeout_s=idle_timeout_s)
@@ -466,7 +495,7 @@ class CoalitionService:
     async def _admit_then_respond(
         self, request: RequestWithRecords, payload: bytes, peer: PeerName
     ) -> bytes | SiteQueryFrame:
-        """Admit the many or expensive records of a request first, and then answer the request."""
+        """Verify and store a request's numerous or expensive records in batches, and then respond to the request."""
         try:
             await self.admit_in_batches(peer, request.records)
         except DecodeError as exc:
@@ -481,10 +510,10 @@ class CoalitionService:
         )
 
     async def admit_in_batches(self, name: PeerName, records: Sequence[bytes]) -> None:
-        """Admit records a few at a time, so that an ask that arrives meanwhile does not wait for all of them.
+        """Verify and store a peer's records in small batches, so that an incoming vote request need not wait for all.
 
         Raises:
-            DecodeError: one of them is not a record. The portions before it are admitted.
+            `DecodeError`: if an item is not a valid record. The earlier batches remain stored.
         """
         if not records:
             return
@@ -509,7 +538,7 @@ class CoalitionService:
     # Anti-entropy
 
     async def _watch_peers(self) -> None:
-        """Follow each node from the time when it becomes reachable until its connection ends."""
+        """Start a sync task for each node when it becomes reachable, and stop the task when its connection ends."""
         while self._transport is not None:
             disconnected: dict[PeerName, trio.Event] = {}
             async with self._transport.subscribe() as events:
@@ -524,7 +553,10 @@ class CoalitionService:
                 departure.set()
 
     async def _sync_with_peer(self, name: PeerName, disconnected: trio.Event) -> None:
-        """Pull from a node at once and then every few seconds. A slow node delays only its own records."""
+        """Pull records from a peer immediately, and then every few seconds until it disconnects.
+
+        Each peer has its own task, so a slow peer delays only its own records.
+        """
         if self.on_peer_connected is not None:
             await self.on_peer_connected(name)
         if name not in self.former_peers:
@@ -541,16 +573,16 @@ class CoalitionService:
                 await self._run_pull_round(name)
 
     async def _report_member_up(self, name: PeerName) -> None:
-        """Look at deferred intents again, because a node of a member has become reachable."""
+        """Tell the core that one of a member's nodes has become reachable, so that it rechecks deferred intents."""
         notify_core = partial(self.core.on_members_connected, (get_member_id(name),))
         await self.run_and_log_errors(name, partial(self.call, notify_core))
 
     async def _run_pull_round(self, name: PeerName) -> None:
-        """One round of anti-entropy with one peer."""
+        """Run one round of anti-entropy sync with one peer, logging any unexpected error."""
         await self.run_and_log_errors(name, lambda: self._pull_pages(name))
 
     async def _pull_pages(self, name: PeerName) -> None:
-        """Pull the governance records of a peer page by page, to the end or up to `PAGES_PER_ROUND_MAX` pages."""
+        """Pull a peer's governance records page by page, until the end or up to `PAGES_PER_ROUND_MAX` pages."""
         for _ in range(PAGES_PER_ROUND_MAX):
             payload = await self.call(build_feed_request, self.core, name)
             data = await self.send_peer_request(name, payload, PULL_TIMEOUT_S)
@@ -570,7 +602,7 @@ class CoalitionService:
         await self._fetch_missing_authorities(name)
 
     async def _recover_lost_records(self, name: PeerName, until: float) -> None:
-        """Fetch records of this organization that the store has lost, in the time between two pulls."""
+        """Fetch from a peer the records of this organization that the store has lost, until the next pull is due."""
         while trio.current_time() < until:
             lost = await self.call(build_lost_records_request, self.core, name)
             if lost is None:
@@ -589,19 +621,22 @@ class CoalitionService:
                 return
 
     async def _fetch_missing_authorities(self, name: PeerName) -> None:
-        """Ask a peer for the authorities that parked records wait for."""
+        """Fetch from a peer the certificates and credentials that are needed to verify already received records."""
         missing_ids = await self.call(lambda: self.core.record_set.list_missing_authorities()[:64])
         if missing_ids:
             await self._fetch_from_first_responder([name], encode_frame(FetchFrame(ids=missing_ids)))
 
     async def _run_maintenance_loop(self) -> None:
-        """Let the store do its maintenance between writes. Otherwise one of the writes would have to wait for it."""
+        """Run store maintenance periodically between writes, so that no write has to wait for it."""
         while True:
             await trio.sleep(MAINTAIN_EVERY_S)
             await self.call(self.core.run_maintenance)
 
     async def _run_timer_loop(self) -> None:
-        """Call `tick` at the times that the core asks for, and never earlier: an early tick would change nothing."""
+        """Call `CoalitionCore.process_timers` at the times that the core requests.
+
+        The call is never made early, because it would then have no effect.
+        """
         while True:
             self._wake_scheduled = trio.Event()
             now = self.core.clock.get_precise_time()
@@ -611,14 +646,17 @@ class CoalitionService:
                     heapq.heappop(self._wake_times)
                 await self.run_and_log_errors("this node", lambda: self.call(self.core.process_timers))
                 continue
-            # The wall clock and the clock of the deadlines differ. If time is left after this wait, the loop waits
+            # The wall clock and trio's deadline clock can differ. If time remains after this wait, the loop waits
             # again.
             with trio.move_on_after(min(delay, CLOCK_READ_EVERY_S)):
                 await self._wake_scheduled.wait()
 
 
 def _drain_and_vote_if_sole_member(core: CoalitionCore) -> list[Outgoing]:
-    """The messages of a core. If they have one ask, and it is for this member alone, the core votes on it at once."""
+    """Drain a core's outbox and return its messages, voting immediately if this is the coalition's only member.
+
+    The shortcut applies only if the outbox contains exactly one vote request, addressed to this member alone.
+    """
     messages = core.drain_outbox()
     vote_requests = [message for message in messages if isinstance(message, OutgoingVoteRequest)]
     if (

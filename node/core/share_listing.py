@@ -1,4 +1,4 @@
-"""Lists for a partner's node the partitions that this node shares with its organization, and the shares' terms.
+"""Lists, for a partner's node, the partitions that this node shares with that partner and the terms of each share.
 
 Spec: docs/spec/sharing.md.
 """
@@ -34,7 +34,8 @@ def build_shares_page(
     start = (after.asset, after.partition) if after is not None else ("", "")
     if request.wants_terms:
         if core.shares and core.restore_state.find_unconfirmed_restore() is not None:
-            # The backup may list a recipient that was removed since, so partners keep the terms that they have.
+            # The backup may list a recipient that has since been removed, so let partners keep the terms that they
+            # already have.
             return ProblemFrame("no_answer")
         if request.revision == core.shares_revision:
             return SharesFrame(revision=core.shares_revision)
@@ -53,7 +54,10 @@ def _build_terms_page(core: CoalitionCore, member: str, after: str) -> SharesFra
 
 
 def _iter_share_terms(core: CoalitionCore, member: str, after: str) -> Iterator[ShareTerms]:
-    """List the terms for one member. A member that is not a recipient learns only that an asset is restricted."""
+    """Yield the terms of each shared asset as `member` may see them.
+
+    A member that is not a recipient learns only that an asset is restricted.
+    """
     shares = {**core.stopped_shares, **core.shares}
     for asset in sorted(asset for asset in shares if asset > after):
         share = shares[asset]
@@ -89,7 +93,10 @@ def _iter_shared_partitions(
 
 
 def _find_last_copy_record(core: CoalitionCore, head: Head, member: str) -> bytes | None:
-    """The record by which a member may read a version that has waited. It can be newer than the head."""
+    """Return the ID of the record that lets a member read its latest copy of an approval-gated asset, or `None`.
+
+    That record can be newer than the partition's latest materialization record.
+    """
     newest = core.record_set.get(head.actuation, MaterializationRecord)
     versions = list_versions_since_last_copy(core.record_set, newest, member) if newest is not None else []
     return find_copy_record_id(core.record_set, versions[-1], member) if versions else None

@@ -1,4 +1,4 @@
-"""TPM2_MakeCredential without a TPM: a secret that only one TPM can unwrap, and only for one of its keys.
+"""Implements TPM2_MakeCredential in software, wrapping a secret so that only one TPM and key can unwrap it.
 
 Spec: docs/spec/tpm.md.
 """
@@ -19,13 +19,15 @@ _IDENTITY: Final = b"IDENTITY\0"
 
 
 def wrap_secret_for_tpm(certificate: bytes, key: bytes, secret: bytes) -> bytes:
-    """Wrap a secret for the TPM of an endorsement certificate and the `TPMT_PUBLIC` of its attestation key.
+    """Wrap a secret so that only the TPM with the given endorsement certificate and attestation key can unwrap it.
+
+    `key` is the attestation key's `TPMT_PUBLIC` structure.
 
     Returns:
-        A `TPM2B_ID_OBJECT`, then a `TPM2B_ENCRYPTED_SECRET`.
+        A `TPM2B_ID_OBJECT` followed by a `TPM2B_ENCRYPTED_SECRET`.
 
     Raises:
-        DecodeError: the certificate, the key or the secret is unusable.
+        `DecodeError`: if the certificate, the key, or the secret is unusable.
     """
     from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
@@ -42,7 +44,7 @@ def wrap_secret_for_tpm(certificate: bytes, key: bytes, secret: bytes) -> bytes:
             " certificate for the TPM)"
         ) from error
     name = _SHA256 + sha256(key)
-    # CFB is built from single blocks, because `cryptography` moves that mode between its versions.
+    # CFB mode is built from single blocks, because its import path differs between versions of `cryptography`.
     blocks = Cipher(algorithms.AES(_derive_key(seed, b"STORAGE\0" + name, 16)), modes.ECB()).encryptor()  # noqa: S305
     plaintext, ciphertext = _prefix_with_length(secret), b""
     for at in range(0, len(plaintext), 16):
@@ -53,7 +55,7 @@ def wrap_secret_for_tpm(certificate: bytes, key: bytes, secret: bytes) -> bytes:
 
 
 def _generate_seed(certificate: bytes) -> tuple[bytes, bytes]:
-    """Return a new seed, and the bytes from which the endorsement key recovers it."""
+    """Generate a seed, and return it with the bytes from which the TPM's endorsement key can recover it."""
     from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
     from cryptography.hazmat.primitives.hashes import SHA256
 
@@ -83,7 +85,7 @@ def _generate_seed(certificate: bytes) -> tuple[bytes, bytes]:
 
 
 def _derive_key(seed: bytes, purpose: bytes, size: int) -> bytes:
-    """KDFa of the TPM 2.0 Library, for at most one block of SHA-256."""
+    """Derive a key with KDFa from the TPM 2.0 Library specification, up to the size of one SHA-256 digest."""
     return hmac.digest(seed, b"\0\0\0\1" + purpose + (8 * size).to_bytes(4), "sha256")[:size]
 
 

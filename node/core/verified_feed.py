@@ -1,13 +1,14 @@
-"""Speeds up a node's start: marks the stored governance records that need no second verification.
+"""Speeds up node startup with a watermark that shows which stored governance records are already verified.
 
-Reading and verifying all governance records again would take most of the time of a start. So the store keeps a mark:
-how many records of the feed were verified, with a digest of their headers and signatures under a secret of the node. A
-start reads only the headers of these records. The records themselves are read when needed (`RecordSet.register_stored_headers`).
+Reading and verifying all governance records again would dominate the startup time. The store therefore has a watermark,
+which consists of the number of verified records in the feed and a digest of their headers and signatures, keyed with a
+secret of the node. At startup, only the headers of these records are read. The full records are loaded on demand (see
+`RecordSet.register_stored_headers`).
 
-The mark moves over a record when this node has done everything that followed from it, such as an acknowledgement.
+The watermark moves past a record once this node has done everything that the record requires, such as acknowledging it.
 
-If the bytes or the node's key have changed, the digest differs, and every record is verified again. So nobody gains
-anything by changing a backup.
+If the stored bytes or the node's key have changed, the digest differs and every record is verified again, so tampering
+with a backup gains nothing.
 """
 
 from __future__ import annotations
@@ -27,13 +28,16 @@ from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX
 from comity.protocol.serialization.envelope import SignedRecord
 
 WATERMARK_INTERVAL: Final = 500
-"""New records after which the mark moves. So a start verifies about as many records again, which takes a moment."""
+"""The number of new records after which the watermark advances. Startup reverifies about this many, which is quick."""
 _SECRET: Final = b"comity verified feed v2"
 
 
 @contextmanager
 def pause_gc() -> Generator[None, None, None]:
-    """Read many records that stay in memory. The garbage collector would go through them again and again."""
+    """Disable the garbage collector for the duration of the context, while many long-lived records are loaded.
+
+    The collector would otherwise scan those records repeatedly.
+    """
     was_enabled = gc.isenabled()
     gc.disable()
     try:
@@ -44,7 +48,7 @@ def pause_gc() -> Generator[None, None, None]:
 
 
 class VerifiedFeed:
-    """The mark of one coalition's feed, after `count` records."""
+    """A watermark showing that the first `count` governance records of a coalition need no verification at startup."""
 
     def __init__(self, store: Store, coalition: bytes, author: SigningIdentity) -> None:
         self._store = store
@@ -54,7 +58,10 @@ class VerifiedFeed:
         self.count = 0
 
     def load_verified_headers(self) -> list[tuple[bytes, bytes]]:
-        """Ids and headers of the records before the mark. Empty if the store has changed, so all are verified again."""
+        """Return the IDs and headers of the records that earlier processes have already verified.
+
+        The result is empty if the store has been modified, in which case all records are verified again.
+        """
         mark = self._store.find(VerifiedProgressRow, self._coalition)
         rows = self._store.read_feed_headers(self._coalition, mark.records) if mark is not None else []
         digest = self._digest.copy()
@@ -66,14 +73,17 @@ class VerifiedFeed:
         return [(record_id, header) for record_id, header, _ in rows]
 
     def iter_unverified_pages(self) -> Generator[tuple[SignedRecord, ...]]:
-        """The records after the mark, page by page."""
+        """Yield pages of the stored governance records that come after the verified watermark."""
         position = self.count
         while page := self._read_page(position):
             yield page
             position += len(page)
 
     def advance_watermark(self, record_count: int, is_verified: Callable[[SignedRecord], bool]) -> None:
-        """If `WATERMARK_INTERVAL` of the `held` records are new, move the mark one page, up to the first unverified record."""
+        """Advance the verified watermark by up to one page, stopping at the first unverified record.
+
+        Nothing happens unless at least `WATERMARK_INTERVAL` of the `record_count` records are past the watermark.
+        """
         if record_count - self.count < WATERMARK_INTERVAL:
             return
         before = self.count
@@ -84,7 +94,10 @@ class VerifiedFeed:
             self._store.save(VerifiedProgressRow(self._coalition, self.count, self._digest.digest()))
 
     def _read_page(self, position: int) -> tuple[SignedRecord, ...]:
-        """The records after a position. Positions have no gaps, so the position is the number of records before it."""
+        """Read the page of governance records that follows `position`.
+
+        Positions have no gaps, so a position equals the number of records before it.
+        """
         page = self._store.read_feed_page(
             self._coalition, position, records_max=PAGE_RECORDS_MAX, bytes_max=PAGE_BYTES_MAX
         )
@@ -92,5 +105,8 @@ class VerifiedFeed:
 
 
 def _build_digest_input(record: SignedRecord) -> bytes:
-    """The bytes that stand for a record, as `Store.read_feed_headers` returns them. The header commits to the body."""
+    """Return a record's ID, header, and signatures as bytes, in the format that `Store.read_feed_headers` returns.
+
+    The body is omitted because the header commits to it.
+    """
     return b"".join((record.id, record.header_bytes, encode_signatures(record)))

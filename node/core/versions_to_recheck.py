@@ -1,4 +1,7 @@
-"""The versions whose state may have changed by new records. `invalidation` looks at them, a few at a time."""
+"""Queues the versions whose validity new records may have changed, to be rechecked in small batches.
+
+`node/core/invalidation.py` does the rechecking.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +17,16 @@ from comity.protocol.decision_inputs.governance_index import REVOKING_KINDS
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 RECHECK_BATCH_MAX: Final = 32
-"""Versions that are looked at before the node does something else. Each takes at most a millisecond or two."""
+"""The number of versions to recheck before the node does other work. Each takes at most a millisecond or two."""
 REASONS_CACHED_MAX: Final = 16_384
-"""Versions for which the node remembers the reason of the last look at their descendants.
+"""The number of versions for which the node remembers why their descendants were last rechecked.
 
-Descendants of other versions are looked at once more."""
+The descendants of any other version are simply rechecked one more time.
+"""
 
 
 class VersionsToRecheck:
-    """The versions that have to be looked at again, in the order in which the reason for it came."""
+    """A first-in, first-out queue of the asset versions whose validity must be rechecked."""
 
     def __init__(self) -> None:
         self._possibly_invalid: OrderedDict[bytes, None] = OrderedDict()
@@ -40,13 +44,14 @@ class VersionsToRecheck:
         )
 
     def queue_affected_versions(self, record: AnyRecord, find: Callable[[bytes], AnyRecord | None]) -> None:
-        """Note the versions whose state may change because of a new record."""
+        """Queue the versions whose validity may change because of a new record."""
         if is_report(record):
             self._possibly_invalid.update(dict.fromkeys(record.header.subject))
         elif record.header.kind in REVOKING_KINDS:
             for report in map(find, record.header.subject):
                 if report is None or not is_report(report):
-                    # An authority was taken back, so the reports under it no longer count.
+                    # A credential or other authority was revoked or suspended, so the reports signed under it are no
+                    # longer valid.
                     self._reporters_to_check[record.member] = None
                 else:
                     self._possibly_invalid.update(dict.fromkeys(report.header.subject))
@@ -54,14 +59,14 @@ class VersionsToRecheck:
             self._possibly_invalid[record.id] = self._inputs_to_check[record.id] = None
 
     def queue_input_check(self, version: bytes) -> None:
-        """Note that the inputs of a version have to be looked at."""
+        """Queue a version to have the validity of its inputs rechecked."""
         self._inputs_to_check[version] = None
 
     def queue_descendant_check(self, version: bytes, *, validity: int) -> None:
-        """Note that the descendants of a version have to be looked at, unless that was done for the same reason.
+        """Queue a version's descendants for rechecking, unless that was already done for the same `validity`.
 
-        The reason is the version's `VersionValidity`. One version may have very many descendants, and
-        members without any right over it may write reports about it without end.
+        `validity` is the version's `VersionValidity`. Deduplication matters because a version may have a very large
+        number of descendants, and members with no rights over the version can write any number of reports about it.
         """
         if self._reasons.pop(version, None) != validity:
             self._descendants_to_check[version] = 0
@@ -70,7 +75,7 @@ class VersionsToRecheck:
             self._reasons.popitem(last=False)
 
     def _expand_queued_descendants(self, store: Store) -> None:
-        """Note a few descendants of the versions that wait for a look, one version after the other."""
+        """Look up the next few descendants of each queued version in turn, and queue them for an input check."""
         for _ in range(min(RECHECK_BATCH_MAX, len(self._descendants_to_check))):
             if len(self._inputs_to_check) >= RECHECK_BATCH_MAX:
                 return
@@ -83,7 +88,7 @@ class VersionsToRecheck:
     def pop_batch(
         self, record_set: RecordSet, store: Store
     ) -> tuple[list[VerifiedRecord[MaterializationRecord]], list[VerifiedRecord[MaterializationRecord]]]:
-        """A few versions with new adverse records, and a few versions whose inputs are to be looked at."""
+        """Dequeue a batch of versions with new reports against them, and a batch whose inputs must be rechecked."""
         while self._reporters_to_check:
             member, _ = self._reporters_to_check.popitem(last=False)
             for kind in ("observation", "verification"):

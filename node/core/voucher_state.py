@@ -1,7 +1,9 @@
-"""Offers vouchers to peers, remembers why one is missing, and finds owners that no longer agree to a crossing.
+"""Sends vouchers to peers, remembers why any are missing, and finds owners that no longer consent to a transfer.
 
-It also finds the crossings that this node carries.
-`comity.node.voucher_collector` collects the vouchers. Spec: docs/spec/recognition.md.
+This module also finds the cross-coalition inputs for which this node is the carrier. `comity.node.voucher_collector`
+collects the vouchers.
+
+Spec: docs/spec/recognition.md.
 """
 
 from __future__ import annotations
@@ -33,16 +35,20 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 VOUCHED_VERSIONS_KEY: Final = b"versions that are made from a crossing with a voucher"
-"""Finds them in the store. It is longer than any subject in a header, so a report does not take it for a change."""
+"""The store key that indexes the versions derived from a cross-coalition input with a voucher.
+
+The key is longer than any subject in a record header, so that a report doesn't mistake it for tampering.
+"""
 MISSING_REASONS_MAX: Final = 4_096
-"""Crossings for which the node remembers why they have no voucher."""
+"""The maximum number of cross-coalition inputs for which the node remembers why they have no voucher."""
 
 
 class VoucherState:
-    """What a core keeps about vouchers, beside its records.
+    """The in-memory state that a core tracks about vouchers, in addition to its records.
 
     Attributes:
-        arrived: how many records have arrived that bear on a voucher, by kind. All adverse records count as one kind.
+        arrival_counts: the number of received records that can affect a voucher, by kind. All adverse records, such as
+            revocations, are counted as one kind.
     """
 
     def __init__(self) -> None:
@@ -54,7 +60,7 @@ class VoucherState:
             self.arrival_counts["adverse" if record.is_adverse() else record.header.kind] += 1
 
     def set_missing_reason(self, entry: bytes, cause: Cause | None) -> None:
-        """Remember why a crossing has no voucher, or forget it."""
+        """Remember why a cross-coalition input has no voucher, or clear the reason if `cause` is `None`."""
         self._missing_reasons.pop(entry, None)
         if cause is not None:
             self._missing_reasons[entry] = cause
@@ -62,7 +68,7 @@ class VoucherState:
             self._missing_reasons.popitem(last=False)
 
     def get_intent_causes(self, core: BaseCore, intent: VerifiedRecord[Intent]) -> tuple[Cause, ...]:
-        """Why this node has not got the vouchers that an intent needs of it."""
+        """Return the causes that explain why this node has not obtained the vouchers that an intent needs from it."""
         inputs = core.record_set.get_all(intent.body.collect_input_ids(), MaterializationRecord)
         return self.get_missing_voucher_causes(
             core, inputs, collect_voucher_keys(intent, intent.body.classes)
@@ -74,7 +80,10 @@ class VoucherState:
         versions: Iterable[VerifiedRecord[MaterializationRecord]],
         keys: Iterable[VoucherKey] = (),
     ) -> tuple[Cause, ...]:
-        """Why versions that this organization has carried, and some more crossings, have no voucher in force."""
+        """Return the causes that explain why cross-coalition inputs have no valid voucher.
+
+        The inputs are those of this organization's `versions`, plus any that `keys` identifies.
+        """
         reasons, recognized = (
             {key: self._missing_reasons.get(key[2]) for key in keys},
             get_active_recognitions(core),
@@ -100,7 +109,10 @@ def get_active_recognitions(core: BaseCore) -> dict[bytes, Recognition]:
 
 
 def list_recognized_source_cores(core: C) -> list[C]:
-    """The node's other coalitions that a coalition recognises, if the organization takes part in both."""
+    """List the cores of the node's other coalitions whose vouchers `core`'s coalition accepts.
+
+    A coalition is included only if this organization is a member of both.
+    """
     recognized, cores = get_active_recognitions(core), core.coalitions
     other_cores = (
         cores.list_other_cores(core) if recognized and cores.get_membership_status(core) == "member" else ()
@@ -115,7 +127,11 @@ def list_recognized_source_cores(core: C) -> list[C]:
 def iter_inputs_to_vouch(
     core: BaseCore, source_core: BaseCore, intent: VerifiedRecord[Intent], groups: Iterable[PartitionGroup]
 ) -> Iterator[VoucherCandidate]:
-    """The crossings from a coalition into some classes of an own intent, if the node still knows their versions."""
+    """Yield the inputs from `source_core`'s coalition that need a voucher, for some `groups` of an intent.
+
+    The intent must be this organization's. An input is skipped if the node no longer knows which versions it consists
+    of.
+    """
     slots_by_origin = get_crossing_slots(core, intent.id)
     for group in groups:
         for crossing in group.crossings:
@@ -134,7 +150,10 @@ def iter_inputs_to_vouch(
 def find_owners_without_consent(
     core: BaseCore, newest: VerifiedRecord[MaterializationRecord], recipient: str
 ) -> list[str]:
-    """The owners that no longer agree to a crossing into an own version, or own ancestors that a recipient lacks."""
+    """List the owners that no longer consent to a cross-coalition input of one of this organization's versions.
+
+    The version's ancestors that this organization wrote are checked too, unless `recipient` already has them.
+    """
     record_set, stack, seen = core.record_set, [newest], {newest.id}
     steps: dict[tuple[bytes, str], bool] = {}
     while stack:
@@ -152,7 +171,7 @@ def find_owners_without_consent(
             seen.update(version.body.inputs)
     withdrawn: set[str] = set()
     for (intent_id, asset), is_vouched in steps.items():
-        # Without a voucher, owners that are members here never had to agree.
+        # Without a voucher, owners that are members of this coalition never had to consent.
         exempt = [newest.member] if is_vouched else record_set.epoch.members
         for intent in record_set.get_all([intent_id], Intent):
             for group in list_groups_with_ancestors(intent.body, asset):
@@ -166,7 +185,10 @@ def find_owners_without_consent(
 def _has_owner_consent(
     core: BaseCore, owner: str, intent: VerifiedRecord[Intent], group: PartitionGroup
 ) -> bool:
-    """Whether an owner agrees now to the crossings into a class. Only vouchers can say that of a stand-in."""
+    """Check whether an owner currently consents to the cross-coalition inputs of an intent's partition group.
+
+    If the owner is a placeholder for an entire coalition, only vouchers can establish its consent.
+    """
     now, keys = core.clock.now(), collect_voucher_keys(intent, [group])
     if is_placeholder_owner(owner):
         return (
@@ -177,13 +199,16 @@ def _has_owner_consent(
 
 
 def allows_transfer_into(core: BaseCore, owner: str, asset: str, purpose: str) -> bool:
-    """Whether an owner agrees now, in any coalition of the node, that its data cross into an asset of this one."""
+    """Check whether an owner currently allows its data to be transferred into `asset` in `core`'s coalition.
+
+    The owner's consent may be recorded in any of the node's coalitions.
+    """
     transfer = (owner, core.coalition, asset, purpose, core.clock.now())
     return any(allows_transfer(other.record_set, *transfer) for other in core.coalitions)
 
 
 def index_for_voucher_renewal(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> None:
-    """Let the node find an own version again if vouchers have to be renewed for it."""
+    """Index one of this organization's versions in the store if its vouchers will have to be renewed."""
     is_own = version.member == core.identity.member
     intent = core.record_set.get(version.body.intent, Intent) if is_own else None
     groups = (group for group in intent.body.classes if group.asset == version.body.asset) if intent else ()
@@ -192,7 +217,10 @@ def index_for_voucher_renewal(core: BaseCore, version: VerifiedRecord[Materializ
 
 
 def load_stored_vouchers(core: BaseCore) -> None:
-    """Hold the stored vouchers that may still count. Their headers may be later than their statements."""
+    """Load the stored vouchers that may still be valid into the core's record set.
+
+    The time range is widened because a voucher's header may have a later time than its statement.
+    """
     for member in core.record_set.epoch.members:
         core.record_set.admit(
             core.store.find_by_kind("voucher", member=member, since=core.clock.now() - 2 * VOUCHER_S)
@@ -200,14 +228,17 @@ def load_stored_vouchers(core: BaseCore) -> None:
 
 
 def send_vouchers(core: BaseCore, members: Iterable[str], already_sent: Iterable[SignedRecord] = ()) -> None:
-    """Offer the own vouchers in force. They are not in the governance log, so no peer pulls them."""
+    """Send this organization's valid vouchers to `members`.
+
+    Vouchers are not in the governance log, so peers don't pull them.
+    """
     known = {record.id for record in already_sent}
     own = iter_valid_vouchers(core.record_set, core.identity.member, core.clock.now())
     core.send_records((voucher.record.record for voucher in own if voucher.record.id not in known), members)
 
 
 def send_missing_vouchers(core: BaseCore, vote: SignedRecord, attached: Iterable[SignedRecord]) -> None:
-    """If an own vote needs a voucher, offer the requester those that its ask did not bring."""
+    """If this node's vote requires a voucher, send the requester any vouchers that its vote request lacked."""
     if VOUCHER.encode() in (vote.body_bytes or b""):
         send_vouchers(
             core, (intent.member for intent in core.record_set.get_all(vote.header.subject, Intent)), attached

@@ -1,6 +1,6 @@
-"""Schedules a node's checkpoints, chooses its witnesses, and asks them to cosign, with timeouts and retries.
+"""Schedules a node's checkpoints, selects its witnesses, and requests their cosignatures with timeouts and retries.
 
-No decision waits for this task.
+No decision ever waits for this task.
 
 Spec: docs/spec/logs.md section 3.
 """
@@ -35,13 +35,13 @@ from comity.protocol.exchange.frames import (
 )
 
 POLL_INTERVAL_S: Final = 3.0
-"""Seconds between two looks at the log. A record does not wake this task, so that it costs a decision nothing."""
+"""How often to poll the log. New records don't wake this task, so that it adds no cost to a decision."""
 RESPONSE_TIMEOUT_S: Final = 10.0
-"""The time that a witness has for its answer."""
+"""How long a witness has to respond."""
 SHUTDOWN_TIMEOUT_S: Final = 2.0
-"""The time that witnesses have for the last checkpoint of a node that stops."""
+"""How long witnesses have to cosign the final checkpoint of a node that is shutting down."""
 STARTUP_GRACE_S: Final = 60.0
-"""Seconds after a start in which a node signs no checkpoint, unless all witnesses have answered."""
+"""How long after startup a node waits before signing a checkpoint, unless all witnesses respond sooner."""
 NO_RESPONSE_MESSAGE: Final = "the witness is not responding"
 _REFUSAL_MESSAGES: Final = {
     "frame_wrong": "the witness runs a version of Comity that does not support cosigning",
@@ -50,7 +50,7 @@ _REFUSAL_MESSAGES: Final = {
 
 
 class Witness(Protocol):
-    """A witness that can be asked now."""
+    """A currently reachable witness that can be asked to cosign checkpoints."""
 
     @property
     def name(self) -> str: ...
@@ -58,13 +58,16 @@ class Witness(Protocol):
     async def request_cosignature(
         self, origin: str, request: AddCheckpointRequest | None, old_root: bytes
     ) -> WitnessReply | str:
-        """Its reply, or why it gives none. Without a request, it only says what it holds of the log."""
+        """Ask the witness to cosign a checkpoint, and return its reply or a message that explains why there is none.
+
+        If `request` is `None`, the witness only reports which checkpoints of the log it has.
+        """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class _PeerWitness:
-    """The node of another member, over the connection of a coalition."""
+    """Another member's node acting as a witness, reached over a coalition's peer connection."""
 
     service: CoalitionService
     node: str
@@ -91,7 +94,7 @@ class _PeerWitness:
 
 
 def parse_peer_witness_reply(core: CoalitionCore, node: str, data: bytes) -> WitnessReply:
-    """Read the answer of a member's node."""
+    """Parse the response of another member's node to a request to cosign a checkpoint."""
     try:
         response = decode_response(data)
     except DecodeError:
@@ -107,11 +110,11 @@ def parse_peer_witness_reply(core: CoalitionCore, node: str, data: bytes) -> Wit
 
 
 class WitnessTask:
-    """The witnesses of the log in one coalition.
+    """A background task that signs checkpoints of one coalition's log and has the witnesses cosign them.
 
     Args:
-        outside: the witnesses that the settings name.
-        by_partners: whether the members of the home's other coalitions cosign the log of a coalition of one.
+        outside: the external witnesses that the settings specify.
+        by_partners: whether members of the node's other coalitions cosign the log of a single-member coalition.
     """
 
     def __init__(
@@ -135,7 +138,7 @@ class WitnessTask:
         }
 
     def _list_witness_services(self) -> list[CoalitionService]:
-        """The coalitions whose members are witnesses."""
+        """List the services of the coalitions whose members act as witnesses for this log."""
         services = (
             self._service.list_all_services()
             if self._by_partners and self._core.is_sole_member
@@ -148,7 +151,7 @@ class WitnessTask:
         ]
 
     def list_witness_names(self) -> list[str]:
-        """The names of all witnesses, whether they can be reached or not. Runs in the worker's thread."""
+        """List the names of all witnesses, whether or not they are reachable. This runs in the worker thread."""
         now, own = self._core.clock.now(), self._core.identity.member
         valid_certificates = (
             record
@@ -171,7 +174,7 @@ class WitnessTask:
         return [*peers.values(), *self._outside] if self._log.origin else []
 
     def _sign_checkpoint_if_due(self, *, at_once: bool = False) -> None:
-        """Sign a checkpoint if one is due, but not before the witnesses could show that the disk was set back."""
+        """Sign a checkpoint if one is due, but only after witnesses have had a chance to reveal a reverted disk."""
         has_waited = self._core.clock.monotonic() >= self._started_at + STARTUP_GRACE_S
         may_sign = not self._core.is_disk_reverted and (
             has_waited or self._responded.issuperset(self.list_witness_names())
@@ -180,15 +183,19 @@ class WitnessTask:
             self._requested_at.clear()
 
     def _is_awaiting_reply(self, name: str) -> bool:
-        """Whether a witness still has to answer, or to cosign the newest checkpoint."""
+        """Check whether a witness has yet to respond, or has yet to cosign the latest checkpoint."""
         return name not in self._responded or name in self._log.problems or self._log.needs_cosignature(name)
 
     def _sign_and_pick_witnesses(self) -> list[tuple[Witness, bool]]:
-        """The witnesses to ask now, each with whether it gets the checkpoint. Idle peers still compare notes."""
+        """Sign a checkpoint if one is due, and return the witnesses to contact now.
+
+        Each witness is paired with whether to send it the checkpoint. Peers that have nothing to cosign are still
+        contacted, so that they can compare the checkpoints that they have seen.
+        """
         self._sign_checkpoint_if_due()
         now, due = self._core.clock.monotonic(), list[tuple[Witness, bool]]()
         for witness in self._list_reachable_witnesses():
-            # The pauses are short after a start, when a peer may still lack the certificate of a new key.
+            # Retry quickly after startup, when a peer may not have the certificate for a new key yet.
             at = self._requested_at.get(witness.name)
             if at is None or now > at + min(SIGN_EVERY_S, at - self._started_at):
                 self._requested_at[witness.name] = now
@@ -200,7 +207,7 @@ class WitnessTask:
         ]
 
     async def run(self) -> None:
-        """Sign checkpoints and have them cosigned, until cancelled. A slow witness delays no other."""
+        """Sign checkpoints and have them cosigned until canceled. A slow witness doesn't delay the others."""
         async with trio.open_nursery() as nursery:
             while True:
                 self._first_response_event = trio.Event()
@@ -212,13 +219,19 @@ class WitnessTask:
                     await self._first_response_event.wait()
 
     async def _on_peer_connected(self, node: str) -> None:
-        """Ask a node that has connected. This comes before its records are read, and so before this node votes."""
+        """Request a cosignature from a node that has just connected.
+
+        This happens before the node's records are pulled, and therefore before this node votes.
+        """
         await self._request_cosignatures(
             lambda name: name == node.removeprefix("spiffe://"), RESPONSE_TIMEOUT_S
         )
 
     async def refresh_cosignatures(self) -> dict[str, str]:
-        """For a report: have all records cosigned now. Returns each witness with its problem, or an empty text."""
+        """Sign a checkpoint of all records and have it cosigned immediately, in preparation for a report.
+
+        Returns each witness's name mapped to its problem, or to an empty string if it has none.
+        """
         await self._request_cosignatures(
             lambda name: name not in self._responded and name not in self._log.problems, RESPONSE_TIMEOUT_S
         )
@@ -233,12 +246,12 @@ class WitnessTask:
         }
 
     async def publish_final_checkpoint(self) -> None:
-        """Sign the last checkpoint of a node that stops, and offer it to the witnesses."""
+        """Sign the final checkpoint of a node that is shutting down, and send it to the witnesses."""
         await self._service.call(partial(self._sign_checkpoint_if_due, at_once=True))
         await self._request_cosignatures(self._log.needs_cosignature, SHUTDOWN_TIMEOUT_S)
 
     async def _request_cosignatures(self, should_contact: Callable[[str], bool], within_s: float) -> set[str]:
-        """Offer the newest checkpoint to some of the witnesses in reach. Returns their names."""
+        """Send the latest checkpoint to the reachable witnesses that `should_contact` selects, and return their names."""
         chosen = await self._service.call(
             lambda: [w for w in self._list_reachable_witnesses() if should_contact(w.name)]
         )
@@ -261,7 +274,7 @@ class WitnessTask:
             )
 
     async def _exchange_checkpoint(self, witness: Witness, *, send_checkpoint: bool) -> None:
-        """Send the newest checkpoint, and once more if the witness knows another size than this node thought."""
+        """Send the latest checkpoint to a witness, retrying once if the witness knows an unexpected log size."""
         name, call, core = witness.name, self._service.call, self._core
         for _ in range(2):
             request, old_root = (

@@ -1,11 +1,13 @@
-"""Queues the calls of coalitions and local programs, and runs them by turns in the node's one worker thread.
+"""Queues calls from coalitions and local programs, and runs them round-robin in the node's single worker thread.
 
-The machines are not thread-safe, policy needs a deep stack, and neither may block the connections. So every call that
-judges or writes runs in this thread, one after the other, and the event loop awaits the result.
+The state machines are not thread-safe, policy evaluation needs a deep stack, and neither may block the network
+connections. Every call that evaluates or writes therefore runs in this thread, one at a time, while the event loop
+awaits the result.
 
-Each coalition has a lane of calls, and local programs have one. The lanes take turns, so a call at the head of its lane
-waits for at most one call of each other lane. A vote on a large ask takes many short calls, and would wait for a long
-call before each of them. So after a long call its lane rests for as long again, if other lanes have calls.
+Each coalition has its own queue of calls, called a *lane*, and local programs share another. The lanes take turns, so
+the call at the head of a lane waits for at most one call from each other lane. Voting on a large request takes many
+short calls, each of which could end up waiting behind a long call. To prevent that, a lane that has made a long call is
+paused for the same length of time, if other lanes have calls.
 """
 
 from __future__ import annotations
@@ -26,15 +28,16 @@ from comity.attestation.policy.nesting_guard import STACK_BYTES, mark_thread_as_
 T = TypeVar("T")
 
 QUEUED_CALLS_MAX: Final = 4_096
-"""Calls that one lane holds. Further callers wait until one of them ends.
+"""The maximum number of calls in one lane. Additional callers block until one of the calls finishes.
 
-A peer has one call at a time, so a full queue comes from local programs."""
+A peer has only one call at a time, so only local programs can fill a lane.
+"""
 LONG_CALL_S: Final = 0.05
-"""A call that takes longer makes its lane rest. A usual step or vote takes a few milliseconds."""
+"""A call that takes longer than this causes its lane to be paused. A typical step or vote takes a few milliseconds."""
 NEXT_CALL_WAIT_S: Final = 0.005
-"""How long a resting lane waits for the next call of another lane: a task needs a round of the event loop for it."""
+"""How long a paused lane waits for another lane's next call, which needs one event loop iteration to arrive."""
 LANE: Final = ContextVar[object]("lane", default=None)
-"""The lane of the running task's calls, and of the tasks that it starts. None is that of local programs."""
+"""The lane (call queue) for the current task and the tasks that it starts. `None` is the lane of local programs."""
 
 
 @dataclass(slots=True)
@@ -48,15 +51,15 @@ _RUNNING: Final = ContextVar[object]("running", default=None)
 
 
 def get_current_call_token() -> object:
-    """Stands for the call that this thread runs; None outside of a worker."""
+    """Return an object that identifies the call that the worker thread is running, or `None` in any other thread."""
     return _RUNNING.get()
 
 
 class WorkerThread:
-    """A thread with a deep stack that runs the calls of each lane in the order in which they were made.
+    """A thread with a deep stack that runs queued calls, in submission order within each lane (call queue).
 
     Args:
-        timed: is told how many seconds each call took, in the thread.
+        report_duration: a callback that is invoked in the thread with each call's duration in seconds.
     """
 
     def __init__(self, name: str, timed: Callable[[float], None] = lambda _: None) -> None:
@@ -74,11 +77,11 @@ class WorkerThread:
 
     @property
     def pending_count(self) -> int:
-        """Calls that wait for the thread, and the one that it works on."""
+        """The number of queued calls, including the call that is currently running."""
         return self._pending_by_lane.total()
 
     async def run(self, function: Callable[[], T]) -> T:
-        """Run a call in the thread and wait for it. It is not interrupted by cancellation."""
+        """Run `function` in the worker thread and wait for its result. Cancellation doesn't interrupt the call."""
         lane = LANE.get()
         while self._pending_by_lane[lane] >= QUEUED_CALLS_MAX:
             await self._blocked_callers[lane].park()
@@ -96,21 +99,21 @@ class WorkerThread:
             self._condition.notify()
 
         def refuse_cancellation(_: Any) -> trio.lowlevel.Abort:
-            # A call that has begun is finished: half a write is worse than a late cancellation.
+            # Let the call finish, because a partial write is worse than a late cancellation.
             return trio.lowlevel.Abort.FAILED
 
         result: T = await trio.lowlevel.wait_task_rescheduled(refuse_cancellation)
         return result
 
     def close(self) -> None:
-        """Let the thread end after the calls that wait."""
+        """Stop the thread after the queued calls have finished, and wait for it to exit."""
         with self._condition:
             self._is_closed = True
             self._condition.notify()
         self._thread.join()
 
     def _iter_scheduled_calls(self) -> Iterator[_QueuedCall]:
-        """The calls, by turns of their lanes, until the worker is closed and none is left."""
+        """Yield the queued calls round-robin across lanes, until the worker is closed and no calls remain."""
         paused_until: dict[object, float] = {}
         lane: object = None
 
@@ -125,7 +128,7 @@ class WorkerThread:
                 self._condition.wait_for(lambda: self._lanes or self._is_closed)
                 if not self._lanes:
                     return
-                # The task of the last call may be about to make its next one.
+                # Wait briefly, because the task that made the last call may be about to make its next one.
                 lane = next(
                     iter(
                         self._condition.wait_for(list_ready_lanes, 0 if is_paused(lane) else NEXT_CALL_WAIT_S)
@@ -139,7 +142,7 @@ class WorkerThread:
             if (duration := time.perf_counter() - started_at) > LONG_CALL_S:
                 paused_until[lane] = started_at + 2 * duration
             with self._condition:
-                # Lanes that have filled during the call come first.
+                # Move this lane to the back, so that lanes that received calls in the meantime go first.
                 del self._lanes[lane]
                 if calls:
                     self._lanes[lane] = calls

@@ -1,1 +1,1 @@
-"""The index of the people about whom a version holds decisions, and the requests that keep and search it."""
+"""Builds, uploads, and searches the index of data subjects: the people an asset version contains decisions about."""

@@ -1,8 +1,8 @@
-"""Sends a version's index of subjects to the node, lists indexed versions, and fetches a permit's keys and lists.
+"""Uploads a version's data subject index to the node, lists indexed versions, and fetches a permit's keys and lists.
 
-These requests work with any client of a node.
+These functions work with any node client.
 """
-# ruff: noqa: SLF001  # a subclass would lose the patience of the client that a step has
+# ruff: noqa: SLF001  # a subclass would lose the retry behavior of a step's client
 # pyright: reportPrivateUsage=false
 
 from __future__ import annotations
@@ -28,16 +28,18 @@ from comity.node.client.subject_index_schemas import (
 from comity.node.data_subjects.subject_index import SubjectSet, build_subject_index
 
 CHUNK_BYTES: Final = 2 * 1_048_576
-"""Bytes of an index in one request. In base64 they are less than the node takes."""
+"""The number of index bytes to send in one request. After base64 encoding, they are still within the node's request
+limit.
+"""
 
 
 def upload_subject_index(
     client: NodeClient, start: str, partition: str, subjects: SubjectSet, *, salted: bool = False
 ) -> str:
-    """Make the index of a version, and have the node keep it. Returns its digest.
+    """Build a version's data subject index, upload it to the node, and return its digest.
 
     Raises:
-        NodeError: the node does not keep it.
+        NodeError: if the node doesn't store the index.
     """
     response = client._post("/v1/subject-keys", IndexKeyRequest(start, partition), IndexKeyResponse)
     index = build_subject_index(
@@ -51,10 +53,10 @@ def upload_subject_index(
 
 
 def fetch_permit_values(client: NodeClient, intent: str) -> PermitValues:
-    """The keys and lists that the obligations of a permit name.
+    """Fetch the keys and filter lists that a permit's obligations refer to.
 
     Raises:
-        NodeError: the node lacks one.
+        NodeError: if the node is missing any of them.
     """
     request = msgspec.json.encode(PermitValuesRequest(intent))
     return _decode_response(
@@ -63,7 +65,7 @@ def fetch_permit_values(client: NodeClient, intent: str) -> PermitValues:
 
 
 def iter_indexed_versions(client: NodeClient, asset: str = "") -> Iterator[IndexedVersion]:
-    """The versions of this organization that have an index of subjects, of one asset or of all."""
+    """Yield this organization's versions that have a data subject index, for one asset or for all assets."""
     after = 0
     while True:
         query = urllib.parse.urlencode({"asset": asset, "after": after}, errors="replace")

@@ -1,8 +1,8 @@
-"""Builds and searches the index of the people in a version, and decides which spellings of an id are equal.
+"""Builds and searches a version's data subject index, and defines which spellings of an ID are equivalent.
 
-The index has the people about whom the version holds decisions.
-An index is one line of JSON, followed by the keyed hash of each subject in ascending order. The bridge makes it, and
-the node keeps it (`comity.node.node_dir.subject_indexes`).
+The index lists the people that the version contains decisions about. It consists of one line of JSON, followed by the
+keyed hash of each subject in ascending order. The bridge builds the index, and the node stores it (see
+`comity.node.node_dir.subject_indexes`).
 
 Spec: docs/spec/execution.md section 12.1.
 """
@@ -26,35 +26,35 @@ from comity.node.client.permit_values import LIST_ENTRIES_MAX, LIST_HASH_BYTES
 
 HASH_BYTES: Final = 32
 SUBJECTS_MAX: Final = 10_000_000
-"""Subjects of one version. The step has all of them in memory."""
+"""The maximum number of data subjects in one version. The step keeps all of them in memory."""
 HEADER_BYTES_MAX: Final = 4_096
-"""The first line of an index, with the longest name of a column."""
+"""The maximum size of an index's first line, allowing for the longest column name."""
 INDEX_BYTES_MAX: Final = HEADER_BYTES_MAX + SUBJECTS_MAX * HASH_BYTES
 _FLOAT_EXACT_LIMIT: Final = 2**53
-"""From this value on, a float no longer tells one whole number from the next."""
+"""From this value upward, a float can't distinguish consecutive integers."""
 _INTEGRAL_FLOAT: Final = re.compile(r"-?[0-9]+\.0+|-?[0-9](\.[0-9]+)?e\+[0-9]{1,2}")
-"""The ways in which a CSV file writes a whole number of a column of floats."""
+"""Matches the ways in which a CSV file represents an integer in a float column."""
 _GROUPED_DIGITS: Final = re.compile(r"[+-]?[1-9][0-9]{0,2}([,'\u2019_ ])[0-9]{3}(\1[0-9]{3})*(\.0*|,00?)?")
 _NUMBER: Final = re.compile(
     r"[+-]?(0|[1-9][0-9]{0,40})(\.[0-9]{0,40}(e[+-]?[0-9]{1,2})?|e[+-][0-9]{1,2}|,00?)?"
 )
-"""A number without leading zeros. `12e3` is left out, because it is more often a code."""
+"""Matches a number without leading zeros. Strings like `12e3` are excluded, because they are more often codes."""
 _UUID: Final = re.compile(r"(?:urn:)?(?:uuid:)?[{(]?([0-9a-f]{8}(?:-?[0-9a-f]{4}){4}[0-9a-f]{8})[})]?")
 _UUID_DIGITS: Final = 32
 NORMALIZED_ENTRY_SUFFIX: Final = bytes(HASH_BYTES - LIST_HASH_BYTES)
-"""The end of an entry that is not the hash of a subject, but that of its plain spelling."""
+"""The suffix that marks an index entry as the hash of a subject's normalized spelling instead of its canonical text."""
 
 
 @dataclass(frozen=True, slots=True)
 class SubjectSet:
-    """The distinct subjects of one version, as canonical texts, and the column that names them."""
+    """The distinct data subjects of one version, as canonical strings, and the column that identifies them."""
 
     column: str
     texts: Collection[str]
 
 
 class IndexHeader(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The first line of an index. `salt` and `check` are in hex."""
+    """The JSON header on the first line of a data subject index. `salt` and `check` are hex strings."""
 
     column: str
     salt: str
@@ -62,13 +62,14 @@ class IndexHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     pseudonyms: bool = False
     spellings: bool = False
     nonce: str = ""
-    """Random in the index of a salted version. Otherwise two versions of a list could have the same digest."""
+    """A random value in the index of a salted version. Without it, two versions of a list could have the same digest.
+    """
 
 
 def canonicalize_subject(value: object) -> str | None:
-    """The canonical text of a subject: 4711, "4711" and 4711.0 have the same.
+    """Convert a data subject's ID to its canonical string, so that 4711, "4711", and 4711.0 are equal.
 
-    The text is empty for a missing value. It is None for a value that cannot name anybody, such as a fraction.
+    Return an empty string for a missing value, and `None` for a value that can't identify anyone, such as a fraction.
     """
     if isinstance(value, str):
         text = unicodedata.normalize("NFC", value.strip())
@@ -85,14 +86,15 @@ def canonicalize_subject(value: object) -> str | None:
 
 
 def normalize_spelling(text: str) -> str:
-    """The form that the spellings of one id have in common, from its canonical text.
+    """Normalize a canonical subject ID further, so that different spellings of the same ID are equal.
 
-    It is for leaving people out, so in doubt two texts count as one. Leading zeros do count.
+    The result is used to exclude people's rows, so ambiguous spellings are treated as the same ID. Leading zeros remain
+    significant.
     """
     if text.isascii() and text.isalnum() and len(text) != _UUID_DIGITS:
         return text.lower()
     if not text.isascii():
-        # Through capitals, because the Turkish letter without a dot has no other way to `i`.
+        # Convert to uppercase first, because that is the only way to map the Turkish dotless i to `i`.
         text = unicodedata.normalize("NFKC", unicodedata.normalize("NFKC", text).upper().casefold())
         visible_chars = (char for char in text if unicodedata.category(char) != "Cf")
         text = "".join(str(unicodedata.decimal(char, char)) for char in visible_chars)
@@ -106,14 +108,14 @@ def normalize_spelling(text: str) -> str:
 
 
 def hash_subject(key: bytes, text: str) -> bytes:
-    """The hash of a subject under the key of one version. That of the empty text identifies the key."""
+    """Hash a subject ID with one version's key. The hash of the empty string serves to identify the key."""
     return hmac.digest(key, text.encode(errors="surrogatepass"), "sha256")
 
 
 def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str = "") -> bytes:
-    """The index of a version, under the key that the node has derived from `salt`."""
+    """Build a version's data subject index, using the key that the node derived from `salt`."""
     pseudonyms = any(text.startswith("p_") and len(text) == len("p_") + HASH_BYTES for text in subjects.texts)
-    # A longer index cannot be a list.
+    # An index with more subjects is too large to be used as a filter list.
     spellings = len(subjects.texts) <= LIST_ENTRIES_MAX
     normalized = set(map(normalize_spelling, subjects.texts if spellings else ())).difference(subjects.texts)
     entries = [hash_subject(key, text) for text in subjects.texts]
@@ -125,7 +127,7 @@ def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str 
 
 
 def parse_index_header(prefix: bytes) -> IndexHeader | None:
-    """The heading in the first bytes of an index; None if they have none."""
+    """Parse the header from the first bytes of a data subject index, or return `None` if there is no valid header."""
     try:
         return msgspec.json.decode(prefix.partition(b"\n")[0], type=IndexHeader)
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -133,7 +135,7 @@ def parse_index_header(prefix: bytes) -> IndexHeader | None:
 
 
 def has_subject(index: mmap.mmap, key: bytes, text: str) -> bool:
-    """Whether an index has a subject, by a binary search."""
+    """Check whether an index contains a data subject, using a binary search."""
     offsets, subject_hash = range(index.find(b"\n") + 1, len(index), HASH_BYTES), hash_subject(key, text)
     first = bisect.bisect_left(offsets, subject_hash, key=lambda offset: index[offset : offset + HASH_BYTES])
     return any(index[offset : offset + HASH_BYTES] == subject_hash for offset in offsets[first : first + 1])

@@ -1,4 +1,5 @@
-"""Facts that follow from the records and rows of a node, such as the standing of an intent.
+"""Read-only state that is derived from a node's records and database rows, such as the status of an intent.
 
-These functions of the core only read. `intents` acts on the facts and `views` shows them, so both agree.
+These functions run on the core and never write. `comity.node.intents` acts on this state and `comity.node.views`
+displays it, so the two always agree.
 """

@@ -1,4 +1,4 @@
-"""The requests of agents, the suspensions of their credentials, and what their patterns let them read and make."""
+"""Looks up agents' requests, suspensions of their credentials, and the assets that they may read and write."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def get_start_of_day(core: CoalitionCore) -> int:
 
 
 def list_suspension_end_times(core: CoalitionCore, credential: AnyRecord) -> list[int]:
-    """The ends of the suspensions of a credential."""
+    """List the time at which each suspension of a credential ends."""
     adverse = core.record_set.list_adverse_records({credential.id})
     return [record.body.until for record in adverse if isinstance(record.body, Suspension)]
 
@@ -39,7 +39,7 @@ def get_active_suspension_end(core: CoalitionCore, credential: VerifiedRecord[Cr
 
 
 def split_read_write_patterns(member: str, patterns: Iterable[str]) -> tuple[list[str], list[str]]:
-    """The patterns of a credential as those of assets that it reads, and of assets that it makes."""
+    """Split a credential's asset patterns into those for assets that it may read and those that it may write."""
     patterns = list(patterns)
     write_patterns = [pattern for pattern in patterns if not get_extract_source(pattern)]
     if any(is_pattern_within(build_extract_id(member, "*/**"), pattern) for pattern in patterns):

@@ -1,8 +1,9 @@
-"""Says who may approve an intent, lists its approvals, and explains why an approval does not count.
+"""Determines who may approve an intent, lists its approvals, and explains why an approval is invalid.
 
-The functions that judge an approval give the answer, also before anybody signs.
-Functions of the core, run in its thread. The answers are what this node's own vote would say now. The other members
-judge by the records that they hold when they are asked.
+The results come from the same functions that evaluate approvals during a vote, even before anyone has signed one.
+
+These functions run in the core's thread. Their results reflect how this node would vote right now. The other members
+evaluate an intent with the records that they have when they receive the vote request.
 """
 
 from __future__ import annotations
@@ -41,14 +42,17 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 Json: TypeAlias = Any
 
 CREDENTIALS_MAX: Final = 16
-"""The newest credentials for one key that are considered: so many of this organization, and as many of all other
-members together, in equal shares. A person has one or a few. Each credential is judged for everything that waits."""
+"""The number of one key's newest credentials that are considered.
+
+The limit applies once to this organization, and once to all other members together, split equally among them. A person
+has only one or a few credentials, and each one is evaluated against every waiting intent.
+"""
 APPROVALS_MAX: Final = 64
-"""Approvals by one key that are listed, the newest."""
+"""The number of one key's most recent approvals that are listed."""
 STATEMENTS_PER_PERSON_MAX: Final = 8
-"""The newest statements of one person on one intent that are read. A person may have changed their mind that often."""
+"""The number of a person's newest statements on one intent that are read, which allows for changes of mind."""
 PEOPLE_MAX: Final = 16
-"""People of one member whose statements on one intent are read: more than are asked for one."""
+"""The number of people per member whose statements on one intent are read. It is more than any intent requires."""
 
 _REASON_MESSAGES: Final = {
     OWN_INTENT: (
@@ -63,7 +67,7 @@ _REASON_MESSAGES: Final = {
     "requester_unknown": "the requester's credential is invalid, so approvals have no effect",
     "governance_missing": "this node has not received the active policy yet",
 }
-"""The reasons why the page offers no button to approve, if the judgement has no sentence of its own."""
+"""Messages that explain why the web UI shows no approve button, for reasons that have no message of their own."""
 
 _APPROVAL_STATE_BY_REASON: Final[dict[str, ApprovalState]] = {
     "": "counts",
@@ -71,14 +75,16 @@ _APPROVAL_STATE_BY_REASON: Final[dict[str, ApprovalState]] = {
     "expired": "expired",
     "shown_something_else": "of something else",
 }
-"""The state of an approval, by the reason why it does not count. An approval that counts may still not be enough."""
+"""The state of an approval, keyed by the reason why it is invalid. A valid approval may still not be sufficient."""
 
 
 def list_credential_summaries(core: CoalitionCore, public_key_hex: str) -> Json:
-    """The credentials that name a public key, this organization's first, then the newest, each with its state.
+    """List a JSON summary, including the state, of each credential that was issued for a public key.
+
+    This organization's credentials come first, and the newest come first within each group.
 
     Raises:
-        Refused: `form_invalid`.
+        `RequestRefusedError`: with the code `form_invalid`, if the key is malformed.
     """
     now = core.clock.now()
     replaced = compute_replacement_times(core, now)
@@ -99,19 +105,19 @@ def list_credential_summaries(core: CoalitionCore, public_key_hex: str) -> Json:
 
 
 def parse_public_key(public_key_hex: str) -> PublicKey:
-    """The Ed25519 key that the page names in 64 hex digits.
+    """Parse an Ed25519 public key that the web UI sent as 64 hex digits.
 
     Raises:
-        Refused: `form_invalid`.
+        `RequestRefusedError`: with the code `form_invalid`, if the key is malformed.
     """
     return PublicKey(suite="ed25519", value=parse_hex_id(public_key_hex, "key"))
 
 
 def find_credentials_for_key(core: CoalitionCore, public_key_hex: str) -> list[VerifiedRecord[Credential]]:
-    """The credentials that name a public key, this organization's first, then the newest.
+    """Return the credentials that were issued for a public key, this organization's first and then the newest.
 
     Raises:
-        Refused: `form_invalid`.
+        `RequestRefusedError`: with the code `form_invalid`, if the key is malformed.
     """
     key = parse_public_key(public_key_hex)
     key_credentials = [
@@ -129,19 +135,19 @@ def find_credentials_for_key(core: CoalitionCore, public_key_hex: str) -> list[V
     ]
 
 
-# Whether an approval would count
+# Whether an approval would be valid
 
 
 def list_approval_eligibility(
     core: CoalitionCore, intent: VerifiedRecord[Intent], public_key_hex: str, required_classes: frozenset[str]
 ) -> Json:
-    """Say for each credential of a key whether its holder's approval of an intent would help now, and if not, why.
+    """Report, for each credential of a key, whether approving an intent with it would help now, and if not, why.
 
     Args:
-        wanted: the authority classes whose approval the intent waits for.
+        required_classes: the authority classes whose approval the intent is waiting for.
 
     Raises:
-        Refused: `form_invalid`.
+        `RequestRefusedError`: with the code `form_invalid`, if the key is malformed.
     """
     now = core.clock.now()
     replaced = compute_replacement_times(core, now)
@@ -168,9 +174,10 @@ def check_approval_eligibility(
     credentials: Iterable[VerifiedRecord[Credential]],
     required_classes: frozenset[str],
 ) -> tuple[bool, str]:
-    """Whether an approval under one of some credentials would help now.
+    """Check whether approving an intent with any of `credentials` would help now.
 
-    If not, the text says why an approval under the first credential would not help.
+    Returns the result and a message. If the result is `False`, the message explains why the first credential would not
+    help.
     """
     first_message = ""
     for record, reason in _iter_credential_blockers(core, intent, credentials, required_classes):
@@ -186,7 +193,10 @@ def _iter_credential_blockers(
     credentials: Iterable[VerifiedRecord[Credential]],
     required_classes: frozenset[str],
 ) -> Iterator[tuple[VerifiedRecord[Credential], Cause | str]]:
-    """Each credential with the reason why an approval under it would change nothing; empty if it would help."""
+    """Yield each credential with the reason why approving the intent with it would have no effect.
+
+    The reason is an empty string if the approval would help.
+    """
     used = {
         record.authority
         for record in list_intent_approvals(core, intent)
@@ -203,8 +213,8 @@ def _iter_credential_blockers(
 
 
 def _find_intent_closed_reason(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
-    """The reason why nobody's approval would change anything; empty if an approval may help."""
-    # A permitted intent that cannot begin any more is asked for again, and then needs a new approval.
+    """Return the reason why no approval can affect an intent anymore, or an empty string if one still may."""
+    # If a permitted intent can no longer start, votes are requested again, and it then needs a new approval.
     if get_intent_status(core, intent) in (
         *FINAL_STATUSES,
         "permitted",
@@ -214,7 +224,7 @@ def _find_intent_closed_reason(core: CoalitionCore, intent: VerifiedRecord[Inten
 
 
 def _is_unused_permit_invalidated(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
-    """Whether a later record, such as a withdrawn approval, speaks against an unused permit."""
+    """Check whether a later record, such as a withdrawn approval, invalidates an intent's unused permit."""
     permit = find_unused_permit(core, intent)
     try:
         return permit is not None and is_permit_invalidated(core.record_set, intent, permit)
@@ -228,7 +238,10 @@ def _find_ineligibility_reason(
     record: VerifiedRecord[Credential],
     required_classes: frozenset[str],
 ) -> Cause | str:
-    """The reason why an approval under a credential would change nothing on an open intent; empty if it would help."""
+    """Return the reason why approving an open intent with a credential would have no effect.
+
+    Returns an empty string if the approval would help.
+    """
     chain = _validate_approver_chain(core, intent, record.id)
     if not isinstance(chain, CredentialChain):
         return chain
@@ -236,9 +249,9 @@ def _find_ineligibility_reason(
 
 
 def expand_authority_classes(core: CoalitionCore, classes: Iterable[str]) -> frozenset[str]:
-    """Authority classes with all wider classes that they are within, as rules see them.
+    """Return the given authority classes together with all of their parent classes, as rules see them.
 
-    The approval of a deputy therefore counts as one of the office.
+    For example, a deputy's approval also counts as an approval by the office that the deputy belongs to.
     """
     governance = core.record_set.get_governance()
     entries = governance.taxonomy.classes if governance is not None else ()
@@ -290,13 +303,13 @@ def _format_ineligibility_message(
     return _REASON_MESSAGES[code].format_map(values)
 
 
-# Approvals that are held
+# Existing approvals
 
 
 def list_intent_approvals(
     core: CoalitionCore, intent: VerifiedRecord[Intent]
 ) -> list[VerifiedRecord[Observation]]:
-    """The approvals of an intent that are held, the newest first."""
+    """List the approvals of an intent that this node has, newest first."""
     approvals = (
         statement
         for person_statements in group_statements_by_person(core, intent)
@@ -309,9 +322,10 @@ def list_intent_approvals(
 def group_statements_by_person(
     core: CoalitionCore, intent: VerifiedRecord[Intent]
 ) -> list[list[VerifiedRecord[Observation]]]:
-    """The statements of people on an intent under their credentials: for each key and credential, the newest first.
+    """Return people's signed statements on an intent, such as approvals, grouped by key and credential.
 
-    The number for each person is limited, so that nobody's statements hide another person's.
+    Each group is sorted newest first. The number of statements per person is limited, so that one person's statements
+    can't crowd out another's.
     """
     members = defaultdict[str, dict[tuple[bytes, bytes], list[SignedRecord]]](lambda: defaultdict(list))
     statements = find_subject_records_per_member(
@@ -330,10 +344,10 @@ def group_statements_by_person(
 
 
 def _get_recency_sort_key(record: SignedRecord) -> tuple[int, bool, bytes]:
-    """The sort key by time.
+    """Return a key that sorts statements by time.
 
-    If an approval and another statement are of the same second, the approval sorts as the newer one: it counts,
-    whatever else was said.
+    If an approval and another statement have the same timestamp, the approval sorts as the newer one, because it is
+    valid regardless of any other statement.
     """
     return record.header.at, record.header.outcome == "approved", record.id
 
@@ -341,10 +355,11 @@ def _get_recency_sort_key(record: SignedRecord) -> tuple[int, bool, bytes]:
 def find_invalid_approval_reason(
     core: CoalitionCore, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent], t: int = 0
 ) -> Cause | str:
-    """The reason why an approval does not count now, or at `t`, as in `approval_not_counted`; empty if it counts.
+    """Return the reason why an approval is invalid now, or at time `t`, or an empty string if it is valid.
 
-    An approval is also `withdrawn` if a credential in the approver's chain was revoked or suspended.
-    For a record by which somebody declines, it is the reason why an approval by the same person would not count.
+    The reasons are those of the `approval_not_counted` cause. An approval is also `withdrawn` if a credential in the
+    approver's delegation chain was revoked or suspended. If `record` declines the intent, the result is the reason why
+    an approval by the same person would be invalid.
     """
     links = get_credential_chain(record.authority, core.record_set)
     if get_revocation_status(core, record) or any(get_revocation_status(core, link) for link in links):
@@ -357,7 +372,7 @@ def find_invalid_approval_reason(
 
 
 def _explain_invalid_approval(reason: Cause | str) -> str:
-    """Say why an approval does not count, for readers who did not give it."""
+    """Return a message that explains why an approval is invalid, worded for someone other than the approver."""
     code = reason.code if isinstance(reason, Cause) else reason
     message = INVALID_RECORD_REASONS.get(code) or _REASON_MESSAGES.get(code)
     return message or (format_cause(code, reason.parameters) if isinstance(reason, Cause) else "") or code
@@ -382,7 +397,7 @@ def build_approval_summary(
 
 
 def summarize_record_author(core: CoalitionCore, record: AnyRecord) -> StatementAuthor:
-    """The author of a record: member, subject, classes, key and credential, with the time of the record."""
+    """Summarize who signed a record and when: the member, subject, authority classes, key, credential, and time."""
     credential = get_signing_credential(core, record)
     return {
         "member": record.member,
@@ -395,21 +410,23 @@ def summarize_record_author(core: CoalitionCore, record: AnyRecord) -> Statement
 
 
 def get_signing_credential(core: CoalitionCore, record: AnyRecord) -> Credential | None:
-    """The credential under which a record was signed; None if it is not held."""
+    """Return the credential under which a record was signed, or `None` if this node doesn't have it."""
     credential_record = core.record_set.get(record.authority, Credential)
     return credential_record.body if credential_record is not None else None
 
 
 def get_signer_name(core: CoalitionCore, record: AnyRecord) -> str:
-    """The subject of the credential under which a record was signed, or else the record's member."""
+    """Return the subject of the credential under which a record was signed, falling back to the record's member."""
     return getattr(get_signing_credential(core, record), "subject", record.member)
 
 
 def list_approvals_by_key(core: CoalitionCore, public_key_hex: str) -> Json:
-    """The newest approvals that a key has signed, each with its intent and assets, and whether there are older ones.
+    """List the most recent approvals that a key has signed, each with its intent and assets.
+
+    The result also indicates whether there are older approvals.
 
     Raises:
-        Refused: `form_invalid`.
+        `RequestRefusedError`: with the code `form_invalid`, if the key is malformed.
     """
     signer = compute_key_id(parse_public_key(public_key_hex))
     members = {record.member for record in find_credentials_for_key(core, public_key_hex)}

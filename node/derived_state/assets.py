@@ -1,4 +1,4 @@
-"""Adds or removes the member in an asset's name, and says whether a policy in force covers the asset."""
+"""Adds or removes the member prefix in an asset's name, and checks whether an active policy covers the asset."""
 
 from __future__ import annotations
 
@@ -8,24 +8,27 @@ from comity.node.core.core import CoalitionCore
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 
 ADOPTION = ("comity", "adopt")
-"""The orchestrator and the step of an intent that brings present data into lineage."""
+"""The orchestrator and step names of an intent that adopts existing data, giving it a lineage."""
 
 
 def resolve_asset_id(core: CoalitionCore, name: str) -> str:
-    """The whole id of an asset: a name without the domain of a present or former member is this organization's own."""
+    """Return the full ID of an asset from its name.
+
+    A name that doesn't start with the domain of a current or former member refers to this organization's asset.
+    """
     return AssetName.from_user_input(name, core.identity.member, core.coalitions.collect_writer_domains()).id
 
 
 def format_local_asset_name(core: CoalitionCore, asset: str) -> str:
-    """The name of an asset as people here write it: an own one without the member."""
+    """Format an asset ID as local users write it, omitting the member prefix for this organization's assets."""
     return unescape_asset_names(asset.removeprefix(f"{core.identity.member}/"))
 
 
 def require_governance(core: CoalitionCore) -> Governance:
-    """The governance in force in a coalition.
+    """Return a coalition's active taxonomy and policies.
 
     Raises:
-        Refused: `governance_missing`.
+        `RequestRefusedError`: with the code `governance_missing`, if the node has not received them yet.
     """
     governance = core.record_set.get_governance()
     if governance is None:
@@ -36,5 +39,5 @@ def require_governance(core: CoalitionCore) -> Governance:
 
 
 def is_asset_governed(core: CoalitionCore, name: str) -> bool:
-    """Whether a policy of a coalition covers an asset."""
+    """Check whether any of a coalition's policies covers the named asset."""
     return require_governance(core).is_governed(resolve_asset_id(core, name))

@@ -1,4 +1,4 @@
-"""Reads the node's notes on how steps in audit mode would have been decided."""
+"""Reads what the node has stored about how steps in audit mode would have been decided."""
 
 from __future__ import annotations
 
@@ -19,28 +19,28 @@ from comity.protocol.serialization.identifiers import sha256
 ALIVE: Final = "alive"
 GAP: Final = "gap"
 UNGOVERNED: Final = "ungoverned"
-"""The outcome of an asset that no policy covers."""
+"""The outcome for an asset that no policy covers."""
 
 
 class AuditModeOutcome(msgspec.Struct, frozen=True):
-    """How often a step that makes an asset would have had one outcome for one reason.
+    """A tally of how often an asset's step in audit mode would have had one outcome for one reason.
 
     Attributes:
-        cause: the reason. If everything would have been permitted, it has no code.
-        inputs: the governed inputs of the step that are under observation.
-        of_others: those of them that only other assets of the same step are made from.
-        beside: the inputs that the same run had made.
+        cause: the reason. It has no code if everything would have been permitted.
+        inputs: the step's governed inputs that are in audit mode.
+        of_others: the subset of `inputs` that only the step's other assets are derived from.
+        beside: the inputs that were materialized in the same run.
         read: all inputs of the step.
-        hint: what to do, if neither the policy nor the page of the code says it.
-        partitions: the number of partitions that were made, in all runs.
-        since: when it was first seen, in whole seconds since 1970.
-        noted: the exact time of the newest run. Equal for all reasons of one run.
+        hint: what to do, if neither the policy nor the cause code's help page explains it.
+        partitions: the total number of partitions that were materialized across all runs.
+        since: when this outcome was first seen, as a Unix timestamp in seconds.
+        noted: the exact time of the latest run. It is the same for all reasons from one run.
         state: the governance state that the asset would have had.
-        policy: the policy by which it was judged, as `compute_active_policy_digest` names it.
-        own_store: whether a store of the project keeps the asset. A table there keeps its columns.
-        unclassed: the declared columns that no policy lists, and that no class has reached.
-        contacts: the columns whose values look personal, each with the kind of its values.
-        newest_run: the digest of the newest run's id, to know its retry after a restart of the node.
+        policy: the policy that the step was evaluated against, as identified by `compute_active_policy_digest`.
+        own_store: whether the asset is saved by one of the project's own stores, in which a table retains its columns.
+        unclassed: the declared columns that no policy lists and that have not inherited a class.
+        contacts: the columns whose values look personal, each mapped to the kind of its values.
+        newest_run: the digest of the latest run's ID, used to recognize a retry of that run after the node restarts.
     """
 
     outcome: str
@@ -64,16 +64,16 @@ class AuditModeOutcome(msgspec.Struct, frozen=True):
 
     @property
     def reason_key(self) -> str:
-        """Equal for equal reasons, whatever partition or version they are about."""
+        """A key that identifies the outcome and its reason, regardless of the partition or version concerned."""
         column = self.cause.parameters.get("column", "")
         return f"{self.outcome} {self.cause.rule} {self.cause.code} {column}".rstrip()
 
 
 def decode_audit_mode_outcome(row: ObservationRow) -> AuditModeOutcome:
-    """The state of an observation.
+    """Decode the outcome that is stored in an audit mode database row.
 
     Raises:
-        StoreError: it is damaged.
+        `StoreError`: if the row is corrupted.
     """
     try:
         return msgspec.json.decode(row.state, type=AuditModeOutcome)
@@ -82,13 +82,16 @@ def decode_audit_mode_outcome(row: ObservationRow) -> AuditModeOutcome:
 
 
 def compute_active_policy_digest(core: CoalitionCore) -> str:
-    """A name for the taxonomy and the policies in force. Under another name, steps may be judged otherwise."""
+    """Compute a digest that identifies the active taxonomy and policies. If it changes, decisions may change too."""
     epoch = core.record_set.epoch.body
     return sha256(encode([epoch.taxonomy, *epoch.policies])).hex()
 
 
 def get_predicted_governance_state(core: CoalitionCore, asset: str) -> GovernanceState | None:
-    """The state that an asset under observation would have; None if nothing made it yet."""
+    """Return the governance state, such as owners and classes, that an asset in audit mode would have if enforced.
+
+    Returns `None` if the asset has not been materialized yet.
+    """
     if core.read_audit_mode().covers(asset):
         for row in core.store.list_observations(asset):
             state = decode_audit_mode_outcome(row).state

@@ -1,4 +1,4 @@
-"""The assets in audit mode as the `audit_mode` records of a log state them, and the parameters of these records.
+"""Converts between the set of assets in audit mode and the parameters of a log's `audit_mode` records.
 
 Spec: docs/spec/logs.md section 5.
 """
@@ -14,22 +14,27 @@ from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.limits import NAME_BYTES_MAX
 
 _PATTERN_PARAMETERS: Final = tuple(f"patterns_{letter}" for letter in "abcdefghijkl")
-"""The parameters that hold the patterns of `audit_mode`. An observation has 16 parameters, and the rest are numbers."""
+"""The parameters that store an `audit_mode` record's patterns. A record has 16 parameters, and the rest are numbers."""
 
 
 class AuditModeScope(NamedTuple):
-    """The assets in audit mode, as the records of one coalition state them.
+    """The assets that are in audit mode, according to one coalition's records.
 
     Attributes:
-        patterns: those that overlap the coalition's policies. The last match counts, and `!` makes an exception.
-        others: the number of patterns that put other assets in audit mode. Their steps may read governed data.
+        patterns: the audit mode patterns that overlap the coalition's policies. The last match wins, and `!` marks an
+            exception.
+        others: the number of patterns that put other assets in audit mode. The steps of those assets may read governed
+            data.
     """
 
     patterns: tuple[str, ...] = ()
     others: int = 0
 
     def to_record_parameters(self) -> list[dict[str, Parameter]]:
-        """The parameters of the records that state this. `more` is the number of records that follow."""
+        """Encode this scope as the parameters of one or more `audit_mode` records.
+
+        In each record, `more` is the number of records that follow.
+        """
         text = " ".join(quote(pattern, safe="*/!") for pattern in self.patterns)
         pieces = [text[at : at + NAME_BYTES_MAX] for at in range(0, len(text), NAME_BYTES_MAX)]
         parts = [
@@ -47,7 +52,10 @@ class AuditModeScope(NamedTuple):
 
 
 def parse_audit_mode_records(parts: Iterable[Mapping[str, Parameter]]) -> Iterator[AuditModeScope | None]:
-    """For the parameters of each `audit_mode` record in a log: the state, or None if the next record continues it."""
+    """Yield the assets in audit mode after each of a log's `audit_mode` records, given the records' parameters.
+
+    Yields `None` for a record that is continued by the next one.
+    """
     text = ""
     for part in parts:
         text += "".join(str(part.get(name, "")) for name in _PATTERN_PARAMETERS)

@@ -1,7 +1,7 @@
-"""Picks the node's automation credential and realm for runs without a credential or ticket, and for previews.
+"""Selects the automation credential and environment for previews, and for runs without a credential or ticket.
 
-Functions of the core. The realm is production, unless the node's automation has only ever been given previews, as in
-the coalition that `comity dev` makes.
+These functions run on the core. The environment is production, unless the node has only ever had automation credentials
+for previews, as in the coalition that `comity dev` creates.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def get_default_credential_id(core: CoalitionCore) -> bytes | None:
-    """The credential of runs that name none: the one that the settings name, or the newest that fits."""
+    """Return the ID of the credential for runs that don't specify one, or `None` if there is none.
+
+    This is the credential in the settings, or else the node's newest suitable automation credential.
+    """
     configured = core.identity.automation
     if configured and core.coalitions.find_core_with_record(configured, core) is core:
         return resolve_renewed_credential(core, configured)
@@ -28,7 +31,10 @@ def get_default_credential_id(core: CoalitionCore) -> bytes | None:
 
 
 def resolve_renewed_credential(core: CoalitionCore, credential: bytes) -> bytes:
-    """A credential; or, after its end, the one that continues it for the same key. So settings outlast a renewal."""
+    """Return the ID of `credential`, or of its renewal for the same key if it has expired.
+
+    This lets a credential ID in the settings keep working after a renewal.
+    """
     record = core.record_set.get(credential, Credential)
     if record is None or core.clock.now() < record.body.not_after or get_revocation_status(core, record):
         return credential
@@ -43,7 +49,7 @@ def resolve_renewed_credential(core: CoalitionCore, credential: bytes) -> bytes:
 
 
 def find_last_automation_credential(core: CoalitionCore) -> VerifiedRecord[Credential] | None:
-    """The credential of runs that name none; or, if there is none, the newest that has ended and was not revoked."""
+    """Return the default credential for runs, or else the newest expired automation credential that isn't revoked."""
     automations, now = _get_automation_credentials(core), core.clock.now()
     expired = (r for r in automations.for_production or automations.records if r.body.not_after <= now)
     in_use = core.record_set.get(get_default_credential_id(core), Credential)
@@ -51,16 +57,20 @@ def find_last_automation_credential(core: CoalitionCore) -> VerifiedRecord[Crede
 
 
 def get_default_environment(core: CoalitionCore) -> str:
-    """The realm in which runs that name no credential work. Requests that name no realm are shown its versions."""
+    """Return the environment of runs that don't specify a credential.
+
+    Requests that don't specify an environment are shown this environment's versions.
+    """
     credential = get_default_credential_id(core)
     record = core.record_set.get(credential, Credential)
     return get_credential_environment(record.body) if record is not None else PRODUCTION
 
 
 def is_isolated_environment(core: CoalitionCore, realm: str) -> bool:
-    """Whether the versions made in a realm are kept where no reader of the asset looks.
+    """Check whether the versions created in an environment are stored where the asset's regular readers don't look.
 
-    If an organization has never given a credential for production, its previews are not apart: they replace nothing.
+    If an organization has never issued a credential for production, its previews are not isolated, because they can't
+    overwrite anything.
     """
     if realm == PRODUCTION or realm in ISOLATED_ENVIRONMENTS:
         return realm != PRODUCTION
@@ -69,12 +79,12 @@ def is_isolated_environment(core: CoalitionCore, realm: str) -> bool:
 
 
 def get_credential_environment(credential: Credential) -> str:
-    """The realm of work under a credential: production if it covers that, else its first preview."""
+    """Return the environment that runs under a credential use: production if it is covered, or else the first preview."""
     return PRODUCTION if PRODUCTION in credential.realms else credential.realms[0]
 
 
 def find_preview_credential(core: CoalitionCore, preview: str) -> bytes | None:
-    """The newest credential for automation that gives rights in this preview alone, and none in production."""
+    """Return the ID of the newest valid automation credential that is for `preview` and has no rights in production."""
     return _find_latest_valid_credential(
         core,
         (
@@ -86,10 +96,10 @@ def find_preview_credential(core: CoalitionCore, preview: str) -> bytes | None:
 
 
 def _find_own_automation_credential(core: CoalitionCore) -> bytes | None:
-    """The newest credential for automation that this node's own key holds, and that is in force.
+    """Return the ID of the newest valid automation credential that was issued for this node's key, or `None`.
 
-    If there ever was one for production, only those for production count: a credential for a preview turns no other run
-    into a preview, even after the one for production has ended.
+    If the key has ever had a credential for production, only production credentials are considered. This way, a preview
+    credential never turns other runs into previews, even after the production credential has expired.
     """
     automations = _get_automation_credentials(core)
     return _find_latest_valid_credential(core, automations.for_production or automations.records)
@@ -97,11 +107,11 @@ def _find_own_automation_credential(core: CoalitionCore) -> bytes | None:
 
 @dataclass(frozen=True, slots=True)
 class _AutomationCredentials:
-    """The credentials for automation that this node's own key holds or has held, the newest first.
+    """The automation credentials that have ever been issued for this node's key, newest first.
 
     Attributes:
-        count: how many credentials of all kinds there were when these were chosen.
-        revoked: the ids of those that are known to be revoked. That is for good.
+        count: the total number of credentials of all kinds at the time when this list was built.
+        revoked: the IDs of the credentials that are known to be revoked. Revocation is permanent.
     """
 
     count: int = 0
@@ -111,7 +121,7 @@ class _AutomationCredentials:
 
 
 _credential_cache: Final[WeakKeyDictionary[CoalitionCore, _AutomationCredentials]] = WeakKeyDictionary()
-"""A coalition has thousands of credentials after some years, and every step asks for the one of its node."""
+"""A cache, because a coalition accumulates thousands of credentials over the years and every step needs its node's."""
 
 
 def _get_automation_credentials(core: CoalitionCore) -> _AutomationCredentials:
@@ -137,7 +147,11 @@ def _get_automation_credentials(core: CoalitionCore) -> _AutomationCredentials:
 def _find_latest_valid_credential(
     core: CoalitionCore, newest_first: Iterable[VerifiedRecord[Credential]]
 ) -> bytes | None:
-    """The newest credential in force. One with a class that the taxonomy lacks would be refused, so it comes last."""
+    """Return the ID of the newest credential that is currently valid, or `None`.
+
+    A credential with an authority class that is not in the taxonomy would be refused, so it is chosen only as a last
+    resort.
+    """
     now, revoked = core.clock.now(), _get_automation_credentials(core).revoked
     governance = core.record_set.get_governance()
     known_classes = (

@@ -1,4 +1,4 @@
-"""Selects and orders the causes of an outcome for people and programs: those that refuse, defer, then restrict."""
+"""Selects and orders a decision's causes for people and programs: refusals first, then deferrals, then restrictions."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ _OUTCOME_BY_EFFECT: Final[Mapping[str, OutcomeKind]] = {
     "refuses": OutcomeKind.REFUSE,
     "defers": OutcomeKind.DEFER,
 }
-"""By the effect of one of Comity's own causes: the mode that it leads to."""
+"""The outcome that each of Comity's built-in causes leads to, keyed by the cause's effect."""
 _BLOCKING_OUTCOMES: Final[Mapping[str, OutcomeKind]] = {
     "refuse": OutcomeKind.REFUSE,
     "defer": OutcomeKind.DEFER,
 }
-"""By an outcome that does not let the step run: the mildest mode of a cause that leads to it."""
+"""For each outcome that keeps a step from running, the mildest kind of cause that can lead to it."""
 
 
 def select_causes_to_display(
     core: CoalitionCore, causes: Iterable[Cause], outcome: str = "", epoch: bytes = b""
 ) -> list[CodedReason]:
-    """The causes with their sentences: first those that refuse, then those that defer, then those that restrict.
+    """Return causes with their messages, ordered as refusals first, then deferrals, then restrictions.
 
     Args:
-        outcome: leaves out causes that did not lead to this outcome. For example, a rule that restricts is no reason
-            for a refusal, unless it leaves no column.
-        epoch: that of the vote. Its rules may have had other sentences than those in force.
+        outcome: if given, causes that did not lead to this outcome are omitted. For example, a rule that restricts the
+            output is not a reason for a refusal, unless it leaves no columns.
+        epoch: the epoch of the vote, whose rules may have had different explanations than the active rules.
     """
     ranked = rank_causes_by_outcome(core, causes)
     mildest = _BLOCKING_OUTCOMES.get(outcome, OutcomeKind.EXECUTE)
@@ -62,7 +62,10 @@ def select_causes_to_display(
 
 
 def _explain_empty_output(reason: CodedReason, causes: Sequence[Cause]) -> CodedReason:
-    """Add the withheld columns and a remedy. The cause's own sentence is frozen, because reports contain it."""
+    """Add the withheld columns and a suggested fix to the message of an `extent_empty` cause.
+
+    The cause's base message can't be changed, because reports contain it.
+    """
     names = {name for cause in causes for name in str(cause.parameters.get("columns", "")).split(",") if name}
     if not names:
         return reason
@@ -78,7 +81,7 @@ def _explain_empty_output(reason: CodedReason, causes: Sequence[Cause]) -> Coded
 
 
 def annotate_causes_with_outcomes(core: CoalitionCore, causes: Iterable[CodedReason]) -> list[VoteCause]:
-    """Causes for programs, each with the outcome that its rule asks for."""
+    """Convert causes to machine-readable dicts, each with the outcome that its rule requires under `mode`."""
     rule_outcomes = get_rule_outcomes(core)
     return [
         {**reason_to_json(cause), "mode": str(rule_outcomes.get((cause.rule, cause.code), ""))}
@@ -87,9 +90,9 @@ def annotate_causes_with_outcomes(core: CoalitionCore, causes: Iterable[CodedRea
 
 
 def rank_causes_by_outcome(core: CoalitionCore, causes: Iterable[Cause]) -> list[tuple[OutcomeKind, Cause]]:
-    """Each cause with the mode that it leads to, the strictest first.
+    """Pair each cause with the outcome that it leads to, and sort the pairs with the strictest outcome first.
 
-    The mode is *execute* if a cause only explains, or if its rule is not in force any more.
+    The outcome is *execute* if a cause is purely informational, or if its rule is no longer active.
     """
     rule_outcomes = get_rule_outcomes(core)
 
@@ -103,6 +106,6 @@ def rank_causes_by_outcome(core: CoalitionCore, causes: Iterable[Cause]) -> list
 
 
 def get_rule_outcomes(core: CoalitionCore) -> dict[tuple[str, str], OutcomeKind]:
-    """By the id of a rule in force, and by the reason that it gives: the mode that it asks for."""
+    """Return the outcome that each active rule requires, keyed by the rule's ID and reason code."""
     rules = (rule for bundle in core.policies for rule in bundle.rules.rules)
     return {(rule.id, rule.effects.reason): rule.effects.mode for rule in rules}

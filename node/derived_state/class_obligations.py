@@ -1,4 +1,4 @@
-"""Adds to a permit's obligations the keys by which a table's columns are matched to a class.
+"""Adds to a permit's obligations the keys that are used to match a table's columns to a class.
 
 Spec: docs/spec/policy.md section 6.6.
 """
@@ -11,7 +11,11 @@ from comity.protocol.decision_inputs.value_obligations import add_class_keys_to_
 
 
 def add_column_keys_to_obligations(permitted: PermittedGroup) -> list[Obligation]:
-    """Only an output without declared columns gets keys. The state of declared columns lacks the withheld columns."""
+    """Return an output's obligations, adding the keys that match its columns to the classes that they refer to.
+
+    Keys are added only for an output that declares no columns. For an output with declared columns, the governance
+    state omits the withheld columns.
+    """
     classified = () if permitted.group.columns else permitted.claim.state.column_classes
     return [
         add_class_keys_to_obligation(obligation, classified, permitted.group.asset)

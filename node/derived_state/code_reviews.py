@@ -1,6 +1,7 @@
-"""The authors and reviews of an asset's code, the files that changed since its last review, and who can review it.
+"""Determines the authors and reviews of an asset's code, what changed since its last review, and who can review it.
 
-Functions of the core. The answers are what this node's own vote would say now, if the evidence has the source.
+These functions run on the core. Their results reflect how this node would vote right now, provided that the step's
+evidence includes the source code digest.
 
 Spec: docs/spec/reviews.md.
 """
@@ -59,11 +60,11 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import VerifiedRecord
 
 PATHS_MAX: Final = 10
-"""Paths of one kind of change that are named. More do not fit into a sentence."""
+"""The maximum number of paths to list for each kind of change. More would not fit in a message."""
 ASSETS_LISTED_MAX: Final = 3
-"""Assets whose changes a need names. A held run gets its answer anew every second."""
+"""The maximum number of assets whose changes one need lists. A held run's response is rebuilt every second."""
 EARLIER_STATEMENTS_MAX: Final = 16
-"""Statements that name exactly one asset, and that are read to find its last review."""
+"""The number of statements about exactly one asset that are read to find that asset's last review."""
 
 _PROBLEM_MESSAGES: Final = {
     BY_AGENT: "agents cannot review code",
@@ -74,7 +75,7 @@ _CHANGE_KINDS: Final = ("changed", "added", "removed")
 
 
 def validate_credential_chain(core: CoalitionCore, credential: bytes | None) -> CredentialChain | str:
-    """The chain of a credential, or the reason why nothing counts under it now."""
+    """Return a credential's delegation chain if it is currently valid, or else a message that explains why not."""
     links, governance = get_credential_chain(credential, core.record_set), core.record_set.get_governance()
     if governance is None:
         return "this node has not received the active policy yet"
@@ -99,7 +100,10 @@ def validate_credential_chain(core: CoalitionCore, credential: bytes | None) -> 
 def _evaluate_statement(
     core: CoalitionCore, record: VerifiedRecord[Observation]
 ) -> tuple[StatementState, CredentialChain | str]:
-    """The state of a statement for any asset, with the chain of its signer or the reason why it does not count."""
+    """Return the state of a code review or authorship statement, independent of any asset.
+
+    The second value is the signer's credential chain, or the reason why the statement is invalid.
+    """
     if get_revocation_status(core, record):
         return "withdrawn", "it was withdrawn"
     if core.record_set.is_set_aside(record.id):
@@ -113,7 +117,10 @@ def _evaluate_statement(
 def build_statement_summary(
     core: CoalitionCore, record: VerifiedRecord[Observation], problem: str = ""
 ) -> CodeStatement:
-    """A statement for people. `problem` is the reason why it does not count for one asset."""
+    """Build a summary of a code review or authorship statement for display.
+
+    `problem` is the reason why the statement doesn't apply to a particular asset, if any.
+    """
     state, chain = _evaluate_statement(core, record)
     kinds = {link.body.subject_kind for link in get_credential_chain(record.authority, core.record_set)}
     return {
@@ -133,7 +140,10 @@ def build_statement_summary(
 def satisfies_review_need(
     core: CoalitionCore, member: str, classes: Iterable[str], need: CodedReason, *, by_person: bool
 ) -> bool:
-    """Whether a review is of the class and of the member that a need names. CI speaks for no member."""
+    """Check whether a reviewer has the authority class and belongs to the member that a review need requires.
+
+    A review reported by CI never satisfies a requirement for a specific member.
+    """
     required = need.parameters
     return ("class" not in required or required["class"] in expand_authority_classes(core, classes)) and (
         "member" not in required or (by_person and required["member"] == member)
@@ -143,7 +153,7 @@ def satisfies_review_need(
 def diff_file_lists(
     core: CoalitionCore, old: FileListsByDigest | None, new: FileListsByDigest | None
 ) -> CodeChanges | None:
-    """The paths in which two sources differ; None if the lists of one are unknown."""
+    """Return the paths that differ between two versions of source code, or `None` if either file list is unknown."""
     if old is None or new is None:
         return None
     before, after = read_file_digests(core, old, new), read_file_digests(core, new, old)
@@ -156,14 +166,17 @@ def diff_file_lists(
 
 
 def diff_source_versions(core: CoalitionCore, asset: str, old: bytes, new: bytes) -> CodeChanges | None:
-    """As `diff_file_lists`, for two sources of an asset by their digests."""
+    """Return the paths that differ between two versions of an asset's code, given their digests.
+
+    Returns `None` if the node doesn't have the file lists of both versions.
+    """
     return diff_file_lists(
         core, find_stored_file_lists(core, asset, old), find_stored_file_lists(core, asset, new)
     )
 
 
 def format_code_changes(changes: CodeChanges) -> str:
-    """Changes in words, such as `changed a.py; added b.py`."""
+    """Format code changes as text, such as `changed a.py; added b.py`."""
     paths = zip(_CHANGE_KINDS, (changes["changed"], changes["added"], changes["removed"]), strict=True)
     phrases = [
         f"{kind} {', '.join(map(quote_if_needed, kind_paths))}" for kind, kind_paths in paths if kind_paths
@@ -178,11 +191,12 @@ def _describe_review(row: CodeStatement) -> str:
 
 @dataclass(frozen=True)
 class CodeReviewState:
-    """The code of one asset.
+    """The reviews and authorship of one version of an asset's code.
 
     Attributes:
-        intent: a request that names the code. Without one, any requester, environment and purpose are supposed.
-        given: the lists of a checkout, which the node may not have kept.
+        intent: an intent that refers to the code. If there is none, any requester, environment, and purpose are
+            assumed.
+        checkout_lists: the file lists of a local checkout, which the node may not have stored.
     """
 
     core: CoalitionCore
@@ -202,7 +216,7 @@ class CodeReviewState:
 
     @cached_property
     def valid_statements(self) -> list[SignedStatement]:
-        """The statements that are in force, under credentials that cover the asset."""
+        """The currently valid review and authorship statements whose signer's credential covers the asset."""
         chains = ((record, _evaluate_statement(self.core, record)[1]) for record in self.statements)
         return [
             SignedStatement(record, chain)
@@ -227,7 +241,10 @@ class CodeReviewState:
         )
 
     def explain_invalid_statement(self, chain: CredentialChain, claim: str = REVIEWED) -> str:
-        """The reason why a statement under a chain does not count for this code; empty if it counts."""
+        """Explain why a review or authorship statement signed under `chain` would be invalid for this code.
+
+        Returns an empty string if the statement would be valid.
+        """
         credential, intent = chain.subject_credential, self.intent
         if not self._covers_asset(chain):
             return (
@@ -247,7 +264,7 @@ class CodeReviewState:
         return format_cause(first.cause.code, first.cause.parameters) if first and all(findings) else ""
 
     def can_satisfy_need(self, chain: CredentialChain, need: CodedReason) -> bool:
-        """Whether a review under a chain would count, and meet a need."""
+        """Check whether a review signed under the credential `chain` would be valid and satisfy `need`."""
         fits = satisfies_review_need(
             self.core, chain.links[0].member, chain.classes, need, by_person=is_person(chain)
         )
@@ -263,7 +280,7 @@ class CodeReviewState:
     def _find_previous_review(
         self, need: CodedReason | None
     ) -> tuple[CodeStatement | None, CodeChanges | None]:
-        """The last review of other code of the asset that counts or has ended, and the changes since."""
+        """Return the latest valid or expired review of a different version of the asset's code, and the changes since."""
         core = self.core
         if self.intent is not None and self.intent.body.run.orchestrator == ORCHESTRATOR:
             return None, None
@@ -297,7 +314,10 @@ class CodeReviewState:
         return None, None
 
     def to_summary(self, need: CodedReason | None = None) -> AssetCode:
-        """The code for people. With a need, the sentence and the last review are about reviews that meet it."""
+        """Summarize the code's authors and reviews for display.
+
+        If `need` is given, the status message and the last review refer only to reviews that satisfy it.
+        """
         problems: dict[bytes, str] = {}
         for record in self.statements:
             chain = _evaluate_statement(self.core, record)[1]
@@ -360,7 +380,10 @@ def summarize_intent_code(core: CoalitionCore, intent: VerifiedRecord[Intent]) -
 def list_missing_reviews(
     core: CoalitionCore, intent: VerifiedRecord[Intent], judgements: Sequence[GroupEvaluation] = ()
 ) -> list[tuple[PartitionGroup, CodedReason]]:
-    """The classes of an intent that need a review, each with that need: by some judgements, or by the own vote."""
+    """List the partition groups of an intent that still need a code review, each paired with that need.
+
+    The needs come from `evaluations` if it is given, and otherwise from this organization's vote.
+    """
     vote = None if judgements else find_own_vote(core, intent.id)
     evaluated = zip(
         intent.body.classes, vote.body.judgements if vote is not None else judgements, strict=False
@@ -370,7 +393,10 @@ def list_missing_reviews(
 
 
 def find_unreviewed_assets(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, CodedReason]:
-    """The assets that a permit has left out for a review, until they have that review or another request."""
+    """Return the assets that an intent's permit excluded for lack of a code review, each with its review need.
+
+    An asset is no longer included once it has that review, or another intent has been submitted for it.
+    """
     unreviewed: dict[str, CodedReason] = {}
     at, realm = intent.header.at, intent.header.realm
     undecided = (
@@ -403,7 +429,7 @@ def find_unreviewed_assets(core: CoalitionCore, intent: VerifiedRecord[Intent]) 
 
 
 def can_provide_needed_review(core: CoalitionCore, intent: VerifiedRecord[Intent], credential: bytes) -> bool:
-    """Whether a review under a credential would meet a need of an intent."""
+    """Check whether a code review signed under `credential` would satisfy one of an intent's needs."""
     chain = validate_credential_chain(core, credential)
     return isinstance(chain, CredentialChain) and any(
         group.source is not None
@@ -419,11 +445,11 @@ def add_review_details_to_needs(
     judgements: Sequence[GroupEvaluation] = (),
     asset: str = "",
 ) -> list[CodedReason]:
-    """The same needs. The need of a review also says what has changed, who can review, and by which command.
+    """Return `needs`, extending each code review need with what changed, who can review it, and the command to run.
 
     Args:
-        judgements: those of a dry run, whose intent is not filed.
-        asset: the only output that the needs are about.
+        evaluations: the evaluations from a dry run, whose intent was not submitted.
+        asset: the only output that the needs refer to.
     """
     return [
         _add_review_details(core, intent, need, judgements, asset) if need.code == CODE_REVIEW else need

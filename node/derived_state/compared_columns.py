@@ -1,4 +1,4 @@
-"""Lists the classed input columns that a permitted step compares with its outputs, to find copies of columns.
+"""Lists the classified input columns that a permitted step compares with its outputs to detect copied columns.
 
 Spec: docs/spec/lineage.md section 6.1.
 """
@@ -36,16 +36,22 @@ from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 RECENT_INTENTS_MAX: Final = 16
-"""Intents for an asset among which its copies are looked up. Runs in parallel, and refused ones, name none."""
+"""The number of an asset's recent intents to search for column copies. Parallel and refused runs report none."""
 
 
 def collect_columns_to_compare(core: CoalitionCore, intent: bytes) -> ComparedColumns:
-    """The classes of each permitted output, in all coalitions of a step. Raises: Refused: `not_found`."""
+    """Return the classified input columns that a step must compare with each permitted output to detect copies.
+
+    All coalitions that decide on the step are included.
+
+    Raises:
+        `RequestRefusedError`: with the code `not_found`, if the intent is unknown.
+    """
     linked, classes = list_linked_intents(core, intent), defaultdict[str, list[ComparedClass]](list)
     tables = set[tuple[str, tuple[str, ...]]]()
     for coalition, intent_id in linked:
         tracked = get_tracked_intent(coalition, intent_id)
-        # A permit that has lapsed or was withdrawn since the start still says which columns matter.
+        # A permit that has expired or was withdrawn since the step started still identifies the relevant columns.
         if tracked.permit is None:
             continue
         outputs = list_permitted_groups(tracked.intent.body, tracked.permit.body.claims)
@@ -77,7 +83,10 @@ def _find_latest_column_copies(core: CoalitionCore, asset: str) -> list[ColumnCo
 
 
 def _may_have_class_column(asset: str, columns: Sequence[str], compared: ComparedClass) -> bool:
-    """Whether an input may have a column of a class. Its record may name no columns."""
+    """Check whether an input may have a column of the compared class.
+
+    If the input's record lists no columns, any column with that class is assumed to be present.
+    """
     keys = {bytes.fromhex(key) for name in (ANY_INPUT, asset) for key in compared.read.get(name, ())}
     return any(keys & compute_matching_keys(name) for name in columns) if columns else bool(keys)
 
@@ -111,13 +120,16 @@ def _iter_classes_to_compare(
 def _collect_inheritable_classes(
     core: CoalitionCore, intent: VerifiedRecord[Intent], permit: Permit, output: PermittedGroup
 ) -> dict[Label, dict[str, set[bytes]]]:
-    """For each class that would follow a declared source: the keys of its columns, by input."""
+    """Return the classes that an output column would inherit from its declared source columns.
+
+    Each class maps to the keys of the columns that have it, grouped by input asset.
+    """
     governance, asset = require_governance(core), output.group.asset
     keys_read = {
         label: {ANY_INPUT: keys} for label, keys in get_pattern_column_classes(governance, asset).items()
     }
     waiving = _find_waiving_owners(core, governance, intent.body, permit, asset)
-    # The partitions of an asset are mostly alike.
+    # Deduplicate the inputs, because an asset's partitions are mostly identical in these respects.
     distinct_inputs = {
         (version_core, version.body.asset, version.body.content.columns, state.column_classes): version
         for version_core, version in iter_permitted_inputs(core, intent, [output])
@@ -134,7 +146,7 @@ def _collect_inheritable_classes(
 def _find_waiving_owners(
     core: CoalitionCore, governance: Governance, intent: Intent, permit: Permit, asset: str
 ) -> set[str]:
-    """The owners who have waived their consent right over an output. No class follows from their data."""
+    """Return the owners that have waived their right to consent to an output. No class is inherited from their data."""
     dependency_ids = (
         record
         for vote_request in core.record_set.get_all([permit.ask], VoteRequest)

@@ -1,7 +1,8 @@
-"""Lists the people who were asked for an approval and declined, with their reasons. The requester sees the list.
+"""Lists the people who declined to approve an intent, with their reasons, so that the requester can see them.
 
-It decides nothing: no vote reads it, and no ask names it. Everybody who is entitled may still approve, even the person
-who declined. A person is only shown if their approval would help now. Functions of the core.
+A decline has no effect on the decision, because no vote reads it and no vote request refers to it. Anyone who is
+eligible may still approve, including the person who declined. A person is listed only if their approval would help now.
+These functions run on the core.
 
 Spec: docs/spec/decision.md section 2.
 """
@@ -31,21 +32,21 @@ from comity.protocol.bodies.execution import Intent, Observation
 from comity.protocol.serialization.verified import VerifiedRecord
 
 CLOCK_SKEW_S_MAX: Final = 300
-"""How far a person's clock may be ahead of this node's."""
+"""How far ahead of this node's clock a person's clock may be."""
 DECLINES_SHOWN_MAX: Final = 16
-"""People who are shown as having declined one intent, the newest first: more than are asked for one."""
+"""The number of most recent decliners that are listed for one intent. It is more than any intent requires."""
 
 
 def list_declined_approvals(
     core: CoalitionCore, intent: VerifiedRecord[Intent], required_classes: AbstractSet[str]
 ) -> list[DeclinedApproval]:
-    """The people who declined to approve an open intent, the newest first: by whom, as what, when, and the reason.
+    """List the people who declined to approve an open intent, newest first, with their role, the time, and the reason.
 
-    The newest statement of each person counts. A later approval replaces a decline, even if that approval has expired
-    or was taken back.
+    Only each person's latest statement is considered. A later approval replaces a decline, even if that approval has
+    since expired or been withdrawn.
 
     Args:
-        wanted: the authority classes whose approval the intent waits for.
+        required_classes: the authority classes whose approval the intent is waiting for.
     """
     if not required_classes or not is_intent_open(core, intent):
         return []
@@ -61,10 +62,10 @@ def list_declined_approvals(
 def _list_declines_since_approval(
     core: CoalitionCore, statements: Iterable[VerifiedRecord[Observation]], intent: VerifiedRecord[Intent]
 ) -> list[VerifiedRecord[Observation]]:
-    """The records by which a person has declined since their last approval, the newest first.
+    """List the records in which a person has declined an intent since their last approval of it, newest first.
 
-    Empty if the person's approval would not count. Records dated more than `CLOCK_SKEW_S_MAX` ahead are skipped, because they
-    would hide what the person says later.
+    The list is empty if the person's approval would be invalid. Records that are dated more than `CLOCK_SKEW_S_MAX` in
+    the future are skipped, because they would hide the person's later statements.
     """
     declines: list[VerifiedRecord[Observation]] = []
     latest = core.clock.now() + CLOCK_SKEW_S_MAX
@@ -82,7 +83,10 @@ def _list_declines_since_approval(
 def _build_decline_summary(
     core: CoalitionCore, records: list[VerifiedRecord[Observation]]
 ) -> DeclinedApproval:
-    """One person's decline, by the newest of its records. To take it back, all of them are taken back."""
+    """Summarize one person's refusal to approve an intent, based on the newest of their decline records.
+
+    The summary lists the IDs of all of the records, because withdrawing the decline means withdrawing each of them.
+    """
     record = records[0]
     return {
         "record": record.id.hex(),
@@ -93,13 +97,13 @@ def _build_decline_summary(
 
 
 def build_decline_causes(rows: Iterable[DeclinedApproval]) -> list[CodedReason]:
-    """The rows of `declined` as causes, each with a sentence for people."""
+    """Convert the results of `list_declined_approvals` to causes with human-readable messages."""
     return list(map(_build_decline_cause, rows))
 
 
 def _build_decline_cause(row: DeclinedApproval) -> CodedReason:
     subject, classes, member, reason = row["by"], ", ".join(row["classes"]), row["member"], row["reason"]
-    # The author may have written anything as the reason. The quotes show where it ends.
+    # The reason is arbitrary text from its author, so quote it to show where it ends.
     reason_text = quote_if_needed(reason) if reason else "no reason was given"
     return CodedReason(
         "approval_declined",
@@ -109,7 +113,10 @@ def _build_decline_cause(row: DeclinedApproval) -> CodedReason:
 
 
 def summarize_partner_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> IntentVotesAndDeclines:
-    """A partner's intent as `summarize_partner_votes` shows it, and the people who declined to approve it."""
+    """Summarize the votes and needs of a partner's intent, together with the people who declined to approve it.
+
+    This extends the result of `summarize_partner_votes`.
+    """
     summary = summarize_partner_votes(core, intent)
     rows = list_declined_approvals(core, intent, get_required_approval_classes(summary["needs"]))
     causes = [*summary["causes"], *annotate_causes_with_outcomes(core, build_decline_causes(rows))]
@@ -118,5 +125,5 @@ def summarize_partner_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]
 
 
 def get_required_approval_classes(needs: Iterable[ReasonEntry]) -> frozenset[str]:
-    """The authority classes whose approval is missing, taken from the needs that views show."""
+    """Return the authority classes whose approval is still missing, according to an intent's displayed needs."""
     return frozenset(str(need["parameters"].get("class")) for need in needs if need["code"] == "approval")

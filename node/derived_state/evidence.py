@@ -1,4 +1,4 @@
-"""Says which evidence a coalition appraises, which tier a dry run supposes, and when an intent needs new evidence.
+"""Determines which evidence a coalition accepts, which tier a dry run assumes, and when evidence must be renewed.
 
 Spec: docs/spec/evidence.md sections 2 and 4.
 """
@@ -18,7 +18,7 @@ from comity.protocol.decision_inputs.editions import Edition
 
 
 def supports_device_evidence(core: CoalitionCore) -> bool:
-    """Whether a coalition judges by an edition that knows devices, challenges and lock files."""
+    """Check whether a coalition's evaluation rules support hardware attestation, challenges, and lock files."""
     return core.record_set.edition >= Edition.THIRD
 
 
@@ -27,14 +27,18 @@ def uses_challenges(core: CoalitionCore) -> bool:
 
 
 def has_device_evidence(core: CoalitionCore, context: StepMeasurement | None) -> bool:
-    """Whether a step is about to give the evidence of a device, and this coalition appraises it."""
+    """Check whether a step will provide hardware attestation evidence, and this coalition supports that evidence."""
     return context is not None and bool(context.device) and supports_device_evidence(core)
 
 
 def build_dry_run_assumptions(
     core: CoalitionCore, context: StepMeasurement | None, tier: int = 0
 ) -> AssumedNeeds:
-    """The evidence that a dry run supposes: fresh, and of a given tier or of the highest that the device can give."""
+    """Return the attestation evidence that a dry run assumes a step will have.
+
+    The evidence is assumed to be fresh, and to have either the given `tier` or the highest tier that the step's
+    hardware can provide.
+    """
     best = (
         0
         if context is None or not has_device_evidence(core, context)
@@ -46,7 +50,7 @@ def build_dry_run_assumptions(
 
 
 def has_freshness_rule(core: CoalitionCore) -> bool:
-    """Whether a rule of the coalition or of an owner may depend on `context.fresh`."""
+    """Check whether any rule of the coalition or of an owner may depend on `context.fresh`."""
     texts = [bundle.policy.rules for bundle in core.policies]
     texts += [record.body.rules for record in core.record_set.list_by_type(OwnerPolicy)]
     return any("fresh" in text for text in texts)
@@ -63,14 +67,14 @@ def collect_source_digests(groups: Iterable[PartitionGroup]) -> set[bytes]:
 
 
 def has_different_evidence(core: CoalitionCore, tracked: TrackedIntent, context: StepMeasurement) -> bool:
-    """Whether the evidence of an intent is not the software measurement of this context."""
+    """Check whether an intent's evidence is anything other than the software measurement of `context`."""
     evidence = tracked.get_attestation()
     measured = build_context_measurement(core, context, collect_source_digests(tracked.intent.body.classes))
     return evidence is None or (evidence.body.type, evidence.body.context) != ("software", measured)
 
 
 def needs_fresh_evidence(core: CoalitionCore, tracked: TrackedIntent) -> bool:
-    """Whether new evidence would keep an intent fresh, or make it so, for a rule that reads freshness."""
+    """Check whether an intent's evidence should be renewed to satisfy a rule that depends on its freshness."""
     evidence = tracked.get_attestation()
     is_old = evidence is not None and core.clock.now() - evidence.header.at >= (
         RENEW_S if evidence.body.challenges else 1

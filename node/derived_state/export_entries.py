@@ -1,4 +1,4 @@
-"""Tells whether a policy entry defines an export, or only makes assets `internal` by default."""
+"""Checks whether a policy entry defines an export, or only makes assets `internal` by default."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ RETIRED: Final = "internal/retired"
 
 
 def is_retired(entry: AssetRule) -> bool:
-    """Return whether an entry retires its assets. Its empty allowlist stops them if they run again."""
+    """Check whether a policy entry marks its assets as retired (deleted or renamed).
+
+    Such an entry has an empty allowlist, which blocks the assets if they are materialized again.
+    """
     export = entry.export
     return entry.data_class == RETIRED and export is not None and not (export.columns or export.any_column)
 
@@ -26,7 +29,7 @@ def is_export_entry(entry: AssetRule) -> bool:
 
 
 def has_wildcard(pattern: str) -> bool:
-    """Return whether a pattern has a wildcard in its path, as opposed to its member."""
+    """Check whether an asset pattern has a wildcard in its path. A wildcard in the member part is ignored."""
     return "*" in AssetName.from_id(pattern).path
 
 

@@ -1,4 +1,4 @@
-"""Says which own assets are exports or seem to be, and gives a permitted export the terms that its step applies."""
+"""Determines which of the organization's assets are, or appear to be, exports, and the terms that their steps apply."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def get_export_kind(governance: Governance, asset: str) -> ExportKind | None:
-    """The kind of export that the policies make of an asset; None if it is none by them."""
+    """Return the kind of export that the policies define for an asset, or `None` if they don't treat it as an export."""
     allowlist = governance.get_export_allowlist(asset)
     if allowlist is not None:
         return "listed" if allowlist else "unlisted"
@@ -48,7 +48,7 @@ def get_export_kind(governance: Governance, asset: str) -> ExportKind | None:
 
 
 def is_extract_or_pooling_asset(asset: str) -> bool:
-    """Whether an asset is an agent's extract, or holds pooled figures."""
+    """Check whether an asset is an agent's extract or contains pooled query aggregates."""
     return bool(get_extract_source(asset)) or is_pooled_query_pattern(asset)
 
 
@@ -62,14 +62,17 @@ def has_exact_entry(core: CoalitionCore, asset: str) -> bool:
 
 
 def explain_export_indicator(core: CoalitionCore, asset: str, declared_indicator: str = "") -> str:
-    """Why an asset seems to leave: by a share, as its step has stated, or by its name."""
+    """Explain why an asset appears to be sent outside the organization, or return an empty string if it doesn't.
+
+    The evidence is a share with partners, the reason that the asset's step declared, or the asset's name.
+    """
     if list_sharing_coalitions(core, asset):
         return "it is shared with partners"
     return declared_indicator or detect_export(AssetName.from_id(asset).unescaped_path)
 
 
 def is_likely_export_without_entry(core: CoalitionCore, asset: str, declared_indicator: str = "") -> bool:
-    """Whether an asset seems to leave, and no coalition of the node has an entry that says whether it does."""
+    """Check whether an asset looks like an export, but no policy entry in any coalition decides whether it is one."""
     if not explain_export_indicator(core, asset, declared_indicator):
         return False
     if is_extract_or_pooling_asset(asset):
@@ -83,7 +86,10 @@ def is_likely_export_without_entry(core: CoalitionCore, asset: str, declared_ind
 
 
 def _is_explicit_export_decision(rule: AssetRule) -> bool:
-    """Whether an entry decides if its assets leave. A wildcard that calls them internal has to name the sign."""
+    """Check whether a policy entry explicitly decides whether its assets are exports.
+
+    A wildcard entry that makes assets internal qualifies only if its own pattern looks like the name of an export.
+    """
     path = AssetName.from_id(rule.pattern).path
     if rule.export is not None:
         return True
@@ -95,7 +101,7 @@ def _is_explicit_export_decision(rule: AssetRule) -> bool:
 def get_column_allowlist(
     core: CoalitionCore, asset: str, declared_indicator: str = ""
 ) -> tuple[str, ...] | None:
-    """The only columns that an intent may ask for; None if it may ask for any."""
+    """Return the only columns that an intent may request for an asset, or `None` if it may request any."""
     governance = core.record_set.get_governance()
     allowlist = governance.get_export_allowlist(asset) if governance is not None else None
     if allowlist is not None:
@@ -116,7 +122,10 @@ def build_review_command(core: CoalitionCore) -> str:
 
 
 def build_export_terms(permitted: PermittedGroup, governance: Governance | None) -> ExportTerms | None:
-    """The terms of an output under its claim; None if it is no export. Without the governance, only its list counts."""
+    """Build the export terms that a step must apply to a permitted output, or return `None` if it is not an export.
+
+    If `governance` is `None`, only the output's own allowlist is considered.
+    """
     group = permitted.group
     kind = get_export_kind(governance, group.asset) if governance is not None else None
     if group.listed and group.columns:
@@ -124,7 +133,7 @@ def build_export_terms(permitted: PermittedGroup, governance: Governance | None)
     elif group.listed:
         kind = "unplaced" if kind is None and governance is not None else "unlisted"
     elif kind in ("listed", "unlisted"):
-        # The permit is older than the list.
+        # The permit predates the allowlist.
         kind = "open"
     if kind is None:
         return None
@@ -136,7 +145,7 @@ def build_export_terms(permitted: PermittedGroup, governance: Governance | None)
         for settings in all_settings
         for name in (*settings.export.plain, *settings.export.personal)
         if all(other.is_exempt_from_scan(name) for other in all_settings)
-        # The review proposes `plain` for a boolean flag, and its type could change later.
+        # Keep scanning flags: the review proposes `plain` for a boolean flag, but the column's type could change later.
         and not (name in settings.export.plain and is_contact_flag_name(unescape_column_name(name)))
     ]
     return ExportTerms(
@@ -152,7 +161,11 @@ def build_export_terms(permitted: PermittedGroup, governance: Governance | None)
 
 
 def _find_withheld_personal_columns(permitted: PermittedGroup, governance: Governance) -> dict[str, str]:
-    """The listed columns that a claim withholds, and that its state names as personal for that reason."""
+    """Return the allowlisted columns that a permit withholds because they are classified as personal.
+
+    Each column maps to the asset that it inherited the class from, or to an empty string if the output's own entry
+    assigns it.
+    """
     classified = unpack_column_classes(governance, permitted.claim.state.column_classes)
     origins = {
         key: label[1] for label, keys in sorted(classified.items()) if label[0] == PERSONAL for key in keys
@@ -162,7 +175,7 @@ def _find_withheld_personal_columns(permitted: PermittedGroup, governance: Gover
         permitted.group,
         list(map(get_export_settings, governance.list_exports(permitted.group.asset))),
     )
-    # Another coalition may withhold a column that a line lets leave.
+    # Another coalition may withhold a column that this policy's entry allows to be exported.
     withheld = [
         name
         for name in list_columns_outside_extent(permitted.claim.extent, group.columns)
@@ -181,11 +194,14 @@ def _find_withheld_personal_columns(permitted: PermittedGroup, governance: Gover
 
 
 def add_node_details_to_exports(core: CoalitionCore, outputs: list[PermittedOutput]) -> list[PermittedOutput]:
-    """Permitted outputs whose terms also have the noted columns, and the command for this coalition."""
+    """Return `outputs` with node-specific details added to their export terms.
+
+    The details include the columns that the node has already recorded, and the review command for this coalition.
+    """
     terms = {output.asset: output.export for output in outputs if output.export is not None}
     if not terms:
         return outputs
-    # Another coalition may have narrowed the permit, so its columns are not the list.
+    # Read the allowlist from the policy instead of the permit, because another coalition may have narrowed the permit.
     governance = core.record_set.get_governance()
     allowlists = {
         asset: governance.get_export_allowlist(asset) if governance is not None else None for asset in terms
@@ -210,7 +226,7 @@ def add_node_details_to_exports(core: CoalitionCore, outputs: list[PermittedOutp
 
 
 def merge_export_terms(terms: Sequence[ExportTerms]) -> ExportTerms | None:
-    """The terms of an output that several coalitions decide on."""
+    """Merge the export terms from all coalitions that decide on an output into the strictest combination."""
     if not terms:
         return None
     first = min(terms, key=lambda export: EXPORT_KINDS.index(export.kind))
@@ -231,7 +247,7 @@ def merge_export_terms(terms: Sequence[ExportTerms]) -> ExportTerms | None:
 def list_closed_input_assets(
     inputs: Iterable[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]],
 ) -> list[str]:
-    """The assets of which each version among some inputs was made under a list of columns, in any coalition."""
+    """List the assets for which every version among `inputs` was written under a column allowlist in some coalition."""
     closed, others = set[str](), set[str]()
     for version_core, version in inputs:
         counterparts = [

@@ -1,7 +1,8 @@
-"""Refuses steps and copies that rely on a list of people whose newest version predates audit mode or a restore.
+"""Refuses steps and copies that rely on a filter list whose latest version predates audit mode or a restore.
 
-Somebody may have withdrawn after a backup, or while the list was in audit mode. Work that rests on such a list waits
-until the list is made again, or the restore is confirmed (docs/spec/crossing.md section 6).
+Someone may have withdrawn their consent after a backup was taken, or while the list was in audit mode. Work that
+depends on such a list is blocked until the list is materialized again or the restore is confirmed
+(docs/spec/crossing.md section 6).
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 
 def require_current_lists_for_copy(core: CoalitionCore, records: Iterable[AnyRecord], realm: str) -> None:
-    """Refuse the copy of a version if a list waits that was applied to it.
+    """Refuse to copy a version if a filter list that was applied to it may be out of date.
 
     Raises:
-        Refused: as `require_current_filter_lists`.
+        `RequestRefusedError`: in the same cases as `require_current_filter_lists`.
     """
     require_current_filter_lists(
         core, get_filter_list_ids(core, collect_applied_restrictions(core, records)), realm
@@ -34,7 +35,7 @@ def require_current_lists_for_copy(core: CoalitionCore, records: Iterable[AnyRec
 
 
 def collect_applied_restrictions(core: CoalitionCore, versions: Iterable[AnyRecord]) -> list[Obligation]:
-    """The restrictions of versions, if this organization owns some of their data."""
+    """Return the restrictions that were applied to those `versions` that contain data owned by this organization."""
     states = (state for version in versions if (state := version.header.governance) is not None)
     return [
         obligation
@@ -53,7 +54,7 @@ def get_filter_list_ids(core: CoalitionCore, obligations: Iterable[Obligation | 
 
 
 def find_lists_affected_by_audit_mode(core: CoalitionCore, lists: Iterable[str], realm: str) -> list[str]:
-    """The lists that have been in audit mode since their newest version, by their whole ids."""
+    """Return the full IDs of the filter lists that have been in audit mode since their latest version was recorded."""
     ids = sorted({resolve_asset_id(core, name) for name in lists})
     return [
         name
@@ -65,7 +66,7 @@ def find_lists_affected_by_audit_mode(core: CoalitionCore, lists: Iterable[str],
 def find_latest_list_records(
     core: CoalitionCore, name: str, realm: str
 ) -> list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
-    """The records of the newest version of a list, each with its coalition."""
+    """Return the records of a filter list's latest version, each paired with the core of its coalition."""
     heads = find_latest_heads(core.coalitions, resolve_asset_id(core, name), "", realm)
     return [
         (list_core, version)
@@ -75,10 +76,11 @@ def find_latest_list_records(
 
 
 def require_current_filter_lists(core: CoalitionCore, lists: Collection[str], realm: str) -> None:
-    """Refuse if the newest version of a list is from before audit mode, or before a restore that is not confirmed.
+    """Refuse if a filter list's latest version predates a period of audit mode, or an unconfirmed restore.
 
     Raises:
-        Refused: `input_without_lineage`, `restore_unconfirmed`.
+        `RequestRefusedError`: with the code `input_without_lineage` for audit mode, or `restore_unconfirmed` for a
+            restore.
     """
     if stale := find_lists_affected_by_audit_mode(core, lists, realm):
         name, is_in_audit_mode = (

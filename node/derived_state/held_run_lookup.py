@@ -1,4 +1,7 @@
-"""Reads the node's entries on runs that an orchestrator holds in its queue. The list omits those unasked for a day."""
+"""Reads the node's entries for held runs, which an orchestrator has paused in its queue until they are permitted.
+
+Listings omit the runs that the queue has not polled for a day.
+"""
 
 from __future__ import annotations
 
@@ -15,21 +18,23 @@ from comity.protocol.errors import StoreError
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 UNPOLLED_S_MAX: Final = 86_400
-"""If the queue does not ask for a run for a day, the run is forgotten: the orchestrator's storage may be gone. If the
-storage still exists, the queue asks for the run again, and it is remembered anew."""
+"""How long a held run is remembered if the queue doesn't poll it, in case the orchestrator's storage is gone.
+
+If the storage still exists, the queue polls the run again, and the run is remembered again.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class HeldStep:
-    """One step of a held run.
+    """One step of a run that is paused in the orchestrator's queue until it is permitted.
 
     Attributes:
-        intent: the intent that it waits for or has a decision on, in hex; empty if none could be filed.
-        assets: the assets that it would make, as listings show them.
-        outcome, causes: the answer to the step, if it has no intent.
-        lacks: the inputs (whole asset id, partition) that were missing.
-        realm: the realm in which it would work.
-        purpose: its purpose, if it is not that of the run.
+        intent: the hex ID of the step's pending or decided intent, or empty if no intent could be submitted.
+        assets: the assets that the step would materialize, in the format that listings use.
+        outcome, causes: the response to the step, if it has no intent.
+        lacks: the inputs that were missing, as (full asset ID, partition) pairs.
+        realm: the environment in which the step would run.
+        purpose: the step's purpose, if it differs from the run's.
     """
 
     step: str
@@ -44,17 +49,20 @@ class HeldStep:
 
 @dataclass(frozen=True, slots=True)
 class HeldRun:
-    """A run that is held.
+    """A run that is paused in the orchestrator's queue until it is permitted.
 
     Attributes:
-        origin: the run that this one continues and to which the intents belong; its own id if it continues none.
-        since: when it was first held, in whole seconds since 1970.
-        resumes: earlier runs that this one executes again, all of them over. It may wait for an intent of theirs.
-        makes: every asset that the run would make, also in later steps. Runs that earlier versions held list none.
-        ticket: the launch ticket that somebody has signed for the run since it is held, in base64.
-        asked_with: the tickets that the run was asked for with, in base64. They are for some of its coalitions.
-        has_device: whether its steps will give the evidence of a device.
-        purposes: whether its steps have different purposes, so that its ticket cannot name one.
+        origin: the run that this run continues and that the intents belong to, or this run's own ID if it continues
+            none.
+        since: when the run was first held, as a Unix timestamp in seconds.
+        resumes: the earlier runs that this run re-executes, all of which have finished. This run may wait for one of
+            their intents.
+        makes: every asset that the run would materialize, including in later steps. Empty for runs that were held by
+            earlier versions of Comity.
+        ticket: the launch ticket that someone has signed for the run while it was held, in base64.
+        asked_with: the tickets that the run was submitted with, in base64. They cover some of its coalitions.
+        has_device: whether the run's steps will provide hardware attestation evidence.
+        purposes: whether the run's steps have different purposes, in which case its ticket can't specify one.
     """
 
     run: str
@@ -72,17 +80,17 @@ class HeldRun:
 
     @property
     def intent_owner_runs(self) -> frozenset[str]:
-        """The runs whose intents nobody wants any more when this one ends."""
+        """The IDs of the runs whose intents are no longer needed once this run finishes."""
         return frozenset((self.origin, *self.resumes))
 
 
 def get_held_run_store(core: CoalitionCore) -> Store:
-    """The store with the held runs. A run belongs to no coalition."""
+    """Return the store that contains the held runs. It is the first coalition's, because runs belong to no coalition."""
     return core.coalitions.first.store
 
 
 def list_held_runs(core: CoalitionCore) -> list[HeldRun]:
-    """The runs that are held, at most `QUERY_ROWS_MAX`: those that their queues asked for last."""
+    """List the held runs that their queues polled most recently, up to `QUERY_ROWS_MAX`."""
     polled_since = core.clock.now() - UNPOLLED_S_MAX
     return [
         decode_held_run(row) for row in get_held_run_store(core).list_runs() if row.updated >= polled_since

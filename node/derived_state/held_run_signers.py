@@ -1,8 +1,10 @@
-"""Says who can sign a launch ticket for a held run that nobody launched with their own key, and why others cannot.
+"""Determines who can sign a launch ticket for a held run that was launched without one, and why others can't.
 
-A click in an orchestrator proves nothing about the person. Policy may want to know the person, and then defers the step
-until there is a launch ticket. Somebody signs that ticket for the held run, and the run goes on under their credential.
-Functions of the core.
+A click in an orchestrator's UI proves nothing about who clicked. If a policy requires the person's identity, it defers
+the step until there is a launch ticket. Someone then signs a ticket for the held run, and the run continues under their
+credential.
+
+These functions run on the core.
 """
 
 from __future__ import annotations
@@ -36,18 +38,19 @@ Json: TypeAlias = Any
 
 LAUNCH_TICKET_NEED: Final = "launch_ticket"
 ASSETS_MAX: Final = 256
-"""Assets that a ticket can name (docs/spec/execution.md)."""
+"""The maximum number of assets that a launch ticket can list (docs/spec/execution.md)."""
 
 
 def find_signable_held_run(
     core: CoalitionCore, intent: VerifiedRecord[Intent], needs: Iterable[ReasonEntry], public_key_hex: str
 ) -> Json:
-    """The held run that waits for an intent and for somebody's name, and the credentials of a key that may sign it.
+    """Describe the held run that needs a launch ticket for `intent`, and which credentials of a key can sign it.
 
-    None if no run waits for that. Each credential has `why`, which is empty if its holder can sign.
+    Returns `None` if no run is waiting for a ticket. Each credential has a `why` field, which is empty if its holder
+    can sign.
 
     Raises:
-        Refused: `form_invalid`.
+        `RequestRefusedError`: with the code `form_invalid`, if the key is malformed.
     """
     if intent.member != core.identity.member or all(need["code"] != LAUNCH_TICKET_NEED for need in needs):
         return None
@@ -55,7 +58,7 @@ def find_signable_held_run(
     waiting = [
         run for run in list_held_runs(core) if any(step.intent == first_intent_id for step in run.steps)
     ]
-    # Of equal runs, the one that the intent belongs to comes first.
+    # If several runs are waiting for the intent, prefer the run that the intent belongs to.
     waiting.sort(key=lambda run: (run.origin != intent.body.run.run, run.since, run.run))
     paused_run = next((run for run in waiting if run.makes and not has_launch_ticket(core, run)), None)
     if paused_run is None or len(paused_run.makes) > ASSETS_MAX:
@@ -80,7 +83,10 @@ def find_signable_held_run(
 
 
 def _list_ticket_assets(core: CoalitionCore, paused_run: HeldRun) -> list[str]:
-    """The assets for a ticket. Partners do not get the names of those that only other coalitions know."""
+    """List the assets to include in a held run's launch ticket.
+
+    Assets that only the node's other coalitions know are omitted, so that partners don't learn their names.
+    """
     if core.is_sole_member or not core.coalitions.has_multiple:
         return paused_run.makes
     requested_assets = {
@@ -94,7 +100,10 @@ def _list_ticket_assets(core: CoalitionCore, paused_run: HeldRun) -> list[str]:
 def explain_credential_refusal(
     core: CoalitionCore, paused_run: HeldRun, credential: VerifiedRecord[Credential]
 ) -> str:
-    """Why a run would be refused under a credential, as far as the credential says so; empty if it says nothing."""
+    """Explain why a held run would be refused under a credential, judging by the credential alone.
+
+    Returns an empty string if the credential gives no reason for a refusal.
+    """
     governance = core.record_set.get_governance()
     if governance is None:
         return "this node has not received the coalition's policies yet"
@@ -117,7 +126,7 @@ def explain_credential_refusal(
 
 
 def has_launch_ticket(core: CoalitionCore, paused_run: HeldRun) -> bool:
-    """Whether somebody has signed a ticket for a run, or it was asked for with one."""
+    """Check whether someone has signed a launch ticket for a held run, or the run was submitted with one."""
     tickets = decode_ticket_records(base64.b64decode(paused_run.ticket)) if paused_run.ticket else []
     return any(ticket.header.coalition == core.coalition for ticket in tickets) or any(
         get_ticket_id(intent) is not None for intent in _load_run_intents(core, paused_run)
@@ -125,7 +134,10 @@ def has_launch_ticket(core: CoalitionCore, paused_run: HeldRun) -> bool:
 
 
 def _load_run_intents(core: CoalitionCore, paused_run: HeldRun) -> list[VerifiedRecord[Intent]]:
-    """The intents that a run waits for. They name the governed assets; a credential need not cover any others."""
+    """Load the intents that a held run is waiting for.
+
+    The intents list the run's governed assets, which are the only assets that a credential has to cover.
+    """
     steps = (
         list_linked_intents(core, bytes.fromhex(step.intent)) for step in paused_run.steps if step.intent
     )

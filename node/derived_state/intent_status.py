@@ -1,7 +1,7 @@
-"""Derives an intent's standing, votes, inputs and classes, and whether it is replaced or outdated. Nothing is stored.
+"""Derives an intent's status, votes, inputs, and classes, and whether it is replaced or outdated. Nothing is stored.
 
-A partner's intent is pursued at its own node. This node has only the records that reached it: decisions on the intent,
-and the votes, this organization's among them.
+A partner's intent is driven by the partner's own node. This node has only the records that have reached it, which are
+the decisions on the intent and the votes, including this organization's.
 """
 
 from __future__ import annotations
@@ -33,15 +33,18 @@ from comity.protocol.serialization.kinds import KIND_BY_BODY_TYPE
 from comity.protocol.serialization.verified import Decision, VerifiedRecord, has_body_type
 
 SEEN: Final = "seen"
-"""The standing of a partner's intent on which no decision is held here."""
+"""The status of a partner's intent for which this node has no decision."""
 WITHDRAWN: Final = "withdrawn"
 
 
 def get_intent_status(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentStatus:
-    """The standing of an intent: as this node pursues it, else by the newest decision that is held, else `seen`.
+    """Return the status of an intent, such as `permitted` or `deferred`.
 
-    An intent is `withdrawn` if its organization took it back before a decision. Open intents of a former member are
-    `deferred`, because they wait for its admission.
+    For this node's own intents, this is the tracked status. Otherwise, it follows from the latest decision that the
+    node has, or is `seen` if there is none.
+
+    An intent is `withdrawn` if its organization revoked it before a decision. A former member's open intents are
+    `deferred`, because they are waiting for that member to be readmitted.
     """
     tracked = core.requester.peek(record.id)
     if tracked is not None:
@@ -57,7 +60,7 @@ def get_intent_status(core: CoalitionCore, record: VerifiedRecord[Intent]) -> In
 
 
 def is_intent_open(core: CoalitionCore, record: VerifiedRecord[Intent]) -> bool:
-    """Whether an intent may still be decided, as far as this node knows. Only then does an approval help it."""
+    """Check whether an intent can still be decided, as far as this node knows. An approval helps only if it can."""
     return (
         get_intent_status(core, record) in (*UNDECIDED_STATUSES, SEEN)
         and core.clock.now() < record.body.expires
@@ -65,7 +68,7 @@ def is_intent_open(core: CoalitionCore, record: VerifiedRecord[Intent]) -> bool:
 
 
 def find_latest_decision(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Decision | None:
-    """The newest permit or refusal of an intent that is held. Only the intent's own author writes them."""
+    """Return the latest permit or refusal that this node has for an intent. Only the intent's author writes these."""
     decisions: list[Decision] = [*_load_member_records(core, intent.id, Permit, intent.member)]
     decisions += _load_member_records(core, intent.id, Refusal, intent.member)
     return max(decisions, key=lambda r: (r.body.t, r.header.at, r.id), default=None)
@@ -74,32 +77,35 @@ def find_latest_decision(core: CoalitionCore, intent: VerifiedRecord[Intent]) ->
 def _load_member_records(
     core: CoalitionCore, intent: bytes, body_type: type[B], member: str
 ) -> list[VerifiedRecord[B]]:
-    """A member's records of one kind about an intent. Only these are verified: other members may have written many."""
+    """Load and verify one member's records of one type about an intent.
+
+    Other members' records are not verified, because they may have written many.
+    """
     records = core.store.find_by_subject(intent, KIND_BY_BODY_TYPE[body_type], member=member)
     return core.record_set.get_all((record.id for record in records), body_type)
 
 
 def find_own_vote(core: CoalitionCore, intent: bytes) -> VerifiedRecord[Vote] | None:
-    """This organization's newest vote on an intent."""
+    """Return this organization's latest vote on an intent, or `None`."""
     votes = _load_member_records(core, intent, Vote, core.identity.member)
     return max(votes, key=lambda vote: (vote.body.t, vote.id), default=None)
 
 
 def get_strictest_vote_outcome(vote: VerifiedRecord[Vote]) -> str:
-    """The lowest mode in a vote."""
+    """Return the most restrictive outcome in a vote, such as `refuse` or `defer`."""
     return str(
         min((evaluation.outcome.mode for evaluation in vote.body.judgements), key=lambda mode: mode.rank)
     )
 
 
 def list_departed_owners(core: CoalitionCore, vote: VerifiedRecord[Vote]) -> list[str]:
-    """The organizations that must consent by a vote, and have left the coalition."""
+    """List the organizations whose consent a vote requires but that have left the coalition."""
     owners = {owner for evaluation in vote.body.judgements for owner in evaluation.live}
     return sorted(owners - core.record_set.epoch.members.keys())
 
 
 def summarize_partner_votes(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentVotes:
-    """The newest votes on a partner's intent by member, the reasons for the own vote, and the decision that is held."""
+    """Summarize a partner's intent: each member's latest vote, the reasons for this node's vote, and any decision."""
     newest: dict[str, VerifiedRecord[Vote]] = {}
     for related in core.record_set.list_by_subject(record.id):
         if has_body_type(related, Vote) and related.body.t >= newest.get(related.member, related).body.t:
@@ -132,7 +138,10 @@ def summarize_partner_votes(core: CoalitionCore, record: VerifiedRecord[Intent])
 def summarize_intent_inputs(
     core: CoalitionCore, intent: Intent, most: int | None = None
 ) -> dict[str, IntentInput]:
-    """The inputs of an intent by the ids of their actuations: all, or the first `most` in the order of the ids."""
+    """Summarize an intent's inputs for display, keyed by the ID of each input's materialization record.
+
+    If `limit` is given, only that many inputs are included, in ID order.
+    """
     return {
         record_id.hex(): _summarize_input(core, record_id)
         for record_id in sorted(intent.collect_input_ids())[:most]
@@ -158,7 +167,7 @@ def _summarize_input(core: CoalitionCore, record_id: bytes) -> IntentInput:
 
 
 def get_governance_at_time(core: CoalitionCore, t: int) -> Governance | None:
-    """The governance that was in force at a time."""
+    """Return the taxonomy and policies that were active at time `t`."""
     epochs = list(core.record_set.epochs.values())
     epoch = next((epoch for epoch in reversed(epochs) if epoch.body.started <= t), epochs[0])
     return _get_epoch_governance(core, epoch)
@@ -167,7 +176,11 @@ def get_governance_at_time(core: CoalitionCore, t: int) -> Governance | None:
 def get_intent_governance(
     core: CoalitionCore, intent: VerifiedRecord[Intent], decision: Decision | None = None
 ) -> Governance | None:
-    """The governance of an intent's `decision`, by default its newest; else the one under which it was signed."""
+    """Return the taxonomy and policies under which an intent was decided.
+
+    `decision` defaults to the intent's latest decision. If there is none, the result is the taxonomy and policies that
+    were active when the intent was signed.
+    """
     decided = decision or find_latest_decision(core, intent)
     epoch = core.record_set.epochs.get(decided.body.epoch) if decided is not None else None
     return (
@@ -187,7 +200,7 @@ def _get_epoch_governance(core: CoalitionCore, epoch: EpochState) -> Governance 
 def get_output_data_classes(
     core: CoalitionCore, intent: Intent, governance: Governance | None
 ) -> dict[str, list[str]]:
-    """For each output asset, the data classes that the policies of a time give it, or else those of its inputs."""
+    """Return the data classes that `governance` assigns to each output of an intent, or else those of its inputs."""
     if governance is None:
         return {}
     by_asset: dict[str, list[str]] = {}
@@ -209,9 +222,10 @@ def _collect_input_data_classes(core: CoalitionCore, group: PartitionGroup) -> s
 def has_conflicting_outputs(
     old: VerifiedRecord[Intent], new: VerifiedRecord[Intent], *, by_generation: bool
 ) -> bool:
-    """Whether two intents of a run exclude each other: in one realm, they have equal slots.
+    """Check whether two intents of a run are mutually exclusive, because they write the same outputs.
 
-    If the code differs, one common slot is enough. With the same code, a run may also ask for a part of a step.
+    The intents must be in the same environment. If their code differs, one shared partition is enough. With the same
+    code, all partitions must match, because a run may also request just part of a step.
     """
 
     def get_output_slots(intent: Intent) -> set[tuple[str, str, int]]:
@@ -226,7 +240,7 @@ def has_conflicting_outputs(
 
 
 def find_replacement_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
-    """The id of the intent that counts in place of a withdrawn or permitted one; empty if this node knows none."""
+    """Return the hex ID of the intent that supersedes a withdrawn or permitted intent, or an empty string."""
     status = get_intent_status(core, intent)
     if status not in (WITHDRAWN, "permitted"):
         return ""
@@ -235,7 +249,7 @@ def find_replacement_intent(core: CoalitionCore, intent: VerifiedRecord[Intent])
         for other in _list_intents_in_same_run(core, intent)
         if get_intent_status(core, other) != WITHDRAWN
         and (other.header.at > intent.header.at or status == WITHDRAWN or is_intent_open(core, other))
-        # After a version was made, the next request is for the next generation and replaces nothing.
+        # Once a version has been written, the next request is for the next generation and doesn't replace this intent.
         and has_conflicting_outputs(
             intent, other, by_generation=status != WITHDRAWN or other.header.at < intent.header.at
         )
@@ -260,7 +274,10 @@ def _list_intents_in_same_run(
 
 
 def is_pending_with_stale_inputs(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
-    """Whether an input has a newer version, and the intent is open, or permitted and not known to have begun."""
+    """Check whether an intent that has not started yet has an input with a newer version.
+
+    The intent must be either open, or permitted and not known to have started.
+    """
     if not is_intent_open(core, intent):
         if get_intent_status(core, intent) != "permitted":
             return False

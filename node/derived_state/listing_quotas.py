@@ -1,6 +1,6 @@
-"""Cuts a long list so that each member gets an equal share, and no member can hide the records of another.
+"""Truncates long listings so that each member gets an equal share, and no member can crowd out another's records.
 
-The time of a record is what its author says, and may lie years ahead.
+A record's timestamp is chosen by its author, and may be years in the future.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ RecordT = TypeVar("RecordT", bound=SignedRecord | AnyRecord)
 
 
 def select_round_robin(candidates: Iterable[T], get_member: Callable[[T], str], limit: int) -> list[T]:
-    """At most `most` things, taken from each member in turn: the first of each, then the second of each."""
+    """Select up to `limit` candidates round-robin by member: each member's first, then each one's second, and so on."""
     counts = Counter[str]()
     ranked: list[tuple[int, T]] = []
     for candidate in candidates:
@@ -30,7 +30,7 @@ def select_round_robin(candidates: Iterable[T], get_member: Callable[[T], str], 
 
 
 def select_latest_per_member(records: Iterable[RecordT], limit: int) -> list[RecordT]:
-    """The newest records of every member in fair shares, at most `most` of them, the newest of all first."""
+    """Select up to `limit` of the newest records, split evenly among members, and return them newest first."""
     chosen = select_round_robin(
         sorted(records, key=get_time_sort_key, reverse=True), lambda record: record.header.member, limit
     )

@@ -1,4 +1,4 @@
-"""Whether later records speak against a permit, whether a version is within it, and whether its slots are free.
+"""Checks that a permit is still usable, that a version complies with it, and that its version slots are free.
 
 Spec: docs/spec/decision.md section 7.
 """
@@ -39,13 +39,14 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, ha
 def is_permit_invalidated(
     record_set: RecordSet, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
 ) -> bool:
-    """Whether records that the voters did not know speak against a permit, and change what it permits.
+    """Check whether records that the voters had not seen, such as revocations, change what a permit allows.
 
-    A member changes nothing by repeating what the voters knew, or by taking back a statement of its own that nothing
-    rests on. Otherwise any member could take away a permit and the work that was done under it.
+    A member can't invalidate a permit by repeating what the voters already knew, or by withdrawing one of its own
+    statements that nothing depends on. Otherwise, any member could cancel a permit and the work that was done under it.
 
     Raises:
-        Refused: `not_permitted`, `governance_missing`: records that are needed for the answer are missing here.
+        `RequestRefusedError`: with the code `not_permitted` or `governance_missing`, if this node lacks the records
+            that the check needs.
     """
     vote_request = record_set.get(permit.body.ask, VoteRequest)
     if vote_request is None:
@@ -65,7 +66,7 @@ def is_permit_invalidated(
     votes = record_set.get_all(permit.body.votes, Vote)
     seen_by_voters = {i for vote in votes for i in vote.body.adverse}
     if all(record.id in seen_by_voters for record in context.candidates):
-        # The voters have judged this very case.
+        # The voters already evaluated exactly these records.
         return False
     voter_context = replace(
         context, candidates=tuple(r for r in context.candidates if r.id in seen_by_voters)
@@ -86,7 +87,7 @@ def is_permit_invalidated(
 
 
 def find_unused_permit(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> VerifiedRecord[Permit] | None:
-    """The permit of an intent, unless work has begun under it or it has expired."""
+    """Return an intent's permit, or `None` if there is none, it has expired, or work has started under it."""
     permit = find_latest_decision(core, intent)
     if not has_body_type(permit, Permit) or core.clock.now() >= permit.body.expires:
         return None
@@ -97,12 +98,13 @@ def find_unused_permit(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> V
 def require_version_within_permit(
     materialization: MaterializationRecord, permitted: PermittedPartition
 ) -> None:
-    """Refuse a version with a column that is not permitted, or without the signature of the attested context."""
+    """Refuse a version that has a column that its permit doesn't allow, or lacks the attested process's signature."""
     if extra_columns := permitted.find_disallowed_columns(materialization.content.columns):
         raise RequestRefusedError(
             "column_not_permitted", f"The permit does not allow the column {extra_columns[0]}."
         )
-    # A step of an earlier release knows no wildcards, and other members compare exact names only.
+    # Check wildcards here, because a step from an earlier release doesn't support them, and other members compare only
+    # exact names.
     withheld = permitted.get_withheld_keys()
     for name in materialization.content.columns:
         if (
@@ -135,10 +137,10 @@ def require_version_within_permit(
 def require_version_slot_free(
     core: CoalitionCore, intent: VerifiedRecord[Intent], asset: str, partition: str
 ) -> None:
-    """Refuse an intent if another intent has filled its slot in the meantime.
+    """Refuse an intent if another intent has written the same version of the partition in the meantime.
 
-    If two intents are for one slot, the first one that is done gets it. The other has to ask again, for the next
-    generation.
+    If two intents request the same generation (version number), the first to finish gets it. The other must be
+    submitted again for the next generation.
     """
     for group in intent.body.classes:
         index = group.find_partition_index(partition) if group.asset == asset else None
@@ -156,7 +158,8 @@ def require_version_slot_free(
                 )
             slot = (core.identity.member, asset, partition, item.generation)
             if core.record_set.get_committed_version_ids(slot):
-                # It is not a head, for example because the asset was in another member's namespace for a while.
+                # The version exists but is not the head, for example because the asset was in another member's
+                # namespace for a while.
                 message = (
                     f"Generation {item.generation} of {asset} already exists but is not recognized as the"
                     " latest version."
@@ -171,7 +174,7 @@ def require_version_slot_free(
 
 
 def get_committed_partitions(related: Iterable[AnyRecord], permit: bytes, asset: str) -> set[str]:
-    """The partitions of an asset that were promoted under a permit, by the records about it."""
+    """Return the partitions of an asset that were committed under a permit, according to the `related` records."""
     return {
         r.body.partition
         for r in related
@@ -187,9 +190,10 @@ def _extract_permit_terms(evaluation: GroupEvaluation) -> tuple[object, ...]:
 
 
 def _compute_adverse_effects(context: EvaluationContext) -> tuple[tuple[object, ...], frozenset[bytes]]:
-    """The effects of the candidates on the records relied on, and the statements among these that they strike.
+    """Compute how adverse records, such as revocations, affect the records that an intent's evaluation depends on.
 
-    The effects do not depend on who says it. Statements are observations and verifications.
+    Returns the effects, which don't depend on who signed the adverse records, and separately the IDs of the statements
+    (observations and verifications) that they invalidate.
     """
     adverse = evaluate_adverse_records(
         context.candidates,
@@ -204,7 +208,7 @@ def _compute_adverse_effects(context: EvaluationContext) -> tuple[tuple[object, 
         for subject, findings in adverse.findings_by_id.items()
         for finding in findings
     }
-    # Two records of which only one may stand strike each other. Only the one that was relied on matters.
+    # Two mutually exclusive records invalidate each other. Only the one that the evaluation depended on matters.
     unused_candidates = {record.id for record in context.candidates} - context.dependency_records.keys()
     statements = {
         i for i, r in context.dependency_records.items() if isinstance(r.body, Observation | Verification)

@@ -1,4 +1,6 @@
-"""Lists the questions of pooled queries and their versions, and says why a site declines one. Functions of the core.
+"""Lists pooled queries and the versions that they produced, and explains why a site declines a query.
+
+These functions run on the core.
 
 Spec: docs/spec/pooling.md section 3.
 """
@@ -38,7 +40,7 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 def iter_pooled_queries(
     core: CoalitionCore, *, since: int = 0, requester: str | None = None
 ) -> Iterator[QuestionRecord]:
-    """The questions of a coalition, the newest first."""
+    """Yield the records of a coalition's pooled queries, newest first."""
     before = core.clock.now() + VOTE_REQUEST_AHEAD_S + 1, b""
     while page := core.store.find_by_kind(
         "question", coalition=core.coalition, member=requester, since=since, before=before
@@ -48,14 +50,17 @@ def iter_pooled_queries(
 
 
 def get_own_query_asset_id(core: CoalitionCore, question: QuestionRecord, kind: str) -> str:
-    """The id of this organization's answer (`ANSWERS`), or of its pooled figures (`POOLED`)."""
+    """Return the asset ID of this organization's response to a pooled query, or of its pooled result.
+
+    `kind` is `SITE_RESPONSES` for the response, or `POOLED` for the pooled result.
+    """
     return build_query_asset_id(core.identity.member, kind, question.body.table, core.coalition, question.id)
 
 
 def iter_own_query_versions(
     core: CoalitionCore, question: QuestionRecord, kind: str = SITE_RESPONSES
 ) -> Iterator[VersionRecord]:
-    """The versions of `get_own_query_asset_id`, the newest first."""
+    """Yield the versions of this organization's response to a pooled query, or of its pooled result, newest first."""
     for head in core.store.list_heads(
         get_own_query_asset_id(core, question, kind), "", coalition=core.coalition
     ):
@@ -63,7 +68,10 @@ def iter_own_query_versions(
 
 
 def explain_query_declined(core: CoalitionCore, question: QuestionRecord) -> str:
-    """Why this organization does not answer a question; empty if it does. Every member could derive the reason."""
+    """Explain why this organization doesn't respond to a pooled query, or return an empty string if it does.
+
+    The reason reveals nothing private, because every member could derive it.
+    """
     body, now = question.body, core.clock.now()
     if core.identity.member not in body.sites:
         return "the query is addressed to other sites"
@@ -80,7 +88,7 @@ def explain_query_declined(core: CoalitionCore, question: QuestionRecord) -> str
 
 
 def explain_query_invalid(core: CoalitionCore, question: QuestionRecord) -> str:
-    """Why a question counts at no site; empty if it counts."""
+    """Explain why a pooled query is invalid at every site, or return an empty string if it is valid."""
     body, now = question.body, core.clock.now()
     if reason := explain_why_inactive(core.record_set, question, now):
         return reason
@@ -97,7 +105,10 @@ def explain_query_invalid(core: CoalitionCore, question: QuestionRecord) -> str:
 
 
 def _explain_credential_problem(core: CoalitionCore, question: QuestionRecord) -> str:
-    """The asker's credential has to allow the step that pools the answers."""
+    """Explain why the requester's credential doesn't allow the step that pools a query's responses.
+
+    Returns an empty string if the credential allows that step.
+    """
     body, governance = question.body, require_governance(core)
     links = {link.id: link for link in get_credential_chain(body.credential, core.record_set)}
     chain = verify_credential_chain(

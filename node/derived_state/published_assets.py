@@ -1,4 +1,4 @@
-"""Lists the assets that partners publish, with their newest versions and states. Functions of the core."""
+"""Lists the assets that partners publish, with their latest versions and states. The functions run on the core."""
 
 from __future__ import annotations
 
@@ -22,11 +22,14 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.verified import VerifiedRecord
 
 PARTNER_SLOTS_MAX: Final = 2_000
-"""The number of versions in one namespace that are listed. So no member can hide those of another."""
+"""The maximum number of versions listed per namespace, so that no member can crowd out another's versions."""
 
 
 def list_all_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
-    """The same as `partner_assets`, in all coalitions of the node. The newest version of each slot counts."""
+    """List the latest version of each partner asset partition across all of the node's coalitions.
+
+    See `list_coalition_partner_assets` for details.
+    """
     active = core.coalitions.list_active_cores()
     rows = [
         replace(row, problem=f"your organization is no longer a member of {coalition.name}")
@@ -41,10 +44,10 @@ def list_all_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
 
 
 def list_coalition_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
-    """List the newest promoted versions of current and former partners, in the realm that this node's runs use.
+    """List the latest committed versions of current and former partners' assets, in this node's default environment.
 
-    A version that no step can read is marked with `out_of_date` or `problem`. Omitting it would change the reader's
-    asset graph, and a step that reads all partitions would silently skip it.
+    A version that no step can read is flagged with `out_of_date` or `problem` instead of being omitted. Omitting it
+    would change the reader's asset graph, and a step that reads all partitions would silently skip it.
     """
     rows: list[PartnerAsset] = []
     heads, omitted = _select_partner_heads(core)
@@ -75,14 +78,17 @@ def list_coalition_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
 
 
 def count_omitted_partner_versions(core: CoalitionCore) -> int:
-    """The number of versions that `list_all_partner_assets` leaves out, because a namespace has too many."""
+    """Count the versions that `list_all_partner_assets` omits because a namespace has too many."""
     return sum(
         sum(_select_partner_heads(coalition)[1].values()) for coalition in core.coalitions.list_active_cores()
     )
 
 
 def _select_partner_heads(core: CoalitionCore) -> tuple[list[Head], dict[str, int]]:
-    """Return partners' heads and the number omitted by asset. Large assets split the limit evenly."""
+    """Return the latest versions (heads) of partners' partitions, and the number that were omitted for each asset.
+
+    If a namespace exceeds the limit, its large assets split the limit evenly.
+    """
     chosen: list[Head] = []
     members = (member for epoch in core.record_set.chain for member in epoch.members.values())
     domains = {
@@ -123,7 +129,7 @@ def _build_partner_asset(
 
 
 def list_partner_assets_in_policy(core: CoalitionCore) -> list[str]:
-    """The ids of partners' assets that a policy names without a wildcard, except for the member."""
+    """List the IDs of the partner assets that a policy specifies by exact path. The member part may be a wildcard."""
     names: set[str] = set()
     for bundle in core.policies:
         for rule in bundle.policy.assets:

@@ -1,4 +1,4 @@
-"""Finds the owners whose consent is needed before data from a `comity share --to` is passed on to another member.
+"""Finds the owners who must consent before data shared with `comity share --to` is passed to another member.
 
 Spec: docs/spec/sharing.md section 5.
 """
@@ -20,7 +20,7 @@ from comity.protocol.serialization.identifiers import get_member_id
 
 ANY_ASSET: Final = ""
 CACHED_VERSIONS_MAX: Final = 200_000
-"""The most versions whose sources a coalition keeps in memory. Beyond that, they are traced again."""
+"""Maximum number of versions per coalition whose upstream sources are cached. Exceeding it clears the cache."""
 
 _CoalitionVersion: TypeAlias = tuple[CoalitionCore, VersionRecord]
 _Sources: TypeAlias = frozenset[tuple[str, str]]
@@ -28,7 +28,10 @@ _Sources: TypeAlias = frozenset[tuple[str, str]]
 
 
 class Exclusion(NamedTuple):
-    """An owner's asset that is not shared with some member. It is `ANY_ASSET` if the owner's lists are unknown."""
+    """An owner's asset whose recipient list omits a particular member.
+
+    `asset` is `ANY_ASSET` if this node doesn't have the owner's recipient lists.
+    """
 
     core: CoalitionCore
     owner: str
@@ -36,7 +39,7 @@ class Exclusion(NamedTuple):
 
 
 def find_exclusions(core: CoalitionCore, version: VersionRecord, receiver: str) -> list[Exclusion]:
-    """Return one exclusion for each owner that still has to consent before `receiver` may get a version."""
+    """Return an `Exclusion` for each owner that must still consent before `receiver` may receive a version."""
     exclusions = [entry for entry in _list_exclusions(core, receiver) if entry.owner != receiver]
     if not exclusions:
         return []
@@ -58,7 +61,10 @@ def find_exclusions(core: CoalitionCore, version: VersionRecord, receiver: str) 
 
 
 def _list_exclusions(core: CoalitionCore, receiver: str) -> Iterator[Exclusion]:
-    """List the restricted shares that omit `receiver`, including those in coalitions that this node has left."""
+    """Yield an `Exclusion` for each shared asset whose recipient list omits `receiver`.
+
+    This includes shares in coalitions that this node has left.
+    """
     restricted = [
         (coalition, get_member_id(node), terms)
         for coalition in core.coalitions
@@ -76,7 +82,10 @@ def _list_exclusions(core: CoalitionCore, receiver: str) -> Iterator[Exclusion]:
 
 
 def _find_unknown_owners(core: CoalitionCore) -> set[str]:
-    """Return the partners whose lists were lost in a restore or a damaged file, and have not arrived again."""
+    """Return the partners whose recipient lists are missing because of a restore or a corrupted file.
+
+    A partner is no longer returned once its lists have been received again.
+    """
     stored, restores = core.partner_shares, len(core.restore_state.read_restores())
     if not restores and not stored.was_damaged:
         return set()
@@ -114,7 +123,7 @@ def _trace_sources(newest: _CoalitionVersion) -> _Sources:
 
 
 def _find_parents(core: CoalitionCore, version: VersionRecord) -> tuple[list[_CoalitionVersion], _Sources]:
-    """Return the versions whose data a version may contain, and placeholders for those whose records are missing."""
+    """Return the parent versions whose data a version may contain, and placeholders for parents with no record."""
     body = version.body
     ids = set(body.inputs)
     if body.previous is not None and body.content.media_type.endswith(OLDER_ROWS_SUFFIX):
@@ -144,9 +153,11 @@ def _expand_owners(core: CoalitionCore, version: VersionRecord) -> Iterator[str]
 
 
 def _derive_sources(core: CoalitionCore, version: VersionRecord, inherited: _Sources) -> _Sources:
-    """Drop the sources of owners that waived their consent right, and add the version's asset if it is a partner's.
+    """Compute which partner assets a version is derived from, given the sources `inherited` from its parents.
 
-    The writer's upstream assets are dropped as well, because the writer chose this version's recipients itself.
+    Sources are dropped if their owner waived the right to consent. The writer's own upstream assets are dropped as
+    well, because the writer chose this version's recipients itself. The version's asset is added if it belongs to a
+    partner.
     """
     exempt = {version.member}
     for coalition, counterpart in list_records_across_coalitions(core, version) if inherited else ():

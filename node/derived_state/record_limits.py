@@ -1,4 +1,7 @@
-"""Refuses a step with too many assets, columns or inputs for the coalition's edition, and words a policy's excess."""
+"""Checks steps against the coalition's limits on assets, columns, and inputs, and describes exceeded limits.
+
+The limits depend on the coalition's edition (protocol version). The messages also cover policies that exceed a limit.
+"""
 
 from __future__ import annotations
 
@@ -40,14 +43,15 @@ _EXCESS_MESSAGES: Final = {
     ),
 }
 _RECORD_OVERHEAD_BYTES: Final = 16_384
-"""Bytes that a record needs beside its lists: for ids, names and a signature."""
+"""Bytes reserved in a record for everything other than its lists: IDs, names, and a signature."""
 
 
 def require_within_limits(intent: Intent, edition: Edition) -> None:
-    """Check that the members can read an intent and what is made under it.
+    """Check that an intent and its materialization records fit within the size limits that members accept.
 
     Raises:
-        Refused: `intent_unwritable`. The message says what there is too much of, and the hint what to do.
+        `RequestRefusedError`: `intent_unwritable` if a limit is exceeded. The message identifies the limit, and the
+            hint suggests a fix.
     """
     exceeded = find_limit_violation(intent, edition)
     if exceeded is not None:
@@ -72,7 +76,7 @@ def require_within_limits(intent: Intent, edition: Edition) -> None:
 
 
 def describe_exceeded_limit(excess: LimitViolation) -> str:
-    """Say which limit an intent or a policy exceeds."""
+    """Return a message that describes which limit an intent or a policy exceeds."""
     return _EXCESS_MESSAGES[excess.what].format(count=excess.count, most=excess.limit)
 
 
@@ -86,7 +90,7 @@ def _format_step_size_hint(intent: Intent, edition: Edition) -> str:
 
 
 def suggest_upgrade(coalition: str) -> str:
-    """Return `format_upgrade_hint` as a complete sentence."""
+    """Return a complete sentence that tells the user how to upgrade the coalition."""
     return f"Upgrade the coalition {format_upgrade_hint(coalition)}"
 
 

@@ -1,4 +1,4 @@
-"""Finds the record that a person names: by an asset, by an id, or by the beginning of an id."""
+"""Resolves an asset name, a record ID, or an ID prefix that a user entered to a record."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from comity.protocol.serialization.name_escaping import AssetName, parse_asset_p
 if TYPE_CHECKING:
     from comity.node.client.governance_responses import RecordMatch
 ID_DIGITS_MIN: Final = 6
-"""The shortest beginning of an id, in digits."""
+"""Minimum number of hex digits in an ID prefix."""
 IDS_LISTED_MAX: Final = 8
-"""The number of records with the same beginning that an answer names. Two are enough to ask for more digits."""
+"""Maximum number of records returned for one ID prefix. Two matches are enough to ask the user for more digits."""
 _HEX: Final = frozenset("0123456789abcdef")
 SUGGESTION_CANDIDATES_MAX: Final = 500
-"""The number of versions to look through for names."""
+"""Maximum number of versions to search for a "Did you mean" suggestion."""
 SUGGESTION_SIMILARITY_MIN: Final = 0.75
-"""How alike two names have to be, from 0 to 1. Many begin with the same folder."""
+"""Minimum similarity, from 0 to 1, for a name to be suggested. It is high because many names share a folder prefix."""
 
 
 def is_full_record_id(text: str) -> bool:
@@ -33,10 +33,10 @@ def is_full_record_id(text: str) -> bool:
 
 
 def find_record_by_id_prefix(core: CoalitionCore, name: str) -> RecordMatch | None:
-    """The record whose id begins with a text. None if the text cannot begin an id, or no record matches.
+    """Return the record whose ID starts with `name`, or `None` if `name` is not an ID prefix or has no match.
 
     Raises:
-        Refused: `not_found`: several records match.
+        `RequestRefusedError`: `not_found` if more than one record matches.
     """
     if not _is_id_prefix(name):
         return None
@@ -49,10 +49,10 @@ def find_record_by_id_prefix(core: CoalitionCore, name: str) -> RecordMatch | No
 
 
 def list_records_by_id_prefix(core: CoalitionCore, prefix: str) -> list[RecordMatch]:
-    """The records whose id begins with these digits, a few at most.
+    """Return up to `IDS_LISTED_MAX` records whose IDs start with the hex digits in `prefix`.
 
     Raises:
-        Refused: `form_invalid`: the text cannot be the beginning of an id.
+        `RequestRefusedError`: `form_invalid` if `prefix` is not a valid ID prefix.
     """
     digits = 2 * DIGEST_BYTES
     if not _is_id_prefix(prefix):
@@ -66,25 +66,28 @@ def list_records_by_id_prefix(core: CoalitionCore, prefix: str) -> list[RecordMa
 
 
 def list_asset_heads(core: CoalitionCore, name: str) -> list[Head]:
-    """The newest promoted actuations of an asset, one for each partition; empty if there is no such asset."""
+    """Return the latest committed version of each partition of an asset, or an empty list if it is unknown."""
     return list_effective_heads(core, resolve_asset_id(core, name), realm=get_default_environment(core))
 
 
 def resolve_record_id(core: CoalitionCore, name: str, partition: str | None = None) -> bytes:
-    """The record that a text names: an asset's newest promoted actuation, or an id or its beginning.
+    """Resolve an asset name, a record ID, or an ID prefix to a full record ID.
+
+    An asset name resolves to the materialization record of the asset's latest committed version.
 
     Args:
-        name: an asset, perhaps with its partition, as in `orders@2026-12-01`, or an id.
-        partition: the partition of the asset; None if it has only one.
+        name: An ID, an ID prefix, or an asset name with an optional partition, as in `orders@2026-12-01`.
+        partition: The partition of the asset, or `None` if the asset has only one.
 
     Raises:
-        Refused: `not_found`, or `partition_missing` if there are several partitions and none is named.
+        `RequestRefusedError`: `not_found` if nothing matches, or `partition_missing` if the asset has several
+            partitions and none was specified.
     """
     if partition is None:
         name, partition = parse_asset_partition(name)
     heads = list_asset_heads(core, name)
     if not heads and partition is None and "/" not in name:
-        # Another member may hold a record that this node lacks.
+        # Accept a full ID without looking it up, because another member may have a record that this node lacks.
         if is_full_record_id(name):
             return bytes.fromhex(name)
         if (record := find_record_by_id_prefix(core, name)) is not None:
@@ -111,7 +114,7 @@ def resolve_record_id(core: CoalitionCore, name: str, partition: str | None = No
 
 
 def format_partition_list(heads: Sequence[Head]) -> str:
-    """The partitions of some versions, for a message."""
+    """Format the partition keys of the given versions for use in a message."""
     return format_truncated_list(
         [repr(head.partition) if head.partition else "unpartitioned data" for head in heads]
     )

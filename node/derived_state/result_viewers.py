@@ -1,4 +1,4 @@
-"""Says who may see the rows of a result that waits for approval (`comity release show`). Functions of the core.
+"""Determines who may view the rows of a result that is awaiting approval (`comity release show`).
 
 Spec: docs/spec/policy.md section 8.3.
 """
@@ -20,7 +20,10 @@ from comity.protocol.serialization.verified import VerifiedRecord
 def list_viewer_authority_classes(
     core: CoalitionCore, version: VersionRecord, credential: VerifiedRecord[Credential]
 ) -> list[str]:
-    """The classes in which the holder of a credential may approve a result now. Without one, it sees no rows."""
+    """Return the authority classes under which a credential's holder may currently approve a pending result.
+
+    If the list is empty, the holder may not view the result's rows.
+    """
     now = core.clock.now()
     if compute_credential_state(core, credential, {}, now)["state"] != "in force":
         return []

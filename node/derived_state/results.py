@@ -1,7 +1,7 @@
-"""Finds results that need approval before a copy (`each_version`), and says if they are copied, replaced or outdated.
+"""Finds versions that need approval before release, and checks whether they are copied, superseded, or outdated.
 
-A result is an own version whose copies need the approval of each version.
-`comity.node.access_checks.copy_status` has their states. Functions of the core.
+In this module, a *result* is a version written by this organization that must be approved individually (`each_version`)
+before a partner gets a copy. `comity.node.access_checks.copy_status` computes the status of each result.
 
 Spec: docs/spec/policy.md section 8.2.
 """
@@ -46,13 +46,19 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.verified import VerifiedRecord
 
 PENDING_VERSIONS_MAX: Final = 16
-"""A version waits while it is one of so many newest of its partition: two weeks of nightly runs, on a bounded disk."""
+"""A version can await approval only while it is among this many latest versions of its partition.
+
+This covers two weeks of nightly runs while keeping disk usage bounded.
+"""
 
 VersionRecord: TypeAlias = VerifiedRecord[MaterializationRecord]
 
 
 def iter_heads_needing_approval(core: CoalitionCore) -> Iterator[Head]:
-    """The partitions of own assets for which a policy or an offer has ever asked for the approval of each version."""
+    """Yield the latest version of each of this organization's partitions that is subject to per-version approval.
+
+    A partition is included if any policy or pooled-query offer, current or past, has required that approval.
+    """
     own_member, policies = (
         core.record_set.epoch.members.get(core.identity.member),
         core.record_set.list_by_type(Policy),
@@ -87,7 +93,10 @@ def iter_heads_needing_approval(core: CoalitionCore) -> Iterator[Head]:
 
 
 def is_subject_to_version_approval(core: CoalitionCore, version: VersionRecord, to: str) -> bool:
-    """Whether a version waits for a recipient, has waited, or would have to, in any of its coalitions."""
+    """Check whether releasing a version to recipient `to` is subject to per-version approval in any coalition.
+
+    This is true if the version is awaiting approval, has awaited it before, or would need it.
+    """
     for coalition_core, counterpart in list_records_across_coalitions(core, version):
         if not uses_per_version_approval(coalition_core.record_set):
             continue
@@ -103,7 +112,10 @@ def is_subject_to_version_approval(core: CoalitionCore, version: VersionRecord, 
 def list_shareable_records(
     core: CoalitionCore, version: VersionRecord, member: str
 ) -> list[tuple[CoalitionCore, VersionRecord]]:
-    """The records of a version in the coalitions in which it could be given to a member, or to everybody."""
+    """Return a version's record in each coalition through which the version could be released to `member`.
+
+    `member` may also be `EVERYBODY`.
+    """
     records, present = list_records_across_coalitions(core, version), core.coalitions.list_active_cores()
     if member != EVERYBODY:
         shared = (
@@ -116,7 +128,7 @@ def list_shareable_records(
             for coalition_core, counterpart in shared
             if coalition_core in present
         ][:1]
-    # The members of a coalition that the organization has left may still read the location.
+    # Members of a coalition that this organization has left may still be able to read the location.
     if all(coalition_core.is_sole_member for coalition_core in core.coalitions):
         return records[:1]
     return [
@@ -127,7 +139,7 @@ def list_shareable_records(
 
 
 def iter_versions_from_head(core: CoalitionCore, head: Head) -> Iterator[VersionRecord]:
-    """The versions of a slot, the newest first."""
+    """Iterate over the versions of one asset partition, starting at `head` and going back in time."""
     newest = core.record_set.get(head.actuation, MaterializationRecord)
     return (
         chain([newest], iter_previous_versions(core.record_set, newest)) if newest is not None else iter(())
@@ -135,7 +147,7 @@ def iter_versions_from_head(core: CoalitionCore, head: Head) -> Iterator[Version
 
 
 def _iter_partition_versions(core: CoalitionCore, version: VersionRecord) -> Iterator[VersionRecord]:
-    """All versions of the same asset, partition and realm, the newest first."""
+    """Iterate over all versions with the same asset, partition, and environment as `version`, newest first."""
     body = version.body
     heads = core.store.list_heads(
         build_head_name(body.asset, version.header.realm), body.partition, coalition=core.coalition
@@ -146,7 +158,7 @@ def _iter_partition_versions(core: CoalitionCore, version: VersionRecord) -> Ite
 
 
 def find_last_copied_version(core: CoalitionCore, version: VersionRecord, to: str) -> VersionRecord | None:
-    """The newest version of the same asset and partition that was copied to a recipient, and not rolled back."""
+    """Return the newest version of the same partition that was copied to recipient `to` and not rolled back."""
     copied = (other for other in _iter_partition_versions(core, version) if is_copied(core, other, to))
     return next(
         (other for other in copied if "rolled_back" not in get_retraction_outcomes(core.record_set, other)),
@@ -162,7 +174,10 @@ def is_copied(core: CoalitionCore, version: VersionRecord, to: str) -> bool:
 
 
 def is_delivered(core: CoalitionCore, version: VersionRecord, to: str) -> bool:
-    """Unlike `is_copied`, this is false for a result that a member may fetch, and has not fetched yet."""
+    """Check whether a version has actually been delivered to recipient `to`.
+
+    Unlike `is_copied`, this is false for a version that the recipient is allowed to fetch but has not fetched yet.
+    """
     return any(
         was_exported_to(coalition_core.record_set, counterpart, to)
         for coalition_core, counterpart in list_records_across_coalitions(core, version)
@@ -170,7 +185,7 @@ def is_delivered(core: CoalitionCore, version: VersionRecord, to: str) -> bool:
 
 
 def explain_superseded_result(core: CoalitionCore, version: VersionRecord, to: str) -> str:
-    """How newer versions have ended a result; empty if they have not."""
+    """Explain how newer versions have superseded a version awaiting release, or return `""` if they have not."""
     last = find_last_copied_version(core, version, to)
     if last is not None and last.body.generation > version.body.generation:
         return "a newer version was already copied"
@@ -183,7 +198,7 @@ def explain_superseded_result(core: CoalitionCore, version: VersionRecord, to: s
 def list_version_approvals(
     core: CoalitionCore, version: VersionRecord, to: str
 ) -> list[VerifiedRecord[Observation]]:
-    """The approvals of a version itself that count for its copy."""
+    """Return the per-version approvals that count toward releasing a version to recipient `to`."""
     approvals = {
         approval.id: approval
         for member, blockers in find_release_blockers(core, version, to).items()
@@ -196,7 +211,11 @@ def list_version_approvals(
 
 
 def explain_outdated_result(core: CoalitionCore, version: VersionRecord, to: str) -> str:
-    """The change since its permit that outdates a result, in any of its coalitions; empty if there is none."""
+    """Explain why a version awaiting release is outdated, or return an empty string if it is not.
+
+    A version is outdated by changes since its permit was issued, such as to the rules or a filter list, in any of its
+    coalitions.
+    """
     records, lists_seen = list_records_across_coalitions(core, version), set[str]()
     extract_lists = {name for record in records for name in _get_extract_filter_lists(*record)}
     for coalition_core, counterpart in records:
@@ -208,7 +227,8 @@ def explain_outdated_result(core: CoalitionCore, version: VersionRecord, to: str
             blockers.withheld for blockers in find_release_blockers(coalition_core, counterpart, to).values()
         ):
             return "no release in the policy covers all of its recipients"
-    # These lists have crossed from another coalition, so no record here names their version. The time decides.
+    # These filter lists came from another coalition, so no record here identifies the version that was applied. Compare
+    # timestamps instead.
     for name in sorted(
         {
             name
@@ -227,7 +247,7 @@ def explain_outdated_result(core: CoalitionCore, version: VersionRecord, to: str
 
 
 def find_release_blockers(core: CoalitionCore, version: VersionRecord, to: str) -> dict[str, ReleaseNeeds]:
-    """By member: what a copy for a recipient lacks in one coalition."""
+    """Return what blocks the release of a version to recipient `to` in one coalition, keyed by member."""
     others = [member for member in core.record_set.epoch.members if member != core.identity.member]
     if to == EVERYBODY and not others:
         partners = (
@@ -243,13 +263,16 @@ def find_release_blockers(core: CoalitionCore, version: VersionRecord, to: str) 
 
 
 def merge_release_blockers(blockers: Iterable[ReleaseNeeds]) -> ReleaseNeeds:
-    """All reasons against several copies."""
+    """Merge the blockers of several releases into a single `ReleaseNeeds`, without duplicates."""
     lists: Iterable[tuple[tuple[str, ...], ...]] = zip(*map(astuple, blockers), strict=True)
     return ReleaseNeeds(*(tuple(dict.fromkeys(name for names in field for name in names)) for field in lists))
 
 
 def _explain_outdated_permit(core: CoalitionCore, version: VersionRecord) -> str:
-    """A tainted input, a restore or a change of rules that outdates a version; empty if there is none."""
+    """Explain why a version's permit is outdated, or return an empty string if it is not.
+
+    The possible reasons are a missing permit, an invalidated input, a restore from backup, and a change of rules.
+    """
     record_set, state = core.record_set, version.header.governance
     permit = record_set.get(version.body.permit, Permit)
     vote_request = record_set.get(permit.body.ask, VoteRequest) if permit is not None else None
@@ -287,10 +310,12 @@ def _explain_outdated_permit(core: CoalitionCore, version: VersionRecord) -> str
 def _explain_changed_filter_list(
     core: CoalitionCore, version: VersionRecord, input_lists: set[str], extract_lists: set[str]
 ) -> str:
-    """Name a list that has changed since it was last applied: to a version, or to data that it was made from.
+    """Describe a filter list that has changed since it was last applied to a version or to its upstream data.
+
+    Return an empty string if no list has changed.
 
     Args:
-        input_lists: gets the lists that the records name as inputs.
+        input_lists: Updated in place with the filter lists that the records reference as inputs.
     """
     pending, seen = [(version, _get_applied_filter_lists(version) | extract_lists)], set[bytes]()
     while pending:
@@ -336,7 +361,10 @@ def _get_applied_filter_lists(version: VersionRecord) -> set[str]:
 
 
 def _get_extract_filter_lists(core: CoalitionCore, version: VersionRecord) -> set[str]:
-    """The lists that have filtered the rows behind an answer. Its extract is another output of its permit."""
+    """Return the filter lists that were applied to the rows behind a site's response to a pooled query.
+
+    The lists were applied to the extract, which is another output of the same permit.
+    """
     permit = (
         core.record_set.get(version.body.permit, Permit)
         if is_site_response_asset(version.body.asset)
@@ -368,7 +396,7 @@ def _find_latest_version(
 
 def _has_filter_list_changed(old: VersionRecord, new: VersionRecord) -> bool:
     if new.body.content.salted and new.body.subjects is not None:
-        # Salted digests always differ. All versions of a list have their index under one key.
+        # Salted digests always differ, so compare the subject indexes, which use one key for all versions of a list.
         return old.body.subjects != new.body.subjects
     is_unbound = old.body.content.bound_by == "nothing" and old.body.generation != new.body.generation
     return is_unbound or old.body.content.digest != new.body.content.digest

@@ -1,4 +1,7 @@
-"""Reads the columns that a step last returned for an export. `intents/deciding/returned_column_tracking.py` notes them."""
+"""Reads the stored list of columns that a step last returned for an export.
+
+`intents/deciding/returned_column_tracking.py` writes these lists.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,14 @@ from comity.node.core.core import CoalitionCore
 from comity.node.store.state_rows import ReturnedColumnsRow
 
 PROFILE_ROWS_MIN: Final = 1_000
-"""A shape from fewer rows is measured again in each run. With so few rows that costs next to nothing."""
+"""A column profile based on fewer rows than this is recomputed in every run, which is cheap with so few rows."""
 
 
 def decode_returned_columns(row: ReturnedColumnsRow) -> ReturnedColumns:
-    """The content of a row. A damaged note counts as an empty one, and the next run writes it again."""
+    """Decode the list of columns that a step returned from a database row.
+
+    Corrupted data is treated as an empty list, and the next run overwrites it.
+    """
     try:
         return msgspec.json.decode(row.note, type=ReturnedColumns)
     except msgspec.DecodeError:
@@ -23,19 +29,22 @@ def decode_returned_columns(row: ReturnedColumnsRow) -> ReturnedColumns:
 
 
 def find_returned_columns(core: CoalitionCore, asset: str) -> ReturnedColumns | None:
-    """The notes of all coalitions are in the store of the first."""
+    """Return the columns that a step last returned for an asset, or `None` if none are stored.
+
+    The first coalition's store contains this information for all coalitions.
+    """
     row = core.coalitions.first.store.find(ReturnedColumnsRow, core.identity.member, asset)
     return decode_returned_columns(row) if row is not None else None
 
 
 def load_all_returned_columns(core: CoalitionCore) -> dict[str, tuple[int, ReturnedColumns]]:
-    """By whole asset id: the time of the note, and the note."""
+    """Map each fully qualified asset ID to the time its step last reported columns and the columns reported."""
     rows = core.coalitions.first.store.find_all(ReturnedColumnsRow, core.identity.member)
     return {row.asset: (row.at, decode_returned_columns(row)) for row in rows}
 
 
 def list_profiled_columns(core: CoalitionCore, asset: str) -> list[str]:
-    """The columns whose shape a step need not measure again."""
+    """Return the columns of an asset whose stored profile covers enough rows that a step can skip profiling them."""
     returned_columns = find_returned_columns(core, asset)
     return (
         [profile.name for profile in returned_columns.shapes if profile.rows >= PROFILE_ROWS_MIN]

@@ -1,7 +1,4 @@
-"""Says whether a record is revoked, suspended, expired or replaced, and which members acknowledged a revocation.
-
-Functions of the core.
-"""
+"""Determines whether a record is revoked, suspended, expired, or replaced, and who acknowledged a revocation."""
 
 from __future__ import annotations
 
@@ -29,9 +26,9 @@ if TYPE_CHECKING:
 
 
 def get_revocation_status(core: CoalitionCore, target: AnyRecord) -> RevocationStatus:
-    """`revoked`, `suspended`, or empty if nobody who is allowed to has taken the record back.
+    """Return `revoked` or `suspended` if an authorized party has revoked or suspended a record, and `""` otherwise.
 
-    After a restore, a credential also has the state of its counterparts in the other coalitions.
+    After a restore from backup, a credential also takes the status of its counterparts in the other coalitions.
     """
     credential_chain, now = collect_author_credentials([target], core.record_set.get), core.clock.now()
     adverse = core.record_set.list_adverse_records({target.id})
@@ -46,13 +43,14 @@ def get_revocation_status(core: CoalitionCore, target: AnyRecord) -> RevocationS
 
 
 def build_revocation_entry(core: CoalitionCore, record: AnyRecord) -> RevocationEntry:
-    """A revocation or suspension, and whether it is effective.
+    """Build the API entry for a revocation or suspension, including whether it has taken effect.
 
-    `acknowledged` and `missing` are members; `quorum` is how many have to acknowledge it.
+    `acknowledged` and `missing` list the members that have and have not acknowledged it. `quorum` is the number of
+    acknowledgments required.
     """
     acknowledgments = get_acknowledgment_status(core.record_set, record.id, core.clock.now())
     targets = [(subject, core.record_set.get(subject)) for subject in record.header.subject]
-    # A member that never held a voucher does not acknowledge its revocation.
+    # A member that never received a voucher does not acknowledge the voucher's revocation.
     expired = [
         has_body_type(target_record, Voucher) and target_record.body.not_after <= core.clock.now()
         for _, target_record in targets
@@ -91,7 +89,11 @@ def _build_revoked_record(
 def compute_credential_state(
     core: CoalitionCore, record: VerifiedRecord[Credential], replaced: Mapping[bytes, int], now: int
 ) -> CredentialState:
-    """The state of a credential. `replaced` comes from `compute_replacement_times`, and counts only if nothing has ended it."""
+    """Return a credential's status at time `now`, and the time at which it was replaced, if any.
+
+    `replaced` is the result of `compute_replacement_times`. A credential is reported as replaced only if it is not
+    revoked, suspended, expired, or void.
+    """
     since = replaced.get(record.id, 0)
     since = since if since <= now else 0
     state = _find_invalidity_reason(core, record, now)
@@ -101,10 +103,10 @@ def compute_credential_state(
 
 
 def compute_replacement_times(core: CoalitionCore, now: int) -> dict[bytes, int]:
-    """Since when credentials are replaced, by their ids. The time may be after `now`.
+    """Map the ID of each replaced credential to the time its replacement takes effect, which may be after `now`.
 
-    A credential is replaced if another one of the same subject continues it, directly or through others. If the newest
-    of them does not count any more, it replaces nothing.
+    A credential is replaced if a later credential for the same subject succeeds it, directly or through a chain of
+    renewals. If the newest credential in the chain is no longer valid, it replaces nothing.
     """
     since: dict[bytes, int] = {}
     for record in core.record_set.list_by_type(Credential):
@@ -124,7 +126,10 @@ def compute_replacement_times(core: CoalitionCore, now: int) -> dict[bytes, int]
 def _find_invalidity_reason(
     core: CoalitionCore, record: VerifiedRecord[Credential], now: int
 ) -> Validity | Literal[""]:
-    """`revoked`, `suspended`, `expired` or `void`; empty if the credential counts, or will count."""
+    """Return why a credential is invalid: `revoked`, `suspended`, `expired`, or `void`.
+
+    Return an empty string if the credential is valid now or will become valid.
+    """
     credential_chain = get_credential_chain(record.id, core.record_set)
     for link in credential_chain:
         if status := get_revocation_status(core, link):

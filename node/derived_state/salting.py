@@ -1,4 +1,4 @@
-"""Which outputs of a step get a salted digest, so that no member can confirm a guess at their content.
+"""Decides which outputs of a step get a salted digest, so that no member can confirm a guess about their content.
 
 Spec: docs/spec/sealing.md section 5.
 """
@@ -18,13 +18,14 @@ from comity.protocol.pooling.records import ORCHESTRATOR
 from comity.protocol.serialization.verified import VerifiedRecord
 
 PermittedIntent = tuple[CoalitionCore, VerifiedRecord[Intent], VerifiedRecord[Permit]]
-"""A step in one of its coalitions."""
+"""A step's intent and permit in one of the coalitions that govern it."""
 
 
 def find_outputs_to_salt(step: Sequence[PermittedIntent]) -> set[str]:
-    """The outputs that a store salts if it can: also those of a checked class that no member may get today.
+    """Return the output assets whose digests should be salted if the store supports salting.
 
-    All outputs of pooled queries are salted: a few counts are easy to guess.
+    These are the sealed outputs and those whose data class needs per-version approval, even if no member may currently
+    receive them. All outputs of pooled queries are salted, because a few counts are easy to guess.
     """
     if any(intent.body.run.orchestrator == ORCHESTRATOR for _, intent, _ in step):
         return {output.group.asset for _, output in _iter_permitted_outputs(step)}
@@ -36,7 +37,7 @@ def find_outputs_to_salt(step: Sequence[PermittedIntent]) -> set[str]:
 
 
 def needs_salt(step: Sequence[PermittedIntent], asset: str) -> bool:
-    """Whether an output may only be recorded with a salted digest: it is sealed, or its copy would wait."""
+    """Check whether an output must have a salted digest because it is sealed or needs approval before release."""
     has_partners = not all(core.is_sole_member for core, _, _ in step)
     return any(
         _is_sealed(core, output) or (has_partners and _needs_release_approval(core, output))
@@ -46,7 +47,7 @@ def needs_salt(step: Sequence[PermittedIntent], asset: str) -> bool:
 
 
 def should_hide_discarded_digest(step: Sequence[PermittedIntent], asset: str) -> bool:
-    """Whether the digest of data that are not kept, such as an extract, could give a salted version away."""
+    """Check whether the digest of discarded data, such as an extract, could reveal a salted version's content."""
     if asset in find_outputs_to_salt(step):
         return True
     return any(
@@ -61,9 +62,11 @@ def should_hide_discarded_digest(step: Sequence[PermittedIntent], asset: str) ->
 def _iter_permitted_outputs(
     step: Sequence[PermittedIntent],
 ) -> Iterator[tuple[CoalitionCore, PermittedGroup]]:
-    """The permitted outputs in each coalition; none before the fifth edition. An adoption writes nothing.
+    """Yield a step's permitted outputs in each coalition, as candidates for salting.
 
-    A version has one digest in all coalitions. Those with partners decide, because their members see it.
+    Nothing is yielded for an adoption, which writes no data, or before the fifth edition of the protocol. A version has
+    the same digest in all coalitions, so the editions of the coalitions with partners decide, because their members see
+    the digest.
     """
     cores = [core for core, _, _ in step]
     deciding_cores = [core for core in cores if not core.is_sole_member] or cores

@@ -1,6 +1,4 @@
-"""Says which versions are sealed, which inputs a permit names, and whether the attested process asks for the keys.
-
-Functions of the core.
+"""Determines which versions are sealed, which inputs a permit covers, and whether a key request is attested.
 
 Spec: docs/spec/sealing.md.
 """
@@ -30,7 +28,10 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def should_seal_asset(core: CoalitionCore, asset: str, state: GovernanceState | None) -> bool:
-    """Whether a policy of a coalition seals a class that some data have, or that their asset has today."""
+    """Check whether a coalition's policies require an asset's data to be sealed.
+
+    This considers both the asset's current data class and the data classes recorded in `state`.
+    """
     sealed_classes = [name for bundle in core.policies for name in bundle.policy.sealed]
     if not sealed_classes:
         return False
@@ -42,7 +43,7 @@ def should_seal_asset(core: CoalitionCore, asset: str, state: GovernanceState | 
 
 
 def must_be_sealed(core: CoalitionCore, version: VersionRecord) -> bool:
-    """Whether a policy in force seals a version, in any coalition that has a record of it."""
+    """Check whether a current policy requires a version to be sealed, in any coalition that has a record of it."""
     if not any(
         bundle.policy.sealed for coalition_core in core.coalitions for bundle in coalition_core.policies
     ):
@@ -54,12 +55,15 @@ def must_be_sealed(core: CoalitionCore, version: VersionRecord) -> bool:
 
 
 def is_sealed(core: CoalitionCore, version: VersionRecord) -> bool:
-    """Whether a version was written sealed, or may have been sealed in place."""
+    """Check whether a version was sealed when it was written, or may have been sealed in place afterward."""
     return bool(version.body.seal) or must_be_sealed(core, version)
 
 
 def find_versions_with_same_digest(core: CoalitionCore, version: VersionRecord) -> list[VersionRecord]:
-    """The other versions of a partition and realm with the same digest, among the `KEYS_MAX` nearest generations."""
+    """Return the other versions of the same partition and environment that have the same digest as `version`.
+
+    Only the `KEYS_MAX` nearest generations (version numbers) are searched.
+    """
     body, slot = version.body, (version.member, version.body.asset, version.body.partition)
     generations = range(max(0, body.generation - KEYS_MAX // 2), body.generation + KEYS_MAX // 2)
     ids = (
@@ -76,7 +80,10 @@ def find_versions_with_same_digest(core: CoalitionCore, version: VersionRecord) 
 
 
 def list_outputs_to_seal(core: CoalitionCore, intent: Intent, permit: Permit) -> list[PermittedGroup]:
-    """The permitted outputs to write sealed. An adoption writes nothing, and an extract is no version."""
+    """Return the permitted outputs that the step must encrypt (seal) when it writes them.
+
+    Adoptions are excluded because they write nothing, and extracts because they are not asset versions.
+    """
     if (intent.run.orchestrator, intent.run.step) == ADOPTION:
         return []
     classes = list_permitted_groups(intent, permit.claims)
@@ -93,9 +100,10 @@ def iter_permitted_inputs(
     classes: Iterable[PermittedGroup],
     among: Iterable[bytes] | None = None,
 ) -> Iterator[tuple[CoalitionCore, VersionRecord]]:
-    """The versions that some permitted outputs read, each with its coalition, also those that have crossed.
+    """Yield the input versions of the given permitted outputs, each paired with its coalition.
 
-    With `among`, other versions of the same coalition are not loaded.
+    Cross-coalition inputs are included. If `among` is given, inputs from the same coalition are loaded only if their
+    IDs are in `among`.
     """
     ids, origins = set[bytes](), set[bytes]()
     for permitted_class in classes:
@@ -121,7 +129,12 @@ def iter_permitted_inputs(
 
 
 def require_attested_recipient(classes: Iterable[PermittedGroup], recipient: Recipient) -> None:
-    """Raises: Refused: `key_refused`: voters have attested a process, and it has not signed the recipient's key."""
+    """Check that a request for decryption keys was signed by the process that was attested for the permit.
+
+    Raises:
+        `RequestRefusedError`: `key_refused` if the voters accepted a process's attestation and that process did not
+            sign the recipient's key.
+    """
     for key in {output.claim.state.context_key for output in classes} - {b""}:
         if not verify_signature(
             PublicKey(ED25519, key), encode_recipient_statement(recipient.key), recipient.signature

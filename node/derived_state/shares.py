@@ -1,6 +1,4 @@
-"""Says which assets are shared, which of their versions can travel, and whose files a node keeps.
-
-Functions of the core.
+"""Determines which assets are shared, which versions can be transferred as files, and why a file is missing.
 
 Spec: docs/spec/sharing.md.
 """
@@ -21,7 +19,7 @@ RETURN_TABLE_HINT: Final = (
 
 
 def list_sharing_coalitions(core: CoalitionCore, asset: str) -> list[CoalitionCore]:
-    """The coalitions in which the operator shares an own asset."""
+    """Return the coalitions in which the operator has shared one of this organization's assets."""
     if not any(asset in coalition.shares for coalition in core.coalitions):
         return []
     return [coalition for coalition in core.coalitions.list_active_cores() if asset in coalition.shares]
@@ -32,13 +30,13 @@ def is_shared_with(core: CoalitionCore, asset: str, member: str) -> bool:
 
 
 def get_latest_generation(core: CoalitionCore, asset: str, partition: str) -> int:
-    """The highest generation of a partition in production, in any coalition of the node; 0 if it has none."""
+    """Return a partition's highest generation (version number) in production across all coalitions, or 0 if none."""
     heads = (other.store.list_heads(asset, partition, coalition=other.coalition) for other in core.coalitions)
     return max((head.generation for coalition_heads in heads for head in coalition_heads), default=0)
 
 
 def get_transfer_media_type(version: MaterializationRecord) -> str:
-    """The media type of the file in which a version can travel; empty if its record names no such file."""
+    """Return the media type of the file used to send a version to partners, or `""` if its record has no such file."""
     if version.shared is not None:
         return PARQUET
     if version.content.bound_by is not None:
@@ -47,7 +45,7 @@ def get_transfer_media_type(version: MaterializationRecord) -> str:
 
 
 def build_missing_file_cause(version: MaterializationRecord) -> CodedReason:
-    """Why the node has no file of a version that it has just recorded."""
+    """Build the cause that explains why the node received no file to share for a version that it just recorded."""
     text = (
         f"the node did not receive a file for {version.asset}. A table can be shared only if a step returns"
         " it and its store does not retain rows from earlier runs. For dbt models, database or Spark"

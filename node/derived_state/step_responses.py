@@ -1,4 +1,4 @@
-"""Builds one coalition's answer to a step from its intent's standing: outcome, causes, needs and permitted outputs."""
+"""Builds one coalition's response to a step from its intent's status: outcome, causes, needs, and outputs."""
 
 from __future__ import annotations
 
@@ -75,21 +75,25 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 PERMITTED_OUTCOMES: Final = frozenset({"execute", "restrict"})
-"""The outcomes with which a step goes on under a permit."""
+"""The outcomes that let a step proceed under a permit."""
 PENDING_OUTCOMES: Final = frozenset({"defer", "held"})
-"""The outcomes of a step that still waits for its decision."""
+"""The outcomes that mean a step is still waiting for a decision."""
 _EXPIRED_CAUSE: Final = CodedReason(
     "intent_expired", message="the intent expired because it was retried too many times or waited too long"
 )
 WITHDRAWN_CAUSE: Final = convert_cause_to_reason(Cause(code="intent_revoked", parameters={"kind": "intent"}))
-"""The cause given for a withdrawn intent. Voters give the same one."""
+"""The cause reported for a withdrawn intent. Voters report the same cause."""
 UNGOVERNED_RESPONSE: Final = StepResponse(intent="", outcome="ungoverned", governed_inputs=[])
 COPY_CAUSE_PREFIX: Final = "copy_"
-"""How the codes begin that say why partners get no copy of a version that was made."""
+"""The prefix of the cause codes that explain why partners get no copy of a materialized version."""
 
 
 def get_tracked_intent(core: CoalitionCore, intent: bytes) -> TrackedIntent:
-    """Raises: Refused: `not_found`: this node has no such intent."""
+    """Return this node's tracking state for the intent with the given ID.
+
+    Raises:
+        `RequestRefusedError`: `not_found` if this node has no such intent.
+    """
     tracked = core.requester.get_tracked_intent(intent)
     if tracked is None:
         raise RequestRefusedError(
@@ -101,15 +105,15 @@ def get_tracked_intent(core: CoalitionCore, intent: bytes) -> TrackedIntent:
 def build_step_response(
     core: CoalitionCore, intent: bytes, *, restrictions: bool = False, by_asset: bool = False
 ) -> StepResponse:
-    """The answer to a step, from the standing of its intent.
+    """Build the API response that tells a step the current status of its intent.
 
     Args:
-        restrictions: whether the causes of an undecided intent include rules that would restrict it. They are no reason
-            why it waits, but people who are asked to approve it read them.
-        by_asset: whether the answer gives the reasons of each asset of an undecided intent, too.
+        restrictions: Whether the causes of an undecided intent also include the rules that would restrict it. These
+            rules don't explain why the intent is waiting, but its approvers read them.
+        by_asset: Whether to also report the causes and needs for each asset of an undecided intent.
 
     Raises:
-        Refused: as `get_tracked_intent`.
+        `RequestRefusedError`: `not_found` if this node has no such intent.
     """
     tracked, row = get_tracked_intent(core, intent), core.store.get_intent(intent)
     votes, realm = _summarize_votes(core, tracked), tracked.intent.header.realm
@@ -186,7 +190,10 @@ def build_step_response(
 
 
 def _build_former_member_response(core: CoalitionCore, common: dict[str, Any]) -> StepResponse:
-    """Defer until the organization is a member again. Earlier votes and causes are left out."""
+    """Build a response that defers a step until this organization rejoins the coalition.
+
+    Earlier votes and causes are omitted.
+    """
     member = core.identity.member
     causes = select_causes_to_display(core, (Cause("not_a_member", parameters={"member": member}),))
     needs = [convert_need_to_reason(Need("membership", parameters={"member": member}))]
@@ -207,7 +214,7 @@ def _depends_on_code_reviews(core: CoalitionCore, permit: Permit) -> bool:
 def _build_permit_outputs(
     core: CoalitionCore, intent: VerifiedRecord[Intent], permit: Permit
 ) -> list[PermittedOutput]:
-    """The outputs of a permit, with the classes that follow into them and those that end there."""
+    """Build a permit's outputs for a step response, including which column classes each output inherits or drops."""
     outputs = build_outputs_from_claims(intent.body, permit.claims, core.record_set.get_governance())
     outputs = add_node_details_to_exports(core, outputs)
     return annotate_omitted_columns(core, outputs, intent.body.classes, get_crossing_slots(core, intent.id))
@@ -216,7 +223,10 @@ def _build_permit_outputs(
 def _list_deferred_partitions(
     core: CoalitionCore, intent: Intent, permit: Permit
 ) -> list[PartitionReference]:
-    """The slots that a permit leaves out although no vote refuses them. Something that is named is missing for them."""
+    """Return the asset partitions that a permit omits although no vote refused them.
+
+    Each of these partitions is waiting for an unmet requirement.
+    """
     votes = core.record_set.get_all(permit.votes, Vote)
     decided_indices = find_refused_groups(votes) | {claim.index for claim in permit.claims}
     unpermitted = (group for index, group in enumerate(intent.classes) if index not in decided_indices)
@@ -226,7 +236,7 @@ def _list_deferred_partitions(
 def _list_unpermitted_outputs(
     core: CoalitionCore, tracked: TrackedIntent, claims: Iterable[Claim]
 ) -> list[OmittedOutput]:
-    """The classes that are not among the claims of a permit, with all that the votes say about each."""
+    """Return the intent's outputs that are not covered by the permit's `claims`, with the voters' causes and needs."""
     claimed = {claim.index for claim in claims}
     unpermitted: list[OmittedOutput] = []
     for index, group in enumerate(tracked.intent.body.classes):
@@ -246,7 +256,7 @@ def _list_unpermitted_outputs(
 
 
 def _list_input_assets(core: CoalitionCore, intent: Intent) -> list[str]:
-    """The whole ids of the inputs that an intent rests on: their bytes are verified before use."""
+    """Return the fully qualified asset IDs of an intent's inputs, whose content is verified before use."""
     return sorted(
         {
             version.body.asset
@@ -256,7 +266,7 @@ def _list_input_assets(core: CoalitionCore, intent: Intent) -> list[str]:
 
 
 def _summarize_votes(core: CoalitionCore, tracked: TrackedIntent) -> dict[str, str]:
-    """For each member, the lowest mode of its vote, or the reason why there is no vote."""
+    """Map each member to the most restrictive outcome in its vote, or to the reason why it has not voted."""
     by_member: dict[str, str] = {}
     for member in sorted(core.record_set.epoch.members):
         vote = tracked.votes.get(member)
@@ -267,7 +277,7 @@ def _summarize_votes(core: CoalitionCore, tracked: TrackedIntent) -> dict[str, s
 
 
 def convert_obligation_for_step(obligation: Obligation) -> CodedReason:
-    """An obligation in the form that the bridge gets: a column has the name that it has in the table."""
+    """Convert an obligation to its API representation, with column names spelled as they are in the table."""
     reason = convert_obligation_to_reason(obligation)
     return replace(reason, parameters=restore_column_names(reason.parameters))
 
@@ -275,7 +285,10 @@ def convert_obligation_for_step(obligation: Obligation) -> CodedReason:
 def build_outputs_from_claims(
     intent: Intent, claims: Iterable[Claim], governance: Governance | None = None
 ) -> list[PermittedOutput]:
-    """Claims in the form that the bridge gets: one entry per item. With the governance, they name the classes."""
+    """Convert a permit's claims to the API objects that a step receives, one per permitted asset partition.
+
+    If `governance` is given, the outputs also include information about their column classes.
+    """
     outputs: list[PermittedOutput] = []
     for permitted in list_permitted_groups(intent, claims):
         group, claim = permitted.group, permitted.claim
@@ -305,7 +318,8 @@ def build_outputs_from_claims(
             if (rule := bundle.find_asset_rule(group.asset)) is not None
         }
         export = build_export_terms(permitted, governance)
-        # The search of values may stop any export with `keep`, so its step is as careful as under a restriction.
+        # The scan of values can block any export with an allowlist (`keep`), so its step takes the same precautions as
+        # a restricted step.
         is_closed = export is not None and export.kind != "open"
         outputs.extend(
             PermittedOutput(
@@ -328,7 +342,7 @@ def build_outputs_from_claims(
 
 
 def _list_exempt_columns(governance: Governance, asset: str) -> list[str]:
-    """The columns that lines may exempt from a class."""
+    """Return the columns of an asset that its policy entries may exempt from a column class."""
     export_columns = (
         name for export in governance.list_exports(asset) for name in (*export.plain, *export.replaced)
     )
@@ -336,7 +350,7 @@ def _list_exempt_columns(governance: Governance, asset: str) -> list[str]:
 
 
 def explain_execution_mode_choice(candidates: Sequence[ExecutionModePrediction]) -> str:
-    """Say in a sentence why the chosen way was taken; empty if there was nothing to choose."""
+    """Explain in one sentence why an execution mode was chosen, or return `""` if there was no choice to make."""
     chosen = next((candidate for candidate in candidates if candidate.chosen), None)
     if chosen is None:
         return ""

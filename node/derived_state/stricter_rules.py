@@ -1,4 +1,4 @@
-"""Says what today's rules would withhold of an earlier version, and refuses steps that read such columns."""
+"""Finds what the current rules would withhold from an earlier version, and refuses steps that read those columns."""
 
 from __future__ import annotations
 
@@ -21,20 +21,23 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 CACHED_VERSIONS_MAX: Final = 16_384
-"""Versions whose columns are remembered. A step can read 10,000, and a held run looks at its inputs each second."""
+"""Number of versions whose results are cached.
+
+A step can read 10,000 versions, and a held run polls its inputs every second.
+"""
 
 
 def find_outdated_columns(
     core: CoalitionCore, version: bytes, output_columns: frozenset[str] | None
 ) -> tuple[str, ...]:
-    """The columns of a version that policy has come to withhold, and that a step which reads the version could pass on.
+    """Return the columns of an input version that the policy now withholds and that a step could pass downstream.
 
     Args:
-        kept: the columns that the step makes; None if it may make any.
+        output_columns: The columns that the step writes, or `None` if it may write any column.
     """
     dropped, replaced = _find_newly_dropped_and_replaced(core.record_set, core.record_set.epoch.id, version)
     propagated = dropped if output_columns is None else (name for name in dropped if name in output_columns)
-    # No class would follow a replaced column into one of another name.
+    # Replaced columns always count, because no class would follow their values into a column with another name.
     return tuple(dict.fromkeys((*propagated, *replaced)))
 
 
@@ -42,7 +45,10 @@ def find_outdated_columns(
 def _find_newly_dropped_and_replaced(
     record_set: RecordSet, epoch: bytes, version: bytes
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """The columns of a version that the policies of an epoch, the newest one, have come to drop, and to replace."""
+    """Return the columns of a version that the current policies would newly drop, and those they would replace.
+
+    `epoch` must be the ID of the current epoch. Otherwise, both tuples are empty.
+    """
     governance, record = record_set.get_governance(), record_set.get(version, MaterializationRecord)
     if governance is None or governance.epoch.id != epoch or record is None:
         return (), ()
@@ -54,7 +60,10 @@ def _find_newly_dropped_and_replaced(
 def describe_newly_withheld_columns(
     core: CoalitionCore, version: bytes, output_columns: frozenset[str] | None = None
 ) -> str:
-    """Name the columns as in `find_outdated_columns`, and who makes the version again. Empty if there are none."""
+    """Return a message that lists a version's newly withheld columns and the member that must rematerialize it.
+
+    The columns come from `find_outdated_columns`. If there are none, the message is empty.
+    """
     record, columns = (
         core.record_set.get(version, MaterializationRecord),
         find_outdated_columns(core, version, output_columns),
@@ -71,7 +80,7 @@ def describe_newly_withheld_columns(
 
 
 def explain_stricter_rules(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> str:
-    """How today's rules would withhold more of a version than those of its permit; empty if they would not."""
+    """Explain how the current rules would withhold more of a version than its permit did, or return `""` if not."""
     record_set = core.record_set
     permit, intent = record_set.get(version.body.permit, Permit), record_set.get(version.body.intent, Intent)
     if permit is None or intent is None or permit.body.epoch not in record_set.epochs:
@@ -94,13 +103,15 @@ def explain_stricter_rules(core: CoalitionCore, version: VerifiedRecord[Material
 def require_input_meets_current_policy(
     core: CoalitionCore, asset: str, partition: str, realm: str, output_columns: frozenset[str] | None
 ) -> None:
-    """Check that the newest version of an input holds no column that policy withholds today.
+    """Check that the latest version of an input contains no column that the current policy withholds.
 
-    A version stays as it was made when policies become stricter. If it holds columns that they withhold, the node asks
-    for no step that reads it until its writer makes it again. This is the node's own check: voters do not repeat it.
+    Existing versions don't change when policies become stricter. If a version contains columns that are now withheld,
+    the node requests no vote for a step that reads it until the writer rematerializes it. Only this node performs the
+    check. Voters do not repeat it.
 
     Raises:
-        Refused: `input_without_lineage`. The message names the columns, and who makes the version again.
+        `RequestRefusedError`: `input_without_lineage`. The message lists the columns and the member that must
+            rematerialize the version.
     """
     heads = list_effective_heads(core, asset, partition, realm)
     message = describe_newly_withheld_columns(core, heads[0].actuation, output_columns) if heads else ""

@@ -1,4 +1,7 @@
-"""Finds the governed assets in an engine's table that a step reads without declaring them, by writers' reports."""
+"""Finds the governed assets that a step reads from a database or Spark table without declaring them.
+
+The lookup uses the locations that the assets' writers have reported.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +11,12 @@ from comity.node.derived_state.assets import format_local_asset_name, is_asset_g
 
 
 def find_undeclared_assets(core: CoalitionCore, request: TableReadRequest) -> TableReadResponse:
-    """The assets in a table that a step has to declare before it reads the table. Audit mode requires none.
+    """Return the governed assets stored in a table that a step must declare as inputs before reading the table.
+
+    Nothing needs to be declared in audit mode.
 
     Raises:
-        Refused: a damaged coalition may govern the table.
+        `RequestRefusedError`: if a coalition whose data is corrupted may govern the table.
     """
     audit_mode, outputs = core.read_audit_mode(), [resolve_asset_id(core, name) for name in request.outputs]
     if all(map(audit_mode.covers, outputs)):

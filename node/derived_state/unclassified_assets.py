@@ -22,7 +22,10 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def is_internal_by_default(core: CoalitionCore, asset: str) -> bool:
-    """Return whether a closed policy applies to an asset, and no coalition has decided whether it is an export."""
+    """Check whether an asset is internal only by default under a closed policy.
+
+    This means that no coalition has explicitly decided whether the asset is an export.
+    """
     coalitions = core.coalitions.list_active_cores()
     closed = list(filter(has_closed_policy, coalitions))
     if (
@@ -58,7 +61,7 @@ def find_personal_columns(core: CoalitionCore, version: VerifiedRecord[Materiali
 
 
 def find_reported_personal_columns(core: CoalitionCore, returned_columns: ReturnedColumns) -> list[str]:
-    """Return the columns that a step in audit mode reported, and whose names or values are personal."""
+    """Return the columns reported by a step in audit mode whose names or values indicate personal data."""
     personal = {escape_column_name(profile.name) for profile in returned_columns.shapes if profile.contact}
     for coalition in core.coalitions.list_active_cores():
         if (governance := coalition.record_set.get_governance()) is not None:
@@ -70,7 +73,10 @@ def find_reported_personal_columns(core: CoalitionCore, returned_columns: Return
 
 
 def may_be_unclassified(core: CoalitionCore, asset: str) -> bool:
-    """Return whether an asset is unclassified if it turns out to have personal columns."""
+    """Check whether an asset would count as unclassified if it had personal columns.
+
+    This is true if the asset is internal only by default and has no known downstream reader.
+    """
     if not is_internal_by_default(core, asset):
         return False
     returned_columns = find_returned_columns(core, asset)

@@ -1,6 +1,6 @@
-"""Refuses the requests that rest on a list or a credential from before a restore, until the operator confirms.
+"""Refuses requests that depend on a filter list or credential from before a restore, until the operator confirms it.
 
-Functions of the core. `comity.node.core.restored_credentials` says which credentials wait.
+`comity.node.core.restored_credentials` determines which credentials are awaiting confirmation.
 
 Spec: docs/spec/crossing.md section 6.
 """
@@ -23,7 +23,11 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 def build_unconfirmed_restore_error(
     core: CoalitionCore, risk: str, alternative: str = ""
 ) -> RequestRefusedError:
-    """The refusal of a request that waits. `renewal` is the way to go on without a confirmation, if any."""
+    """Build the error for a request that is blocked until the operator confirms a restore from backup.
+
+    `risk` describes what may have changed since the backup. `alternative`, if given, describes how to proceed without
+    the confirmation.
+    """
     backup = next((restore.backup for restore in reversed(core.restore_state.read_restores())), 0)
     message = (
         f"This node was restored from a backup{f' taken on {format_utc_timestamp(backup)}' if backup else ''}, and"
@@ -39,10 +43,11 @@ def convert_error_to_cause(refusal: RequestRefusedError) -> CodedReason:
 
 
 def require_confirmed_credential(core: CoalitionCore, credential: bytes) -> None:
-    """Refuse a credential that the node has set aside after a restore.
+    """Refuse a credential that the node does not trust because it was restored from a backup.
 
     Raises:
-        Refused: `restore_unconfirmed`; `credential_missing` if it counts as revoked or suspended.
+        `RequestRefusedError`: `credential_missing` if the credential is treated as revoked or suspended, or
+            `restore_unconfirmed` if it is awaiting the operator's confirmation.
     """
     if not core.record_set.is_set_aside(credential):
         return
@@ -65,11 +70,13 @@ def require_confirmed_credential(core: CoalitionCore, credential: bytes) -> None
 
 
 def require_confirmed_author(core: CoalitionCore, record: SignedRecord) -> None:
-    """Refuse an approval, a ticket or a delegation under a credential that is set aside. Anybody may still object.
+    """Refuse an approval, ticket, or delegation signed with a credential that is not trusted after a restore.
+
+    Objections are still accepted, whichever credential signed them.
 
     Raises:
-        Refused: as `require_confirmed_credential`.
-        DecodeError: the body of the record is malformed.
+        `RequestRefusedError`: for the same reasons as `require_confirmed_credential`.
+        `DecodeError`: if the record's body is malformed.
     """
     header = record.header
     if header.authority is None or record.kind.is_adverse(header.outcome):
@@ -84,7 +91,7 @@ def require_confirmed_author(core: CoalitionCore, record: SignedRecord) -> None:
 def list_unconfirmed_approver_causes(
     core: CoalitionCore, approval_classes: Collection[str]
 ) -> list[CodedReason]:
-    """A further cause if approvals of some classes are wanted, and the credential of an approver waits."""
+    """Return an extra cause if a step needs approvals and an approver's credential is unconfirmed after a restore."""
     if not approval_classes or core.restore_state.find_unconfirmed_restore() is None:
         return []
     now, credentials = core.clock.now(), core.record_set.list_by_type(Credential)

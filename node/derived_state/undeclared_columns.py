@@ -1,8 +1,9 @@
-"""The classed columns that an output may have although it does not declare them.
+"""Finds the classified columns that an output may contain even though it does not declare them.
 
-They are those of its inputs, and those that a policy lists for it. The judgement ends their classes, which is right
-only if somebody sees that the output lacks them. So the intent of an output that nobody will see names them, too. For
-other outputs the bridge learns of them, and has to look.
+These are the classified columns of the output's inputs and those that a policy lists for the output. Evaluation stops
+propagating the classes of undeclared columns, which is correct only if something verifies that the output lacks those
+columns. If the output's data will never be inspected, the columns are therefore added to the intent. For other outputs,
+the pipeline integration receives the columns and must check that they are absent.
 """
 
 from __future__ import annotations
@@ -44,9 +45,10 @@ def add_undeclared_columns(
     outputs: Mapping[str, OutputSpec],
     assumed_inputs: Iterable[VerifiedInput],
 ) -> tuple[PartitionGroup, ...]:
-    """The classes of an intent, in which each unseen output also has the classed columns that it does not declare.
+    """Add undeclared classified columns to each output of an intent whose data Comity will not inspect.
 
-    Names of another coalition do not cross, so those columns stay undeclared.
+    Returns the updated partition groups. Column names are not carried across coalitions, so columns from another
+    coalition remain undeclared.
     """
     if not any(output.is_unseen for output in outputs.values()):
         return tuple(partition_groups)
@@ -71,10 +73,10 @@ def annotate_omitted_columns(
     partition_groups: Sequence[PartitionGroup],
     crossed: Mapping[bytes, Sequence[VersionSlot]],
 ) -> list[PermittedOutput]:
-    """Permitted outputs, each with the classed columns that its list of columns leaves out, or that it could rename.
+    """Annotate each permitted output with the classified columns that it omits or could declassify by renaming.
 
     Args:
-        crossed: the versions of other coalitions behind each origin.
+        crossed: The versions in other coalitions that each cross-coalition input refers to, keyed by origin.
     """
     if not any(output.columns for output in outputs):
         return outputs
@@ -91,7 +93,7 @@ def annotate_omitted_columns(
     classified_by_asset: dict[str, dict[bytes, str]] = {}
     for group, keys in zip(partition_groups, classified, strict=True):
         classified_by_asset.setdefault(group.asset, {}).update(keys)
-    # The items of one claim share their list of columns.
+    # The partitions of one claim share the same list object, so its identity serves as a cache key.
     omitted_by_list: dict[int, dict[str, str]] = {}
     for output in (output for output in outputs if id(output.columns) not in omitted_by_list):
         output_keys = {compute_column_key(escape_column_name(name)) for name in output.columns}
@@ -123,7 +125,11 @@ def annotate_omitted_columns(
 def _find_classes_lost_by_rename(
     governance: Governance, group: PartitionGroup, classified: Mapping[bytes, str]
 ) -> list[ClassifiedColumnKeys]:
-    """As `build_classified_keys`, for declared columns. Those that a policy or a note explains count as classed."""
+    """Return the column classes that an output with declared columns could lose if an input column were renamed.
+
+    This is the counterpart of `build_classified_keys` for declared columns. An output column counts as classified if a
+    policy or a column annotation accounts for it.
+    """
     rules = (bundle.find_asset_rule(group.asset) for bundle in governance.policies)
     listed = {column.name for rule in rules if rule is not None for column in rule.columns}.intersection(
         group.columns
@@ -164,17 +170,21 @@ def _collect_classified_columns(
     partition_groups: Sequence[PartitionGroup],
     extra_inputs: Callable[[PartitionGroup], _Versions],
 ) -> tuple[list[dict[bytes, str]], dict[bytes, str]]:
-    """For each output, one class of each classed column that it may have; and the names that are known. Both by key.
+    """Collect the classified columns that each output of an intent may contain.
 
     Args:
-        more: gives the inputs that the intent does not list.
+        extra_inputs: A function that returns the inputs of a partition group that the intent does not list.
+
+    Returns:
+        For each output, a mapping from column key to one of the column's classes, and a mapping from column key to
+            column name for the names that are known.
     """
     governance = core.record_set.get_governance()
     if governance is None or governance.edition < Edition.THIRD:
         return [{} for _ in partition_groups], {}
     by_output: list[dict[bytes, str]] = []
     names = set[str]()
-    # The partitions of an asset are mostly alike.
+    # Cache the results, because the partitions of an asset usually have the same columns.
     cache: dict[object, dict[bytes, str]] = {}
     for group in partition_groups:
         classified = _index_classes_by_column_key(get_listed_column_classes(governance, group.asset))
@@ -203,7 +213,7 @@ def _collect_classified_columns(
             if kind not in cache:
                 cache[kind] = _collect_version_classified_columns(coalition_core, source, names)
             classified |= cache[kind]
-        # One function makes an output and its parents, so it has read the inputs of all.
+        # A single function produces an output and its parents, so it has read the inputs of all of them.
         for index in group.parents:
             classified |= by_output[index]
         by_output.append(classified)
@@ -221,7 +231,10 @@ def _collect_classified_columns(
 def _collect_version_classified_columns(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], names: set[str]
 ) -> dict[bytes, str]:
-    """The classed columns of a version. The names that its records have are added to `names`."""
+    """Map the key of each classified column in a version to one of the column's classes.
+
+    As a side effect, add the column names that appear in the version's records to `names`.
+    """
     names.update(version.body.content.columns)
     for intent in core.record_set.get_all([version.body.intent], Intent):
         for group in (group for group in intent.body.classes if group.asset == version.body.asset):
@@ -232,7 +245,7 @@ def _collect_version_classified_columns(
 def compute_column_classes(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> ColumnsByLabel:
-    """The classes that follow from the columns of a version, under today's policies."""
+    """Return the column classes that a version passes on to downstream tables under the current policies."""
     governance, state = core.record_set.get_governance(), version.header.governance
     if governance is None or state is None:
         return defaultdict(set)
@@ -246,7 +259,10 @@ def compute_column_classes(
 
 
 def _index_classes_by_column_key(classified: ColumnsByLabel) -> dict[bytes, str]:
-    """A class that every column has stays with the declared ones, so it is left out."""
+    """Map each column key to one of the column's classes.
+
+    A class that applies to every column is omitted, because the declared columns still carry it.
+    """
     return {
         key: label[0] for label in sorted(classified) for key in classified[label] if key != ALL_COLUMNS_KEY
     }
@@ -255,9 +271,9 @@ def _index_classes_by_column_key(classified: ColumnsByLabel) -> dict[bytes, str]
 def build_classified_keys(
     governance: Governance, group: PartitionGroup, state: GovernanceState
 ) -> list[ClassifiedColumnKeys]:
-    """The classes that a column of an output could lose by getting another name.
+    """Return the classes that an output column could lose by being renamed, with their input and output column keys.
 
-    The state of an output that declares no columns has the keys of the classed columns of its inputs, too.
+    If an output declares no columns, its governance state also contains the keys of its inputs' classified columns.
     """
     input_keys, output_keys = defaultdict[str, set[bytes]](set), defaultdict[str, set[bytes]](set)
     for (name, origin), keys in unpack_column_classes(

@@ -1,4 +1,4 @@
-"""Lists and words what taints a version: authority that was taken back later, and inputs that were found wrong."""
+"""Lists and describes what taints a version: authority that was later revoked, and inputs that were invalidated."""
 
 from __future__ import annotations
 
@@ -21,17 +21,19 @@ if TYPE_CHECKING:
     from comity.node.client.version_responses import LaterProblem
 
 TAINTS_MAX: Final = 16
-"""Marks of one actuation that are shown at most. A chain has at most eight links, and one mark for each is enough."""
+"""Maximum number of taints shown for one version.
+
+A credential chain has at most eight links, and one taint per link is enough.
+"""
 
 
 def list_version_taints(
     core: CoalitionCore, intent: VerifiedRecord[Intent], *signed: AnyRecord
 ) -> list[LaterProblem]:
-    """The marks of a version: what was taken back of the authority behind it, and which of its inputs were found wrong.
+    """List what taints a version: revoked credentials or key certificates behind it, and its invalidated inputs.
 
-    The authority consists of the credentials of the intent and the certificates of the keys.
-    The next decision on the version's use is made with knowledge of the marks. An input that was found wrong has a
-    row of the kind `observation`. `compromised_since` is 0 if the revocation names no such time.
+    The next decision about using the version takes these taints into account. An invalidated input produces an entry of
+    kind `observation`. `compromised_since` is 0 if the revocation does not state when the key was compromised.
     """
     record_set = core.record_set
     authority_ids: list[bytes | None] = [
@@ -70,7 +72,7 @@ def list_version_taints(
 
 
 def _build_taint_entry(record: AnyRecord, subject_id: str, subject_kind: str) -> LaterProblem:
-    """A mark, with a sentence that is the same wherever a version is shown."""
+    """Build the API entry for one taint, with the message that is used wherever the version is displayed."""
     since = getattr(record.body, "compromised_since", 0)
     return {
         "record": record.id.hex(),

@@ -1,4 +1,7 @@
-"""Looks up a version's work and twins, and whether its permit, reports or audit mode keep it from being lineage."""
+"""Looks up the records related to a version, and checks whether the version can be trusted as lineage.
+
+A version can be disqualified by an invalid permit, by reports against it, or by audit mode.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ from comity.protocol.serialization.verified import (
 def list_intent_execution_records(
     core: CoalitionCore, intent: bytes
 ) -> list[VerifiedRecord[Start | MaterializationRecord]]:
-    """This organization's starts and actuations under all permits of an intent, the oldest first."""
+    """Return this organization's start and materialization records under all permits of an intent, oldest first."""
     permits = filter_by_body_type(Permit, core.record_set.list_by_subject(intent))
     permit_records = (
         record for permit in permits for record in core.record_set.list_permit_records(permit.id)
@@ -51,9 +54,10 @@ def list_intent_execution_records(
 
 
 def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> bool:
-    """Whether the asset of an own version has been in audit mode since. Then it may have been written without a record.
+    """Check whether one of this organization's assets has been in audit mode since `version` was written.
 
-    Such steps also run while the node is down, so the node never knows that there was none.
+    If so, the asset may have been overwritten without a record. Steps in audit mode also run while the node is down, so
+    the node can never rule that out.
     """
     asset = version.body.asset
     if version.member != core.identity.member:
@@ -66,7 +70,8 @@ def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[Materializati
         was_covered = False
         for (control_position, at, _), mode in zip(controls, modes, strict=True):
             covers = mode is not None and AuditModePatterns(mode.patterns).covers(asset)
-            # The order in a store is exact. For a coalition that lacks the version, only the time is left.
+            # Positions in a store give the exact order. If the coalition has no record of the version, fall back to
+            # timestamps.
             is_later = control_position > position if position else at > version.header.at
             was_covered = (was_covered or covers) if is_later else (bool(position) and covers)
         if was_covered:
@@ -75,13 +80,16 @@ def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[Materializati
 
 
 def get_producing_run(core: CoalitionCore, version: MaterializationRecord) -> RunReference:
-    """The run that began the work on a version, or empty names. It may continue the run of the intent."""
+    """Return the run that started producing a version, or a reference with empty names if the run is unknown.
+
+    This run may be a continuation of the run that submitted the intent.
+    """
     started = core.record_set.get(version.start, Start)
     return started.body.run if started is not None else RunReference(orchestrator="", run="")
 
 
 def list_writer_verifications(core: CoalitionCore, staged: AnyRecord) -> list[VerifiedRecord[Verification]]:
-    """The verifications in which the writer of a staged result says why it was not promoted."""
+    """Return the verification records in which the writer explains why a staged result was not committed."""
     related_records = (
         *core.record_set.list_by_subject(staged.id),
         *core.record_set.list_adverse_records({staged.id}),
@@ -96,14 +104,17 @@ def list_writer_verifications(core: CoalitionCore, staged: AnyRecord) -> list[Ve
 def list_records_across_coalitions(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]]:
-    """The records of a version in all coalitions that the organization takes part in, beginning with the given one."""
+    """Return a version's record in each of this organization's coalitions, starting with the given record."""
     return [(core, version), *core.coalitions.find_counterpart_records(core, version)]
 
 
 def iter_permit_problems(
     versions: Iterable[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]],
 ) -> Iterator[tuple[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]], Finding]]:
-    """The versions that no sound permit has allowed. Each permit is checked once: it may cover thousands."""
+    """Yield each version that is not backed by a valid permit, together with the problem found.
+
+    Each permit is checked only once, because it may cover thousands of versions.
+    """
     checked: dict[bytes, Finding | None] = {}
 
     def check_permit_cached(
@@ -133,7 +144,11 @@ def iter_permit_problems(
 def list_adverse_findings(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> list[Finding]:
-    """The adverse records that count against a version now. Raises: Refused: `governance_missing`."""
+    """Return a finding for each record, such as a revocation or an invalidation, that now counts against a version.
+
+    Raises:
+        `RequestRefusedError`: `governance_missing` if the node has not received the current taxonomy or policies.
+    """
     adverse = compute_version_adverse_effects(core.record_set, version, core.clock.now())
     if adverse is None:
         raise RequestRefusedError(
@@ -156,7 +171,7 @@ def get_version_record(core: CoalitionCore, target: bytes) -> VerifiedRecord[Mat
 
 
 def is_report_authorized(core: CoalitionCore, report: AnyRecord, version: AnyRecord) -> bool:
-    """Whether voters listen to the author of a report about this version."""
+    """Check whether voters accept a report's author as authorized to report on the given version."""
     governance = core.record_set.get_governance()
     if governance is None:
         return False
@@ -166,5 +181,5 @@ def is_report_authorized(core: CoalitionCore, report: AnyRecord, version: AnyRec
 
 
 def collect_revoked_ids(records: Iterable[AnyRecord]) -> set[bytes]:
-    """The ids that revocations among the records name."""
+    """Return the IDs of the records that are revoked by the revocations in `records`."""
     return {subject for r in records if r.header.kind == "revocation" for subject in r.header.subject}

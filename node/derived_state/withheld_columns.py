@@ -1,4 +1,7 @@
-"""Chooses the withheld columns that a version's record names. Every member reads it, so it gets no new name."""
+"""Selects which withheld columns a materialization record lists by name.
+
+Every member can read the record, so it must not disclose new column names.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +17,10 @@ from comity.protocol.serialization.name_escaping import escape_column_name
 def select_recordable_withheld_columns(
     core: CoalitionCore, permitted: PermittedPartition, inputs: Iterable[bytes], withheld: Sequence[str]
 ) -> tuple[str, ...]:
-    """The withheld columns that the coalition's records name, or whose class the permit withholds.
+    """Return the withheld column names that are safe to list in a materialization record.
 
-    Another name may be a value, as in a pivot table, or tell a partner what nobody has listed.
+    A name is safe if it already appears in the coalition's records, or if the permit withholds the column's class. Any
+    other name could be a data value, as in a pivot table, or could reveal an unlisted column to a partner.
     """
     names = sorted({escape_column_name(name) for name in withheld if name})
     unknown = {fold_case(name) for name in names if not permitted.find_withholding_classes(name)}

@@ -1,4 +1,4 @@
-"""`comity dev`: three throw-away members on one laptop.
+"""Implements `comity dev`, which runs a coalition of three temporary members on one laptop.
 
-Begin with `folder`, which says what it makes.
+Start reading at `node/dev/folder.py`, which describes what the command creates.
 """

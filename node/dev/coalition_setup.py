@@ -1,7 +1,8 @@
-"""Founds the three throw-away members of `comity dev`: homes, free ports, coalition, credentials, a first decision.
+"""Sets up the three temporary members of `comity dev` and runs their first decision.
 
-Real organizations would do this with commands, each on its own machine. Do not copy it for them: there, only the
-organization itself has its key.
+The setup covers node directories, free ports, the coalition, and credentials. Real organizations do this with CLI
+commands, each on its own machine. Don't copy this approach for them, because in a real coalition only the organization
+itself has its key.
 """
 
 from __future__ import annotations
@@ -43,17 +44,17 @@ from comity.protocol.serialization.identifiers import sha256
 
 LOOPBACK: Final = "127.0.0.1"
 PORTS: Final = range(20_000, 32_000)
-"""The ports of the nodes. The system assigns higher ones to other programs, even while a node starts."""
+"""The port range for the nodes. The OS assigns higher ports to other programs, even while a node is starting."""
 FIRST_ASSET: Final = "hello"
 FIRST_DECISION_TIMEOUT_S: Final = 30.0
-"""Time for the first decision. The nodes are connected and vote by then."""
+"""The time limit for the first decision. By that point, the nodes are connected and voting."""
 
 
 def create_dev_coalition(folder: DevFolder) -> CoalitionFile:
-    """Make the homes of the three organizations, and found their coalition.
+    """Create the node directories of the three `comity dev` organizations, and create their coalition.
 
     Raises:
-        ConfigError: something cannot be written, or there is no free port.
+        `ConfigError`: if a file can't be written, or there are no free ports.
     """
     folder.create_directories()
     site = {
@@ -86,7 +87,11 @@ def create_dev_coalition(folder: DevFolder) -> CoalitionFile:
 
 
 def find_free_ports(count: int) -> list[int]:
-    """Free ports of the loopback, from a random place in `PORTS` on. Too few are a `ConfigError`."""
+    """Find `count` free loopback ports, starting at a random position in `PORTS`.
+
+    Raises:
+        `ConfigError`: if there are not enough free ports.
+    """
     first = secrets.randbelow(len(PORTS))
     free = (port for port in (*PORTS[first:], *PORTS[:first]) if find_bind_problem(LOOPBACK, port) is None)
     if len(ports := list(itertools.islice(free, count))) < count:
@@ -95,16 +100,17 @@ def find_free_ports(count: int) -> list[int]:
 
 
 def require_free_port(port: int, remedy: str) -> None:
-    """Raise `ConfigError` if a port of the loopback is in use, or may not be used."""
+    """Raise `ConfigError` if a loopback port is in use, or this process is not allowed to bind it."""
     if (problem := find_bind_problem(LOOPBACK, port)) is not None:
         raise ConfigError(f"Can't use port {port} on {LOOPBACK} ({problem}); {remedy}.")
 
 
 def require_resumable(folder: DevFolder) -> None:
-    """Check that the nodes of a kept folder can start.
+    """Check that the nodes in an existing `comity dev --keep` folder can be started again.
 
     Raises:
-        ConfigError: a home is damaged, or a port is in use, for example because the nodes run already.
+        `ConfigError`: if a node directory is damaged, or a port is in use, for example because the nodes are already
+            running.
     """
     for member in folder.members:
         config = read_config(member.home.config)
@@ -121,11 +127,11 @@ def require_resumable(folder: DevFolder) -> None:
 
 
 def materialize_first_asset(folder: DevFolder) -> StepResponse:
-    """Make one small file of the first member under a decision, as a step of Dagster does.
+    """Materialize a small sample file as the first member, requesting a permit as a Dagster step would.
 
     Raises:
-        NodeError: its node does not answer, or the work is not permitted.
-        ConfigError: the file cannot be written.
+        `NodeError`: if the member's node doesn't respond, or the step is not permitted.
+        `ConfigError`: if the file can't be written.
     """
     client = NodeClient.from_directory(folder.first_member.home.path, "bridge")
     content = b"Created with the approval of three organizations.\n"

@@ -1,13 +1,15 @@
-"""The folder of `comity dev`, with the checks for `--keep`, and the names, realm and rules of its coalition.
+"""Defines the `comity dev` folder, the checks for `--keep`, and the dev coalition's names, environment, and rules.
 
-It has three throw-away organizations, for one person to try. All their keys are in one user's folder, so they protect
-nothing from each other. Everything that they make is of the realm `preview/dev`. Several things make sure of that:
+The folder contains three temporary organizations for one person to experiment with. All of their keys are in one user's
+folder, so they offer no protection from each other. Everything that they create belongs to the environment
+`preview/dev`. Several safeguards ensure this:
 
-- Every credential that `comity dev` issues is bound to that realm.
-- The coalition's policy refuses any other realm, whatever credential is issued later. All three have signed it.
-- The owners' rules refuse to use their data in any other realm.
-- No node admits a preview's output in production, and no policy can change that (docs/spec/lineage.md section 1).
-- The coalition has no other member, and the names end in `.test`, which is nobody's domain (RFC 6761).
+- Every credential that `comity dev` issues is bound to that environment.
+- The coalition's policy, which all three members have signed, refuses any other environment, regardless of which
+  credentials are issued later.
+- The owners' rules refuse the use of their data in any other environment.
+- No node accepts a preview's output in production, and no policy can change that (docs/spec/lineage.md section 1).
+- The coalition has no other members, and their names end in `.test`, a domain that no one can own (RFC 6761).
 """
 
 from __future__ import annotations
@@ -29,11 +31,11 @@ COALITION: Final = "dev"
 PURPOSE: Final = "dev"
 AUTHORITY_CLASS: Final = "data-steward"
 WRONG_ENVIRONMENT_REASON: Final = "realm_not_preview_dev"
-"""The reason with which the policy refuses another realm."""
+"""The reason code with which the policy refuses any other environment."""
 MEMBER_NAMES: Final = ("first", "second", "third")
-"""With three members, a decision needs the votes of several others."""
+"""The names of the members. With three members, a decision needs the votes of several other nodes."""
 OUTSIDE_DOMAIN: Final = "outside.dev.test"
-"""The domain of the assets that a project only reads. It belongs to the first member, and no policy covers it."""
+"""The domain for assets that a project only reads. It belongs to the first member, and no policy covers it."""
 
 TAXONOMY: Final = f"""\
 # The coalition's authority classes (roles). To publish changes as a new epoch, run:
@@ -98,17 +100,17 @@ class DevMember:
 
     @property
     def log(self) -> Path:
-        """The log of its node. It is beside the home, because the home may be missing."""
+        """The path of the node's log file, which is outside the node directory because that directory may be missing."""
         return self.home.path.parent / "logs" / f"{self.name}.log"
 
 
 @dataclass(frozen=True, slots=True)
 class DevFolder:
-    """The folder of everything. Only this class knows its layout.
+    """The folder that contains all files of one `comity dev` session. Only this class knows its layout.
 
     Attributes:
-        kept: whether the folder stays when the command ends.
-        existed: whether the folder was there before the command.
+        kept: whether the folder is retained when the command exits.
+        existed: whether the folder existed before the command started.
     """
 
     path: Path
@@ -116,16 +118,16 @@ class DevFolder:
     existed: bool = False
 
     site = SubPath("site")
-    """Taxonomy, policy and rules, as people write them."""
+    """The directory for the editable source files of the taxonomy, policy, and rules."""
     coalition = SubPath("coalition.toml")
     logs = SubPath("logs")
     assets = SubPath("assets")
-    """The files that the first member makes."""
+    """The directory for the files that the first member materializes."""
     dagster_home = SubPath("dagster")
     location = SubPath("location/comity_dev_location.py")
-    """The generated code location that governs a project. No module of a project has this name."""
+    """The generated code location that governs a project. Its module name doesn't clash with any in a project."""
     marker_file = SubPath("dev.json")
-    """Written last. `comity dev --keep` can continue with a folder that has this file."""
+    """A marker file that is written last. `comity dev --keep` can resume in a folder that has it."""
 
     @property
     def members(self) -> tuple[DevMember, ...]:
@@ -133,18 +135,22 @@ class DevFolder:
 
     @property
     def first_member(self) -> DevMember:
-        """The member whose node Dagster asks."""
+        """The member whose node Dagster sends its requests to."""
         return self.members[0]
 
     def create_directories(self) -> None:
-        """Raises: ConfigError: a folder cannot be made."""
+        """Create the dev folder and its subdirectories.
+
+        Raises:
+            `ConfigError`: if a directory can't be created.
+        """
         with translate_os_errors(self.path, "made"):
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             for folder in (self.site, self.logs, self.assets, self.dagster_home, self.location.parent):
                 folder.mkdir(mode=0o700, exist_ok=True)
 
     def clear(self) -> None:
-        """Remove everything in the folder, and the folder itself if the command has made it."""
+        """Remove the dev folder's contents, and also the folder itself if the command created it."""
         if not self.existed:
             shutil.rmtree(self.path, ignore_errors=True)
             return
@@ -154,10 +160,10 @@ class DevFolder:
 
 
 def prepare_dev_folder(keep: Path | None) -> DevFolder:
-    """The folder to work in: the named folder, or a temporary one.
+    """Return the working folder for `comity dev`: `keep` if it is given, or else a new temporary folder.
 
     Raises:
-        ConfigError: the path is not a folder, is too long for a socket, or the folder has other files.
+        `ConfigError`: if the path is not a directory, is too long for a socket, or contains unrelated files.
     """
     if keep is None:
         folder = DevFolder(Path(tempfile.mkdtemp(prefix="comity-dev-")), kept=False)

@@ -1,4 +1,4 @@
-"""Handles Ctrl-C, SIGTERM and SIGHUP for a command that has processes to end, such as `comity dev`."""
+"""Handles Ctrl-C, SIGTERM, and SIGHUP for commands that have child processes to stop, such as `comity dev`."""
 
 from __future__ import annotations
 
@@ -12,16 +12,17 @@ from typing import Final
 REPEAT_INTERVAL_S: Final = 1
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _deferrals: Final[list[bool]] = []
-"""One entry for each `uninterrupted` that the main thread is in."""
+"""One entry for each `defer_interrupts` block that the main thread is currently in."""
 
 
 def install_interrupt_handlers() -> None:
-    """Raise `KeyboardInterrupt` when somebody ends this process, and again each second until `ignore_interrupts`.
+    """Make stop signals raise `KeyboardInterrupt`, and repeat it every second until `ignore_interrupts` is called.
 
-    Python drops exceptions that are raised within some of its own calls, such as those around a fork. So the exception
-    is raised again.
+    The exception is repeated because Python discards exceptions that are raised inside some of its own calls, such as
+    those around a fork.
 
-    SIGTERM and a closed terminal mean the same as Ctrl-C. A process that `nohup` started ignores a closed terminal.
+    SIGTERM and a closed terminal (SIGHUP) are treated like Ctrl-C. A process that was started with `nohup` still
+    ignores a closed terminal.
     """
     signal.signal(signal.SIGALRM, _handle_interrupt)
     for number in _STOP_SIGNALS:
@@ -30,7 +31,7 @@ def install_interrupt_handlers() -> None:
 
 
 def ignore_interrupts() -> None:
-    """Ignore these signals while the command cleans up."""
+    """Ignore Ctrl-C, SIGTERM, and SIGHUP while the command cleans up."""
     signal.alarm(0)
     for number in (*_STOP_SIGNALS, signal.SIGALRM):
         signal.signal(number, signal.SIG_IGN)
@@ -38,7 +39,7 @@ def ignore_interrupts() -> None:
 
 @contextmanager
 def defer_interrupts() -> Generator[None, None, None]:
-    """Put off an interrupt, so that a process that is being started is known before everything has to end."""
+    """Postpone interrupts inside the block, so that a newly started process is registered before cleanup begins."""
     is_main_thread = threading.current_thread() is threading.main_thread()
     if is_main_thread:
         _deferrals.append(True)

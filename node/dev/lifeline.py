@@ -1,11 +1,13 @@
-"""Ends a child process when its parent ends, even if the parent is killed. It also serves `--until-eof`.
+"""Stops a child process when its parent exits, even if the parent is killed. It also implements `--until-eof`.
 
-The standard input is a pipe from the process that started this one. The system closes the pipe when that process ends.
-Nothing is written to it.
+The child's standard input is a pipe from the parent. Nothing is written to the pipe, and the OS closes it when the
+parent exits.
+
+To get the same behavior for any program, run:
 
     python -m comity.node.dev.lifeline PROGRAM ARGUMENTS
 
-does the same for any program. The program leads a process group, and the whole group is ended.
+The program becomes the leader of a process group, and the whole group is stopped.
 """
 
 from __future__ import annotations
@@ -21,22 +23,28 @@ from types import FrameType
 from typing import Final
 
 GRACE_PERIOD_S: Final = 10.0
-"""How long a process may take to end by itself. After that it is killed."""
+"""How long a process has to exit gracefully before it is killed."""
 _READ_BYTES: Final = 4_096
 
 
 def build_lifeline_command(*argv: str) -> tuple[str, ...]:
-    """The command that runs a program, and ends it when the standard input is closed."""
+    """Build a command line that runs a program and stops it when standard input is closed."""
     return (sys.executable, "-P", "-m", "comity.node.dev.lifeline", *argv)
 
 
 def exit_when_stdin_closes() -> None:
-    """End this process when its standard input is closed: with SIGTERM, and after `GRACE_PERIOD_S` at once."""
+    """Start a thread that stops this process when its standard input is closed.
+
+    The thread sends SIGTERM, and forces an exit if the process is still running after `GRACE_PERIOD_S`.
+    """
     threading.Thread(target=_terminate_self_on_eof, name="lifeline", daemon=True).start()
 
 
 def _wait_for_stdin_eof() -> None:
-    """Read the standard input to its end, without Python's buffer: its lock would delay the end of the interpreter."""
+    """Block until standard input is closed.
+
+    This bypasses Python's buffered reader, whose lock would delay interpreter shutdown.
+    """
     with contextlib.suppress(OSError):
         while os.read(0, _READ_BYTES):
             pass
@@ -50,8 +58,8 @@ def _terminate_self_on_eof() -> None:
 
 
 def signal_process_group(leader_pid: int, number: signal.Signals) -> None:
-    """Send a signal to the process group that `head` leads, even if that process has ended."""
-    # EPERM: on macOS, if all processes of the group have ended.
+    """Send a signal to the process group of `leader_pid`, even if the leader itself has exited."""
+    # macOS raises EPERM if all processes in the group have exited.
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(leader_pid, number)
 
@@ -70,15 +78,16 @@ def _stop_process_group_on_eof(process: subprocess.Popen[bytes]) -> None:
 
 
 def run_with_lifeline(argv: Sequence[str]) -> int:
-    """Run a program in a group of its own, until it ends or the standard input is closed. Returns its exit status."""
+    """Run a program in its own process group until it exits or standard input closes, and return its exit status."""
 
     def exit_on_signal(_number: int, _frame: FrameType | None) -> None:
         raise SystemExit(1)
 
-    # A signal during the start waits: the program would stay, in a group that nobody knows.
+    # Defer signals that arrive during startup. Otherwise the program would be left running in an untracked process
+    # group.
     early_signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: early_signals.append(number))
-    process = subprocess.Popen(list(argv), stdin=subprocess.DEVNULL, start_new_session=True)  # noqa: S603  as asked
+    process = subprocess.Popen(list(argv), stdin=subprocess.DEVNULL, start_new_session=True)  # noqa: S603  caller's command
     try:
         signal.signal(signal.SIGTERM, exit_on_signal)
         for number in early_signals:
@@ -91,7 +100,7 @@ def run_with_lifeline(argv: Sequence[str]) -> int:
         _stop_process_group(process)
         raise
     finally:
-        # Other processes of the group may still run.
+        # Other processes in the group may still be running.
         signal_process_group(process.pid, signal.SIGKILL)
         process.wait()
 

@@ -1,8 +1,8 @@
-"""Starts and stops the child processes of `comity dev` and the demo, and waits until their nodes vote.
+"""Starts and stops the child processes of `comity dev` and the demo, and waits until their nodes are voting.
 
-They end with the process that started them, however that one ends.
-Each has a pipe as its standard input. The process ends when the pipe is closed: a node by `--until-eof`, another
-program by `comity.node.dev.lifeline`. `comity dev` and the demo start their processes with this module.
+The children exit together with the process that started them, no matter how that process exits. Each child has a pipe
+as its standard input, and exits when the pipe is closed. Nodes do this with `--until-eof`, and other programs with
+`comity.node.dev.lifeline`.
 """
 
 from __future__ import annotations
@@ -27,26 +27,27 @@ from comity.node.dev.lifeline import GRACE_PERIOD_S, signal_process_group
 from comity.protocol.errors import ComityError
 
 STARTUP_TIMEOUT_S: Final = 90.0
-"""Importing libp2p and opening the store, on a slow machine."""
+"""The time limit for a node to import libp2p and open its store, allowing for a slow machine."""
 CONNECT_TIMEOUT_S: Final = 60.0
-"""Until all nodes are connected and vote. They dial again, and begin to vote, some seconds after their start."""
+"""The time limit for all nodes to connect and start voting. They redial and start voting a few seconds after startup.
+"""
 POLL_S: Final = 0.05
-"""Time between two looks at a condition that nothing announces."""
+"""The polling interval for conditions that have no notification."""
 LINE_BYTES_MAX: Final = 16 * 1_048_576
-"""The description of a project with some ten thousand assets is one line."""
+"""The maximum length of an output line. The description of a project with tens of thousands of assets is one line."""
 TAIL_LINES: Final = 12
 TAIL_BYTES: Final = 8_192
 
 
 class ChildProcessFailedError(ComityError):
-    """A process has ended, or did not do in time what it was started for."""
+    """A child process exited unexpectedly, or didn't do what it was started for within the time limit."""
 
     of_lines = True
 
 
 @dataclass(slots=True)
 class ChildProcess:
-    """A process that was started here. It leads a process group of its own."""
+    """A child process started by this module, which is the leader of its own process group."""
 
     name: str
     process: subprocess.Popen[bytes]
@@ -59,7 +60,7 @@ class ChildProcess:
 
     @property
     def output(self) -> IO[bytes]:
-        """Its standard output, if that does not go to the log."""
+        """The process's standard output stream, which is available only if it is not redirected to the log file."""
         if self.process.stdout is None:
             raise ChildProcessFailedError(
                 f"{self.name} writes its output to a log file, so the output can't be read directly."
@@ -67,10 +68,10 @@ class ChildProcess:
         return self.process.stdout
 
     def read_line(self, within_s: float) -> bytes:
-        """The next line of its output.
+        """Read the next line of the process's standard output, waiting at most `within_s` seconds.
 
         Raises:
-            ProcessEndedError: the process has ended, or writes no line in time.
+            `ChildProcessFailedError`: if the process has exited, or doesn't write a line in time.
         """
         deadline = time.monotonic() + within_s
         while b"\n" not in self._buffer:
@@ -87,14 +88,14 @@ class ChildProcess:
         return line
 
     def write_line(self, line: str) -> None:
-        """Write a line to its input. Does nothing if the process has ended."""
+        """Write a line to the process's standard input. This does nothing if the process has exited."""
         if self.process.stdin is not None:
             with contextlib.suppress(OSError):
                 self.process.stdin.write(line.encode() + b"\n")
                 self.process.stdin.flush()
 
     def format_log_tail(self) -> str:
-        """The last lines of its log, to append to a sentence. Empty if the log is."""
+        """Format the last lines of the process's log for appending to an error message, or return "" if there are none."""
         try:
             lines = self.log.read_bytes()[-TAIL_BYTES:].decode(errors="replace").splitlines()[-TAIL_LINES:]
         except OSError:
@@ -102,10 +103,11 @@ class ChildProcess:
         return f" Last lines of {self.log}:\n  " + "\n  ".join(lines) if lines else ""
 
     def wait_or_kill(self, deadline: float) -> None:
-        """Wait until it has ended, and kill what is left of its group.
+        """Wait for the process to exit, and then kill whatever remains of its process group.
 
         Args:
-            deadline: when it is killed if it has not ended by itself, on the monotonic clock. 0 kills it at once.
+            deadline: the time, on the monotonic clock, at which to kill the process if it has not exited. 0 kills it
+                immediately.
         """
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.process.wait(timeout=max(0.0, deadline - time.monotonic()))
@@ -119,18 +121,22 @@ class ChildProcess:
 
 @dataclass(slots=True)
 class DevProcesses:
-    """All processes of one `comity dev`."""
+    """All child processes of one `comity dev` session."""
 
     folder: DevFolder
     nodes: dict[str, ChildProcess] = field(default_factory=dict[str, ChildProcess])
     others: list[ChildProcess] = field(default_factory=list[ChildProcess])
 
     def start_nodes(self) -> None:
-        """Start the three nodes and wait for them. Raise `ChildProcessFailedError` if one does not answer."""
+        """Start the three nodes and wait until they are ready.
+
+        Raises:
+            `ChildProcessFailedError`: if a node doesn't respond.
+        """
         for member in self.folder.members:
             home = str(member.home.path)
             argv = (*get_comity_command(), "node", "start", "--home", home, "--json", "--until-eof")
-            # A node that nobody knows of would write into the folder after it was cleared.
+            # An untracked node would keep writing to the folder after it has been cleared.
             with defer_interrupts():
                 self.nodes[member.member] = start_process(
                     f"The node for {member.member}", argv, member.log, build_child_env(), speaks=True
@@ -141,16 +147,19 @@ class DevProcesses:
     def start_child(
         self, name: str, argv: Sequence[str], log: Path, env: Mapping[str, str], **popen_options: Any
     ) -> ChildProcess:
-        """Start another process, whose output goes to its log. It has to end when its standard input is closed."""
+        """Start and track a child process other than a node, sending its output to `log` by default.
+
+        The process must exit when its standard input is closed.
+        """
         child = start_process(name, argv, log, env, **popen_options)
         self.others.append(child)
         return child
 
     def wait_until_voting(self) -> None:
-        """Wait until all three nodes are connected and vote.
+        """Wait until all three nodes are connected and voting.
 
         Raises:
-            ProcessEndedError: a node has ended, or does not vote in time.
+            `ChildProcessFailedError`: if a node has exited, or doesn't start voting in time.
         """
         for member in self.folder.members:
             client = NodeClient.from_directory(member.home.path, "reader")
@@ -169,13 +178,13 @@ class DevProcesses:
                 time.sleep(POLL_S)
 
     def stop_all(self) -> None:
-        """End every process: first those that ask the nodes, then the nodes."""
+        """Stop all child processes, first the nodes' clients and then the nodes."""
         stop_processes(self.others)
         stop_processes(self.nodes.values())
 
 
 def stop_processes(children: Collection[ChildProcess]) -> None:
-    """End processes at the same time, with SIGTERM. Those that do not end in time are killed."""
+    """Stop processes in parallel with SIGTERM, and kill any that don't exit in time."""
     for child in children:
         signal_process_group(child.pid, signal.SIGTERM)
     deadline = time.monotonic() + 2 * GRACE_PERIOD_S
@@ -192,26 +201,26 @@ def start_process(
     speaks: bool = False,
     **popen_options: Any,
 ) -> ChildProcess:
-    """Start a process whose errors go to a log.
+    """Start a child process whose standard error goes to a log file.
 
     Args:
-        speaks: its output is read with `ChildProcess.read_line`, and does not go to the log.
-        more: arguments for `subprocess.Popen`, such as `cwd` and `user`.
+        speaks: whether to pipe standard output for `ChildProcess.read_line` instead of sending it to the log.
+        popen_options: arguments for `subprocess.Popen`, such as `cwd` and `user`.
 
     Raises:
-        ProcessEndedError: the process cannot be started.
+        `ChildProcessFailedError`: if the process can't be started.
     """
     try:
         with log.open("ab") as errors:
-            process = subprocess.Popen(  # noqa: S603  the words are ours
+            process = subprocess.Popen(  # noqa: S603  Comity builds the arguments
                 list(argv),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE if speaks else errors,
                 stderr=errors,
                 env=dict(env),
-                # Ctrl-C in a terminal reaches this process alone, which ends the others in order.
+                # Ctrl-C in a terminal should reach only the parent, which then stops its children in order.
                 start_new_session=True,
-                # These say for type checkers that the streams are bytes.
+                # These arguments tell type checkers that the streams are binary.
                 text=None,
                 encoding=None,
                 errors=None,
@@ -224,21 +233,24 @@ def start_process(
 
 
 def get_comity_command() -> tuple[str, ...]:
-    """The command `comity` of this Python, whatever is on the path."""
+    """Return the command line that runs the `comity` CLI with the current Python, regardless of `PATH`."""
     return (sys.executable, "-P", "-m", "comity.node.cli")
 
 
 def build_child_env(**overrides: str) -> dict[str, str]:
-    """The environment for a process, without variables that name other homes or tickets."""
+    """Build a child process's environment variables from the current ones, plus `overrides`.
+
+    Inherited `COMITY_` variables are removed, because they may refer to other node directories or tickets.
+    """
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
     return inherited | overrides
 
 
 def wait_until_node_ready(node: ChildProcess) -> dict[str, Any]:
-    """Wait until a node, started with `--json`, answers and listens. Returns what it says.
+    """Wait until a node that was started with `--json` reports that it is ready, and return its startup report.
 
     Raises:
-        ProcessEndedError: the node does not start, or not in time.
+        `ChildProcessFailedError`: if the node fails to start, or doesn't start in time.
     """
     try:
         report: dict[str, Any] = json.loads(node.read_line(STARTUP_TIMEOUT_S))

@@ -1,6 +1,6 @@
 """Finds the code locations of a Dagster project, for `comity dev` and `comity init`.
 
-This module imports nothing of Dagster, and nothing of the project. `dagster_processes` starts the program that does.
+This module imports neither Dagster nor the project. `node/dev/dagster_processes.py` starts the subprocess that does.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ _MODULE_KEYS: Final = {
     "dg.project.root_module": ".definitions",
     "dagster.module_name": "",
 }
-"""The settings that name a module, and the ending of the definitions inside of it."""
+"""The settings that specify a module, each mapped to the suffix that leads to the module's Dagster definitions."""
 
 
 class NoProjectError(ConfigError):
-    """A folder has no Dagster project."""
+    """A folder doesn't contain a Dagster project."""
 
 
 class Project(msgspec.Struct, frozen=True):
-    """A code location, as `dagster dev` takes one: a file (-f) or a module (-m).
+    """A Dagster code location, specified as it is for `dagster dev`: a file (`-f`) or a module (`-m`).
 
     Attributes:
-        file: absolute path of the definitions file; empty for a module.
-        module: dotted name; empty for a file.
-        search: folders to put before the import path.
-        directory: the current directory of its code.
+        file: the absolute path of the definitions file, or empty for a module.
+        module: the dotted module name, or empty for a file.
+        search: the folders to prepend to the import path.
+        directory: the working directory for the location's code.
     """
 
     file: str
@@ -52,7 +52,11 @@ class Project(msgspec.Struct, frozen=True):
 
 
 def find_project(path: str) -> Project:
-    """Find a project by a file, a folder or the name of a module, or raise `ConfigError`."""
+    """Find a Dagster project from a file path, folder path, or module name.
+
+    Raises:
+        `ConfigError`: if `path` doesn't identify a project.
+    """
     target = Path(path).expanduser().absolute()
     if target.is_file():
         if target.suffix != ".py":
@@ -69,10 +73,12 @@ def find_project(path: str) -> Project:
 
 
 def find_projects(folder: Path) -> Iterator[Project]:
-    """Find the code locations of a folder or file. A `workspace.yaml` or the settings of `dg` may name several.
+    """Yield the Dagster code locations in a folder or file.
+
+    A `workspace.yaml` or the `dg` settings may list several locations.
 
     Raises:
-        ConfigError: there are none.
+        `ConfigError`: if there are no code locations.
     """
     folder = folder.absolute()
     if folder.is_file():
@@ -103,7 +109,10 @@ def _find_project_in_folder(folder: Path) -> Project:
 
 
 def find_sole_definitions_file(folder: Path) -> Path | None:
-    """The one Python file of a folder that assigns `Definitions` at its top level, whatever its name."""
+    """Return the only Python file in a folder that assigns Dagster `Definitions` at the top level.
+
+    The file's name doesn't matter. Returns `None` if there are no such files, or several.
+    """
     files: list[Path] = []
     for file in filter(Path.is_file, folder.glob("*.py")):
         with suppress(OSError):
@@ -113,7 +122,10 @@ def find_sole_definitions_file(folder: Path) -> Path | None:
 
 
 def _read_project_setting(folder: Path, name: str, kind: type) -> Any:
-    """A list or the name of a module, from `dg.toml` or below `tool` in `pyproject.toml`. None if neither has it."""
+    """Read a list or module name setting from `dg.toml`, or from the `tool` table of `pyproject.toml`.
+
+    Returns `None` if neither file has the setting.
+    """
     tool, *rest = name.split(".")
     for file, key in ((f"{tool}.toml", tuple(rest)), ("pyproject.toml", ("tool", tool, *rest))):
         if (folder / file).is_file():
@@ -144,7 +156,7 @@ class _Workspace(msgspec.Struct, frozen=True):
 
 
 def _iter_workspace_projects(path: Path) -> Iterator[Project]:
-    # Dagster brings the reader of YAML.
+    # The YAML parser is installed as a dependency of Dagster.
     require_dagster_packages(webserver=False)
     try:
         entries = msgspec.yaml.decode(path.read_bytes(), type=_Workspace).load_from
@@ -160,7 +172,7 @@ def _iter_workspace_projects(path: Path) -> Iterator[Project]:
 
 
 def require_dagster_packages(*, webserver: bool) -> None:
-    """Raise `ConfigError` unless Dagster is installed, and the webserver if it is needed. Neither is imported."""
+    """Raise `ConfigError` unless Dagster and, if requested, its webserver are installed. Neither is imported."""
     if importlib.util.find_spec("dagster") is None:
         raise ConfigError(
             "Can't read the Dagster project, because Dagster is not installed in the same Python"

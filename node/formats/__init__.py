@@ -1,4 +1,4 @@
-"""Records in formats that others define: DSSE, in-toto, PROV and OpenLineage (docs/formats.md).
+"""Converts records to standard formats: DSSE, in-toto, PROV, and OpenLineage (docs/formats.md).
 
-These modules only translate. `cli` writes the files, and `notify` sends the events.
+These modules only convert. `comity.node.cli` writes the files, and `comity.node.notify` sends the events.
 """

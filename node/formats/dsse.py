@@ -1,6 +1,6 @@
-"""`comity lineage export --format dsse`: writes records as JSON envelopes of DSSE v1, and lists their public keys.
+"""Converts records to DSSE v1 JSON envelopes and lists their public keys, for `comity lineage export --format dsse`.
 
-A record is such an envelope already, so nothing is signed again.
+A record is already a DSSE envelope, so nothing is signed again.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ def build_envelope(payload_type: str, payload: bytes, signatures: Iterable[Signa
 
 
 def build_bundle_envelopes(bundle: Bundle) -> list[Json]:
-    """The epochs and records of a bundle. The payload is the header, which has the digest of the extra field `body`."""
+    """Convert the epochs and records in a bundle to DSSE JSON envelopes.
+
+    The payload is the record's header, which contains the digest of the additional `body` field.
+    """
     return [
         build_envelope(PAYLOAD_TYPE, record.header_bytes, record.signatures)
         | {"body": b64encode(record.body_bytes or b"").decode()}
@@ -37,7 +40,7 @@ def build_bundle_envelopes(bundle: Bundle) -> list[Json]:
 
 
 def describe_public_key(key: PublicKey, member: str, kind: str) -> dict[str, str]:
-    """A key in hex, with the member that answers for it, and the kind of record that says so."""
+    """Return a JSON object with a hex-encoded public key, its member, and the kind of record that declares the key."""
     return {
         "id": compute_key_id(key).hex(),
         "suite": key.suite,
@@ -48,7 +51,7 @@ def describe_public_key(key: PublicKey, member: str, kind: str) -> dict[str, str
 
 
 def list_public_keys(bundle: Bundle) -> list[dict[str, str]]:
-    """The keys that the epochs, node certificates and credentials of a bundle name."""
+    """Return the public keys declared by the epochs, node certificates, and credentials in a bundle."""
     keys: list[tuple[PublicKey, str, str]] = []
     for record in (*bundle.epochs, *bundle.records):
         if (kind := record.header.kind) in ("epoch", "node_certificate", "credential"):

@@ -1,7 +1,7 @@
-"""`comity lineage export --format in-toto`: signs in-toto v1 statements with SLSA provenance v1, in DSSE envelopes.
+"""Signs in-toto v1 statements with SLSA v1 provenance, for `comity lineage export --format in-toto`.
 
-The node's key signs statements and records. DSSE signs the payload type with the payload, so the signature of a
-statement is never valid for a record.
+The statements are wrapped in DSSE envelopes. The node key signs both statements and records, but DSSE signs the payload
+type along with the payload, so a statement's signature is never valid for a record.
 """
 
 from __future__ import annotations
@@ -36,10 +36,13 @@ PAYLOAD_TYPE: Final = "application/vnd.in-toto+json"
 def build_signed_statements(
     bundle: Bundle, member: str, signer: Signer
 ) -> tuple[list[Json], list[dict[str, str]]]:
-    """A signed statement for each file in a lineage that `member` made, and the other versions, each with the reason.
+    """Build and sign an in-toto statement for each file in a bundle's lineage that `member` materialized.
+
+    Returns:
+        The signed statements, and the versions that were skipped, each with the reason.
 
     Raises:
-        ConfigError: the target of the bundle is not a version.
+        `ConfigError`: if the bundle's target is not an asset version.
     """
     records = RecordReader.from_bundle(bundle)
     signed: list[Json] = []
@@ -82,7 +85,7 @@ def _explain_skipped_version(version: ExportedVersion, member: str) -> str:
 
 
 def _build_resource_descriptor(record: bytes, version: MaterializationRecord) -> Json:
-    """The resource descriptor of a version. It has a digest only if that is the SHA-256 of a file."""
+    """Build the in-toto resource descriptor for a version, including a digest only if it is a file's SHA-256 hash."""
     descriptor = {"name": format_version_name(version), "uri": f"{URN_PREFIX}record:{record.hex()}"}
     digest = get_file_sha256(version.content)
     return {**descriptor, "digest": {"sha256": digest}} if digest else descriptor

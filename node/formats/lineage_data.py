@@ -1,6 +1,6 @@
-"""Reads the facts that in-toto, PROV and OpenLineage share: an output's governance facet, and a version's lineage.
+"""Reads the data that the in-toto, PROV, and OpenLineage exports share: governance facets and version lineage.
 
-The records come from the node's own store or from a bundle that it has exported, so they are not verified again.
+The records come from the node's own store or from a bundle that the node exported, so they are not verified again.
 """
 
 from __future__ import annotations
@@ -33,16 +33,17 @@ from comity.protocol.serialization.name_escaping import add_indefinite_article
 Json: TypeAlias = Any
 
 URN_PREFIX: Final = "urn:comity:"
-"""The prefix of Comity's own names. They name no host, so no reader fetches anything from a stranger."""
+"""The prefix of Comity's identifiers. URNs contain no hostname, so consumers never fetch anything from a third party.
+"""
 RECORDS_CACHED_MAX: Final = 256
-"""Records that stay decoded. Thousands of versions may share an intent, a permit and its votes."""
+"""Number of decoded records to cache. Thousands of versions may share an intent, a permit, and its votes."""
 
 
 class RecordReader:
-    """Records by their ids.
+    """A cached reader that loads and decodes records by ID.
 
     Raises:
-        DecodeError: from `header` and `body`, if the record was pruned or its body was erased.
+        `DecodeError`: from `get_header` and `get_body`, if the record was pruned or its body was erased.
     """
 
     def __init__(self, load: Callable[[bytes], SignedRecord | None]) -> None:
@@ -92,12 +93,12 @@ def build_governance_facet(
     rule_messages: Mapping[str, str],
     materialization: MaterializationRecord | None = None,
 ) -> Json:
-    """The decision on one output, as docs/governance-facet.schema.json describes it.
+    """Build the JSON description of the decision on one output, following docs/governance-facet.schema.json.
 
     Args:
-        decision: the id of a permit or a refusal.
-        output: an output that is permitted, or the index of a class that is not.
-        sentences: what the rules say to people, by their ids.
+        decision: The ID of a permit or a refusal.
+        output: A permitted output, or the index of a partition group that was not permitted.
+        rule_messages: The human-readable message of each rule, keyed by rule ID.
     """
     header, decision_body = records.get_header(decision), records.get_decision(decision)
     intent = records.get_body(decision_body.intent, Intent)
@@ -141,9 +142,10 @@ def build_governance_facet(
 
 
 def get_file_sha256(content: Content) -> str:
-    """The SHA-256 of a version's file in hex; empty if its digest is salted, or of something else.
+    """Return the hex SHA-256 hash of a version's file, or `""` if its digest is salted or is not a file hash.
 
-    Under the first edition only the media type says that a digest is of a table, a value or a folder.
+    In the first edition of the protocol, only the media type indicates that a digest covers a table, a value, or a
+    directory.
     """
     is_file = content.bound_by is None and not content.media_type.startswith("application/vnd.comity.")
     return content.digest.hex() if is_file and not content.salted else ""
@@ -151,7 +153,7 @@ def get_file_sha256(content: Content) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ExportedVersion:
-    """A version, and how it was permitted."""
+    """An asset version in a lineage, with its materialization record and the part of the permit that allowed it."""
 
     id: bytes
     header: Header
@@ -160,7 +162,7 @@ class ExportedVersion:
 
     @property
     def is_adopted(self) -> bool:
-        """Whether the data existed before, so that no step made them."""
+        """Whether the version records existing data that was adopted instead of being produced by a step."""
         run = self.permitted.intent.run
         return (run.orchestrator, run.step) == ADOPTION
 
@@ -170,11 +172,11 @@ def format_version_name(version: MaterializationRecord) -> str:
 
 
 def list_lineage_versions(bundle: Bundle, records: RecordReader) -> list[ExportedVersion]:
-    """The target of a bundle and all versions that it was made from, the nearest first.
+    """Return a bundle's target version and all of its upstream versions, nearest first.
 
     Raises:
-        ConfigError: the target is not a version.
-        DecodeError: a version lacks its intent or its permit.
+        `ConfigError`: if the target is not an asset version.
+        `DecodeError`: if a version's intent or permit is missing.
     """
     if (kind := records.get_header(bundle.targets[0]).kind) != "actuation":
         raise ConfigError(

@@ -1,8 +1,9 @@
-"""Builds OpenLineage's run events from a node's own records: event types, facets, and names of jobs and datasets.
+"""Builds OpenLineage run events from a node's own records: event types, facets, and job and dataset names.
 
-`notify/lineage_outbox.py` says which records are due.
-A job makes one asset. A run is one attempt at one partition, or one refusal. The same record always gives the same run
-id, so a receiver can take an event twice.
+`notify/lineage_outbox.py` determines which records still need to be sent.
+
+An OpenLineage job produces one asset. A run is one attempt at one partition, or one refusal. The same record always
+produces the same run ID, so a receiver can safely get an event twice.
 """
 
 from __future__ import annotations
@@ -49,12 +50,12 @@ FACET_SCHEMA: Final = f"{URN_PREFIX}openlineage:governance-facet:1"
 """The `$id` of docs/governance-facet.schema.json."""
 _SPEC: Final = "https://openlineage.io/spec"
 NAMESPACE_CHARS_MAX: Final = 1_024
-"""The longest namespace that Marquez reads."""
+"""The maximum namespace length that Marquez accepts."""
 _INVALID_NAMESPACE_CHAR: Final = re.compile(r"[^A-Za-z0-9_:;=/.-]")
 
 
 def _build_standard_facet(version: str, name: str, /, **fields: Json) -> Json:
-    """One of OpenLineage's own facets."""
+    """Build a facet that uses one of OpenLineage's standard schemas."""
     return {
         "_producer": PRODUCER,
         "_schemaURL": f"{_SPEC}/facets/{version}/{name}.json#/$defs/{name}",
@@ -64,7 +65,11 @@ def _build_standard_facet(version: str, name: str, /, **fields: Json) -> Json:
 
 @dataclass(frozen=True, slots=True)
 class _LineageRun:
-    """The decision that a run is under, and its class. `key` gives the run its id. `output` is as in `governance`."""
+    """The data for one OpenLineage run: the permit or refusal that applies to it, and its partition group.
+
+    `key` determines the run ID. `output` is the permitted output, or the index of a partition group that was not
+    permitted.
+    """
 
     key: str
     decision: bytes
@@ -75,15 +80,17 @@ class _LineageRun:
 
 @dataclass
 class RunEventBuilder:
-    """Makes the events of one coalition. It only reads the store, so it may work beside the node's worker thread.
+    """A builder of OpenLineage run events for one coalition.
+
+    It only reads from the store, so it can run concurrently with the node's worker thread.
 
     Attributes:
-        place: finds the place of the data by realm, asset and partition.
-        realm_of: finds the realm of a version that has crossed from another coalition.
-        sentences: what the rules say to people, by their ids.
+        find_location: Returns the location of the data for an environment, asset, and partition.
+        find_environment: Returns the environment of a version that came from another coalition.
+        rule_messages: The human-readable message of each rule, keyed by rule ID.
 
     Raises:
-        DecodeError: any method may raise it, if a record was pruned or erased.
+        `DecodeError`: from any method, if a record was pruned or erased.
     """
 
     store: Store
@@ -98,7 +105,7 @@ class RunEventBuilder:
         return RecordReader(lambda record: next(iter(self.store.get([record])), None))
 
     def iter_record_events(self, record: bytes) -> Iterator[Json]:
-        """The events of one record. Most kinds have none."""
+        """Yield the OpenLineage events for one record. Most kinds of record produce no events."""
         header = self._records.get_header(record)
         if header.kind == "start":
             for run in self._build_runs_by_partition(record).values():
@@ -109,7 +116,7 @@ class RunEventBuilder:
             yield from self._iter_refusal_events(record)
 
     def iter_failure_events(self, start: bytes, at: int, codes: Sequence[str]) -> Iterator[Json]:
-        """The events for the partitions of a start that have no result."""
+        """Yield a FAIL or ABORT event for each partition of a start record that has no materialization record."""
         permit = self._records.get_body(start, Start).permit
         if permit not in self._results:
             self._results[permit] = set(self._iter_materialized_partitions(permit))
@@ -122,7 +129,7 @@ class RunEventBuilder:
                 yield self._build_event("FAIL", at, run, error=", ".join(codes) or "the step failed")
 
     def _iter_materialized_partitions(self, permit: bytes) -> Iterator[tuple[bytes, str]]:
-        """The start and the partition of each result under a permit."""
+        """Yield the start record ID and the partition key of each materialization under a permit."""
         after, member = b"", self._records.get_header(permit).member
         while page := self.store.find_by_subject(
             permit, "actuation", member=member, execution=True, after=after
@@ -132,7 +139,7 @@ class RunEventBuilder:
             after = page[-1].id
 
     def _build_runs_by_partition(self, start: bytes) -> dict[str, _LineageRun]:
-        """The runs that a start begins, by partition."""
+        """Return the OpenLineage runs that a start record begins, keyed by partition."""
         start_body = self._records.get_body(start, Start)
         intent = self._records.get_body(start_body.intent, Intent)
         items = (item for group in intent.classes if group.asset == start_body.asset for item in group.items)
@@ -160,7 +167,10 @@ class RunEventBuilder:
         )
 
     def _iter_refusal_events(self, decision: bytes) -> Iterator[Json]:
-        """A run that begins and ends at once for each class that is refused. A permit may refuse some classes."""
+        """Yield a START and an ABORT event for each partition group that a decision refuses.
+
+        The decision may be a permit, because a permit can allow some groups while others are refused.
+        """
         decision_body = self._records.get_decision(decision)
         intent = self._records.get_body(decision_body.intent, Intent)
         at = self._records.get_header(decision).at
@@ -192,7 +202,7 @@ class RunEventBuilder:
         verifications = self.store.find_by_subject(materialization_id, "verification", member=header.member)
         checks = [check for v in verifications for check in self._records.get_body(v.id, Verification).checks]
         if verifications and all(verification.header.outcome == "passed" for verification in verifications):
-            # A dry run, or an agent's extract: the work was right, and left no version.
+            # This was a dry run or an agent's extract, which succeeded without producing a version.
             return self._build_event("COMPLETE", header.at, run) | {"outputs": []}
         reason = "; ".join(convert_cause_to_json(check, self.rule_messages)["message"] for check in checks)
         return self._build_event("FAIL", header.at, run, error=f"the result was discarded: {reason}")
@@ -212,7 +222,7 @@ class RunEventBuilder:
         facets = {
             FACET: {"_producer": PRODUCER, "_schemaURL": FACET_SCHEMA, **governance_facet, **run.facet_fields}
         }
-        # DataHub takes the orchestrator from this facet, and fails without one.
+        # DataHub reads the orchestrator from this facet, and fails if the facet is missing.
         facets["processing_engine"] = _build_standard_facet(
             "1-1-1", "ProcessingEngineRunFacet", name="comity", version=__version__
         )
@@ -240,9 +250,11 @@ class RunEventBuilder:
         }
 
     def _list_known_outputs(self, run: _LineageRun, realm: str) -> list[Json]:
-        """The output, if it has its name already. Marquez drops the edge to an output that an event leaves out.
+        """Return a list with the run's output dataset, or an empty list if the dataset's name is not known yet.
 
-        The place of a first version is known when it is written. An earlier name would be a second dataset.
+        The output is included when possible because Marquez drops the edge to an output that an event omits. However,
+        the location of an asset's first version is unknown until it is written, and reporting another name earlier
+        would create a second dataset.
         """
         group = run.group
         if group.media_type == EXTRACT_TYPE:
@@ -290,12 +302,12 @@ class RunEventBuilder:
             )
         }
         if content.columns:
-            # Records name no types, and DataHub fails on a field without one.
+            # Records contain no column types, and DataHub fails on a field without a type.
             fields = [{"name": name, "type": "unknown"} for name in content.columns]
             facets["schema"] = _build_standard_facet("1-2-0", "SchemaDatasetFacet", fields=fields)
         location = self.find_location(realm, version.asset, version.partition)
         if location is not None:
-            # Partners know the data by the asset's name.
+            # Add the asset name as an alias, because partners know the data by that name.
             aliases = [_convert_dataset_to_json(asset) | {"type": "TABLE"}]
             facets["symlinks"] = _build_standard_facet("1-0-1", "SymlinksDatasetFacet", identifiers=aliases)
         return _convert_dataset_to_json(location or asset) | {"facets": facets}
@@ -306,7 +318,10 @@ def _convert_dataset_to_json(dataset: DatasetLocation) -> dict[str, Json]:
 
 
 def _escape_namespace(text: str) -> str:
-    """Write each other byte as `=XX`. One namespace that Marquez cannot read breaks its list of all namespaces."""
+    """Escape unsupported bytes in a namespace as `=XX`, and shorten the result with a hash if it is too long.
+
+    A single namespace that Marquez cannot read breaks its entire list of namespaces.
+    """
     escaped = _INVALID_NAMESPACE_CHAR.sub(lambda match: "=" + match[0].encode().hex("=").upper(), text)
     if len(escaped) <= NAMESPACE_CHARS_MAX:
         return escaped
@@ -314,7 +329,10 @@ def _escape_namespace(text: str) -> str:
 
 
 def _build_default_dataset(realm: str, asset: str) -> DatasetLocation:
-    """The dataset of an asset whose place is unknown. A preview never has the name of production's data."""
+    """Build a dataset name from an asset's name, for use when the asset's location is unknown.
+
+    Outside production, the name is prefixed with the environment, so that it never matches production data.
+    """
     name = AssetName.from_id(asset)
     return DatasetLocation(
         f"comity://{name.member}", name.path if realm == PRODUCTION else f"{realm}:{name.path}"

@@ -1,7 +1,7 @@
-"""`comity lineage export --format prov`: writes a lineage as an unsigned document of W3C PROV, in PROV-JSONLD.
+"""Converts lineage to an unsigned W3C PROV document (PROV-JSONLD), for `comity lineage export --format prov`.
 
-A version is an entity, its making an activity, and the permit the plan of that activity. Members and requesters are
-agents.
+A version is an entity, its materialization is an activity, and the permit is that activity's plan. Members and
+requesters are agents.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ _ACTIVITY_ATTRIBUTES: Final = (
 
 
 def build_prov_document(bundle: Bundle) -> Json:
-    """The target of a bundle, and all versions that it was made from.
+    """Build a PROV document that describes a bundle's target version and all of its upstream versions.
 
     Raises:
-        ConfigError: the target is not a version.
+        `ConfigError`: if the target is not an asset version.
     """
     records = RecordReader.from_bundle(bundle)
     graph = (
@@ -51,13 +51,13 @@ def build_prov_document(bundle: Bundle) -> Json:
         for version in list_lineage_versions(bundle, records)
         for entry in _iter_prov_statements(records, version)
     )
-    # Versions share agents and permits.
+    # Remove duplicates, because versions share agents and permits.
     distinct = {msgspec.json.encode(entry): entry for entry in graph}
     return {"@context": [_PREFIXES, _CONTEXT], "@graph": list(distinct.values())}
 
 
 def _build_prov_element(kind: str, name: str, label: str, **attributes: str | int | list[str]) -> Json:
-    """An entity, an activity or an agent, with attributes in Comity's namespace. Empty attributes are left out."""
+    """Build a PROV entity, activity, or agent with attributes in Comity's namespace, omitting empty attributes."""
     element: Json = {"@type": kind, "@id": name, "label": [{"@value": label}]}
     for attribute, value in attributes.items():
         if isinstance(value, int):

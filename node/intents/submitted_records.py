@@ -1,6 +1,6 @@
-"""Takes the records that people sign and submit to their node, checks them, and tells the members that they concern.
+"""Accepts and verifies records that people sign and submit to their node, and forwards them to affected members.
 
-The operator's token proves nothing about the contents of a record. A record counts by its own signature.
+The operator's API token proves nothing about a record's contents. Only the record's own signature makes it valid.
 """
 
 from __future__ import annotations
@@ -29,14 +29,15 @@ if TYPE_CHECKING:
 
 
 def submit_record(core: CoalitionCore, data: bytes) -> SubmitRecordResponse:
-    """Take a signed record, and tell the members that it concerns.
+    """Verify and store a signed record, and send it to the members that it affects.
 
-    A governance record of this organization is offered to every member. An execution record is offered to the author of
-    the record that it is about. This includes execution records of another member, whose people may use this node:
-    nothing else delivers them.
+    This organization's governance records are offered to every member. An execution record is offered to the author of
+    the record that it refers to. This also applies to execution records from another member whose people use this node,
+    because nothing else would deliver them.
 
     Raises:
-        Refused: the record does not verify, its authority is not known here, or records of its kind are not taken.
+        `RequestRefusedError`: if the record fails verification, this node lacks its signer's credential or certificate,
+            or records of its kind cannot be submitted.
     """
     try:
         record = decode_record(data)
@@ -67,13 +68,14 @@ def submit_record(core: CoalitionCore, data: bytes) -> SubmitRecordResponse:
     if kind == "epoch":
         return _accept_epoch(core, record)
     if kind == "commit" and any(map(core.record_set.has_epoch, record.header.subject)):
-        # A quorum may have committed an epoch in other records than those that this node holds.
+        # The epoch is already known. A quorum may have committed it with different records than the ones that this node
+        # has.
         return {"record": record.id.hex(), "kind": kind, "new": False, "told": []}
     if core.record_set.get(record.id) is not None:
         attach_ticket_to_held_runs(core, record)
         return {"record": record.id.hex(), "kind": kind, "new": False, "told": []}
     own = record.header.member == core.identity.member
-    # Anti-entropy brings a governance record of another member to the others.
+    # Another member's governance record reaches the other members through anti-entropy synchronization.
     peers = (
         list_record_recipients(core, record)
         if own or record.kind.select_log(record.header.outcome) != "governance"
@@ -110,7 +112,10 @@ def _require_aggregate_release_approver(core: CoalitionCore, record: SignedRecor
 
 
 def _require_generic_decline_reason(core: CoalitionCore, decline: SignedRecord) -> None:
-    """The asker reads the decline of an answer, and a reason could tell what the answer holds."""
+    """Refuse a record that declines a site's response to a pooled query if it gives a specific reason.
+
+    The query's requester can read the record, and a reason could reveal what the response contains.
+    """
     if getattr(decode_body(decline), "parameters", {}).get("reason") == NO_REASON:
         return
     for version in core.record_set.get_all(decline.header.subject, MaterializationRecord):
@@ -123,12 +128,12 @@ def _require_generic_decline_reason(core: CoalitionCore, decline: SignedRecord) 
 
 
 def list_record_recipients(core: CoalitionCore, record: SignedRecord) -> tuple[str, ...]:
-    """The other members that get a record at once."""
+    """Return the other members to which a record should be sent immediately."""
     others = tuple(sorted(set(core.record_set.epoch.members) - {core.identity.member}))
     if record.kind.select_log(record.header.outcome) == "governance":
         return others
     if record.header.kind == "launch_ticket":
-        # Each ask brings its ticket along.
+        # A ticket is sent along with each vote request instead.
         return ()
     subjects = [core.record_set.get(subject) for subject in record.header.subject]
     if not subjects or None in subjects:
@@ -145,10 +150,13 @@ def _accept_epoch(core: CoalitionCore, record: SignedRecord) -> SubmitRecordResp
 
 
 def attach_ticket_to_held_runs(core: CoalitionCore, record: SignedRecord) -> None:
-    """Remember a launch ticket for the held runs that it names. Other records, and a second ticket, change nothing.
+    """Store a launch ticket with the held runs that it authorizes.
+
+    Nothing happens if the record is not a launch ticket, or if a run already has a ticket.
 
     Raises:
-        Refused: the credential does not cover such a run. With the ticket it would end as refused, so it stays held.
+        `RequestRefusedError`: if the ticket's credential does not cover one of the runs. The run stays held, because it
+            would be refused with this ticket.
     """
     ticket = core.record_set.get(record.id, LaunchTicket)
     if ticket is None or not ticket.body.run:

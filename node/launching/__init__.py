@@ -1,1 +1,1 @@
-"""Launches a run of Dagster with a ticket. It does not import Dagster."""
+"""Launches a Dagster run with a launch ticket, without importing Dagster."""

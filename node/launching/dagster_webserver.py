@@ -1,7 +1,7 @@
-"""The GraphQL client of `comity launch`: finds the job, checks the partition, and launches a run with a ticket.
+"""The GraphQL client for `comity launch`, which finds a job, checks a partition, and launches a run.
 
-It limits the answers of Dagster's webserver, and puts errors into words.
-It imports nothing of Dagster. To launch a run, you only need a key, a credential and an address.
+The client limits the size of the Dagster webserver's responses and turns errors into readable messages. It doesn't
+import Dagster, so launching a run requires only a key, a credential, and the webserver's URL.
 """
 
 from __future__ import annotations
@@ -44,16 +44,16 @@ __all__ = [
 ]
 
 RESPONSE_BYTES_MAX: Final = 16 * 1_048_576
-"""The size of one answer: the list of all jobs of a large workspace."""
+"""Maximum size of one response. It is large enough for the list of all jobs in a large workspace."""
 TIMEOUT_S: Final = 30.0
 MESSAGE_LENGTH_MAX: Final = 300
-"""Most characters of an error page or a message that are shown."""
+"""Maximum number of characters shown from an error page or message."""
 PARTITIONS_SHOWN: Final = 5
-"""The number of partitions that a message names. They are the last ones, because people want those most."""
+"""Number of partitions listed in an error message. The latest are shown, because users most often want those."""
 PARTITION_TAG: Final = "dagster/partition"
 
 PAGE_BYTES_MAX: Final = 16_384
-"""The part of a page that is read for its words."""
+"""Number of bytes of an HTML page that are parsed to extract its text."""
 LOGIN_HINT: Final = "if it requires a login or token, pass a header with --header or COMITY_DAGSTER_HEADERS"
 _LOGIN_STATUSES: Final = frozenset({301, 302, 303, 307, 308, 401, 403})
 _HEADER_NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
@@ -183,7 +183,7 @@ class Webserver:
                 " instead."
             )
         for name, value in self.headers.items():
-            # The value may be a secret, so it is not shown.
+            # The value may be a secret, so leave it out of the message.
             if not _HEADER_NAME.fullmatch(name) or not _HEADER_VALUE.fullmatch(value):
                 raise ConfigError(
                     f"The header {name[:80]!r} contains a character that is not allowed in HTTP headers."
@@ -217,15 +217,15 @@ class Webserver:
         return matches[0]
 
     def require_partition(self, place: JobLocation, partition: str, assets: Sequence[str] = ()) -> None:
-        """Check that some assets of a job have this partition, or have no partitions if none is named.
+        """Check that the selected assets have `partition`, or that they are unpartitioned if it is empty.
 
-        A ticket for a partition does not cover assets without partitions, and the members would refuse them. Without
-        a partition, Dagster itself would fail after the work has begun. If no assets are named, this checks those of
-        the job. If a partition is named, some of them may have none.
+        A ticket for a partition doesn't cover unpartitioned assets, so the members would refuse them. If a required
+        partition is missing, Dagster itself would fail after the work has started. If `assets` is empty, all of the
+        job's assets are checked, and some of them may be unpartitioned even when a partition is given.
 
         Raises:
-            ConfigError: the assets have no partitions or not this one, or you have to name one.
-            OrchestratorError: the webserver gives no answer.
+            `ConfigError`: The assets are unpartitioned, don't have this partition, or require a partition.
+            OrchestratorError: The webserver didn't respond.
         """
         job = _build_job_selector(place)
         result = self.ask(_ASSETS, {"job": job, "keys": _to_asset_key_inputs(assets)}).get("assetNodes")
@@ -235,7 +235,7 @@ class Webserver:
             raise ConfigError(
                 f"These assets are not partitioned: {', '.join(unpartitioned[:8])}. Launch them without --partition."
             )
-        # In Dagster, all partitioned assets of a run have the same partitions, so one asset is enough.
+        # In Dagster, all partitioned assets in a run have the same partitions, so checking one asset is enough.
         path = next((asset.assetKey.path for asset in listed if asset.isPartitioned), None)
         if path is None:
             return
@@ -284,7 +284,10 @@ class Webserver:
         return self._parse_response(result, _LaunchResult, f"did not launch {wanted.place.job}").run.runId
 
     def _build_dimension_tags(self, launch: Launch) -> dict[str, str]:
-        """The tags that give a function its key in each dimension. Without them Dagster passes one plain text."""
+        """Return the run tags that give the key of each dimension of a multidimensional partition.
+
+        Without these tags, Dagster passes the partition key to the asset function as a plain string.
+        """
         keys = launch.partition.split("|")
         if len(keys) == 1:
             return {}
@@ -295,7 +298,8 @@ class Webserver:
         for asset in self._parse_response(
             result, list[_Dimensions], f"did not return the partitions of {launch.place.job}"
         ):
-            # Dagster lists them in the order in which a key names them, and lets no key of one have a "|".
+            # Dagster lists the dimensions in the order that they appear in a key, and doesn't allow "|" in a
+            # dimension's key.
             names = [dimension.name for dimension in asset.partitionKeysByDimension]
             if len(names) > 1 and len(names) == len(keys):
                 return {f"{PARTITION_TAG}/{name}": key for name, key in zip(names, keys, strict=True)}
@@ -312,10 +316,10 @@ class Webserver:
         return RunState(run, state.status, {tag.key: tag.value for tag in state.tags})
 
     def ask(self, query: str, variables: Mapping[str, Any]) -> dict[str, Any]:
-        """Send a GraphQL query and return its data.
+        """Send a GraphQL query and return the `data` field of the response.
 
         Raises:
-            OrchestratorError: there is no answer, or it is invalid.
+            OrchestratorError: The webserver didn't respond, or its response is invalid.
         """
         data = self._post(json.dumps({"query": query, "variables": variables}).encode())
         result = _parse_json_object(data)
@@ -370,12 +374,12 @@ def _build_job_selector(place: JobLocation) -> dict[str, str]:
 
 
 def _to_asset_key_inputs(assets: Sequence[str]) -> list[dict[str, list[str]]] | None:
-    """Asset keys in Dagster's form. None stands for all assets of the job."""
+    """Convert asset names to Dagster's GraphQL asset keys, or return `None` to select all of the job's assets."""
     return [{"path": list(split_asset_name(name))} for name in assets] or None
 
 
 def _parse_json_object(data: bytes) -> dict[str, Any]:
-    """An answer as a JSON object; empty if it is none."""
+    """Parse a response body as a JSON object, or return an empty dict if it isn't one."""
     try:
         result: Any = json.loads(data)
     except (ValueError, RecursionError):
@@ -387,7 +391,7 @@ def _describe_http_error(response: http.client.HTTPResponse, data: bytes) -> str
     status = f"returned status {response.status}"
     redirect_url = response.getheader("Location", "")
     if HTTPStatus.MULTIPLE_CHOICES <= response.status < HTTPStatus.BAD_REQUEST and redirect_url:
-        # The query of a login's address may hold a secret.
+        # Drop the query string, because in a login URL it may contain a secret.
         detail = f"redirected to {redirect_url.partition('?')[0][:MESSAGE_LENGTH_MAX]}"
     else:
         result = _parse_json_object(data)
@@ -418,7 +422,7 @@ class _VisibleTextParser(HTMLParser):
 
 
 def _extract_page_text(page: bytes) -> str:
-    """The beginning of the text of a page."""
+    """Return the beginning of an HTML page's visible text."""
     parser = _VisibleTextParser()
     parser.feed(page[:PAGE_BYTES_MAX].decode(errors="replace"))
     parser.close()
@@ -427,7 +431,7 @@ def _extract_page_text(page: bytes) -> str:
 
 
 def _extract_error_message(result: object) -> str:
-    """The message of a Dagster error, without its stack."""
+    """Return the message of a Dagster error, without its stack trace."""
     if not isinstance(result, dict):
         return "no reason given"
     fields = cast("dict[str, object]", result)

@@ -1,6 +1,6 @@
-"""A launch ticket in the tags of a run of Dagster. A long ticket is split over several tags.
+"""Stores a launch ticket in the tags of a Dagster run, splitting a long ticket across several tags.
 
-PostgreSQL refuses a tag whose key and value have more than 2,704 bytes, because Dagster has an index on them.
+Dagster indexes run tags, so PostgreSQL rejects a tag whose key and value together exceed 2,704 bytes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ TICKET_TAG: Final = "comity/ticket"
 """A run tag that contains a signed launch ticket as single-line base64. Split a longer ticket into 2,000-character
 pieces in `comity/ticket`, `comity/ticket_2`, and so on. Only the ticket's signature is trusted."""
 PART_CHARACTERS: Final = 2_000
-"""Length of each tag but the last. It leaves room for the key, and for other databases."""
+"""Length of every tag value except the last. It leaves room for the key, and a margin for other databases."""
 
 
 def build_ticket_tags(ticket: bytes) -> dict[str, str]:
@@ -25,12 +25,12 @@ def build_ticket_tags(ticket: bytes) -> dict[str, str]:
 
 
 def read_ticket_from_tags(tags: Mapping[str, str]) -> str:
-    """The ticket in the tags of a run, in base64; empty if there is none."""
+    """Return the base64-encoded launch ticket in a run's tags, or an empty string if there is none."""
     return "".join(itertools.takewhile(bool, (tags.get(key, "") for key in _iter_tag_keys())))
 
 
 def is_ticket_tag(key: str) -> bool:
-    """Whether a tag holds a ticket, or a part of one."""
+    """Check whether a run tag contains all or part of a launch ticket."""
     return key == TICKET_TAG or key.startswith(f"{TICKET_TAG}_")
 
 

@@ -1,5 +1,5 @@
-"""The local node of a developer: a coalition of one that starts by itself and ends when nobody uses it.
+"""A developer's local node: a single-member coalition that starts automatically and stops when idle.
 
-`comity.node.client.local_node` says when it starts. `__main__` is its program, and `project_rules` brings the rules of
-the project into force.
+`comity.node.client.local_node` decides when the node starts. `__main__` is the node's entry point, and
+`node/local_node/project_rules.py` applies the project's policy.
 """

@@ -1,8 +1,10 @@
-"""Runs a developer's local node until it is idle: `python -m comity.node.local_node start|resume HOME LOCK`.
+"""Runs a developer's local node until it is idle.
 
-`comity.node.client.local_node` starts it and holds the lock, which is a file descriptor that this program inherits. The
-program brings the project's rules into force, runs the node, and says so in one line of JSON. If the node runs already,
-the program ends then.
+Usage: `python -m comity.node.local_node start|resume HOME LOCK`.
+
+`comity.node.client.local_node` starts this program while holding a lock, whose file descriptor the program inherits as
+`LOCK`. The program applies the project's policy, starts the node, and prints one line of JSON to report the outcome. If
+the node is already running, the program then exits.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from comity.node.os_utils.process_lock import acquire_process_lock, is_node_proc
 from comity.protocol.errors import ComityError, ConfigError
 
 IDLE_S: Final = 600.0
-"""The node ends after so many seconds without a request."""
+"""The node stops after this many seconds without a request."""
 
 
 def main(args: Sequence[str]) -> int:
@@ -28,7 +30,7 @@ def main(args: Sequence[str]) -> int:
 
     def report_status(**fields: Any) -> None:
         print(json.dumps(fields), flush=True)  # noqa: T201
-        # Nobody reads more, and the next process may look at the node.
+        # Nothing reads any further output. Release the lock so that the next process can check on the node.
         os.dup2(2, 1)
         os.close(lock)
 
@@ -52,7 +54,7 @@ def _run_local_node(action: str, home: Path, report_status: Any) -> None:
         if is_listening(home):
             report_status(ready=True)
             return
-        # It is ending.
+        # The previous node process is still shutting down.
         time.sleep(POLL_INTERVAL_S)
     acquire_process_lock(home / "process.lock")
     import trio
@@ -78,6 +80,6 @@ def _run_local_node(action: str, home: Path, report_status: Any) -> None:
 
 if __name__ == "__main__":
     if os.fork():
-        # The process that has started this program does not wait until the node ends.
+        # Exit the parent, so that the process that started this program doesn't wait for the node to stop.
         os._exit(0)
     sys.exit(main(sys.argv[1:]))

@@ -1,6 +1,6 @@
-"""Founds a developer's local node on the project's policy, without reviews or sealing, and applies each later edit.
+"""Creates a developer's local node from the project's policy, and applies each later edit to the policy.
 
-Each change of the rules becomes a new epoch.
+Reviews and sealing are removed from the policy. Each change to the rules becomes a new epoch.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName
 
 KEY_VALIDITY_DAYS: Final = 3_650
-"""How long the keys of a local node are valid. Nobody renews them."""
+"""Number of days for which a local node's keys are valid. They are never renewed."""
 COALITION_NAME: Final = "local"
 DEFAULT_MEMBER: Final = "local.test"
-"""The organization, if the rules name none. Nobody has a domain that ends in `.test` (RFC 6761)."""
+"""The organization name to use if the rules don't specify one. The `.test` domain is reserved (RFC 6761)."""
 DEFAULT_PURPOSE: Final = "development"
-"""The purpose of steps that name none, if the policy lists no purposes."""
+"""The purpose of steps that don't specify one, if the policy lists no purposes."""
 _DEFAULT_POLICY_TOML: Final = """\
 name = "local"
 rules = "policy.cedar"
@@ -55,12 +55,12 @@ _DEFAULT_POLICY_CEDAR: Final = """\
 
 
 def apply_project_policy(node: LocalNode) -> None:
-    """Found the node's home, or make the rules that the project has now its next epoch.
+    """Create the local node's directory, or start a new epoch with the project's current rules.
 
     Raises:
-        ConfigError: the rules have an error, which is named with its file and line. Then nothing has changed.
+        `ConfigError`: if the rules contain an error. The message gives the file and line, and nothing is changed.
     """
-    # The files may change while they are read. The next step then brings them into force again.
+    # Compute the digest first. If the files change while they are being read, the next step applies them again.
     digest = node.compute_rules_digest()
     home = NodeDirectory(node.home)
     if not home.config.exists() or digest != node.read_active_digest():
@@ -75,7 +75,7 @@ def apply_project_policy(node: LocalNode) -> None:
 def _create_node_directory(
     home: NodeDirectory, member: str, new_coalition: CoalitionOptions, *, audit_mode: bool
 ) -> None:
-    # A home is whole, or it is missing.
+    # Build the node directory under a temporary name, so that it is either complete or absent.
     draft = NodeDirectory(home.path.with_name(f"{home.path.name}.new"))
     home.require_short_socket_path()
     shutil.rmtree(draft.path, ignore_errors=True)
@@ -111,7 +111,7 @@ def _begin_next_epoch(home: NodeDirectory, member: str, new_coalition: Coalition
 
 
 def _build_coalition_settings(node: LocalNode) -> tuple[str, CoalitionOptions]:
-    """The name of the organization, and its coalition of one by the project's rules."""
+    """Return the organization's name and the settings of its single-member coalition, from the project's rules."""
     folder = node.rules_dir if node.ruled else _write_default_rules(node.state_dir / "everything")
     taxonomy = folder / TAXONOMY_FILE
     if not taxonomy.is_file():
@@ -134,7 +134,10 @@ def _build_coalition_settings(node: LocalNode) -> tuple[str, CoalitionOptions]:
 
 
 def _remove_review_rules(policy: Policy) -> Policy:
-    """A policy without the rules that need a review or a voucher. A developer's own code and data have none."""
+    """Return the policy without the rules that require a code review or a voucher.
+
+    A developer's own code and data have neither.
+    """
     rules, sentences = policy.rules, dict(policy.sentences)
     for parsed_rule in reversed(parse_rules(rules).rules):
         if any(need.code in (CODE_REVIEW, VOUCHER) for need in parsed_rule.rule.effects.needs):
@@ -145,9 +148,10 @@ def _remove_review_rules(policy: Policy) -> Policy:
 
 
 def _adapt_policy_to_single_member(policy: Policy, member: str) -> Policy:
-    """The policy for a coalition of one: `*/` in a pattern becomes the member, so only its own assets are covered.
+    """Adapt a policy for a single-member coalition.
 
-    It seals nothing: a developer's results stay in the node's folder, of which nobody has a backup.
+    `*/` in an asset pattern is replaced with the member's name, so that only the member's own assets are covered.
+    Sealing is disabled, because a developer's results stay in the local node's directory, which has no backup.
     """
     assets = tuple(
         msgspec.structs.replace(rule, pattern=f"{member}/{rule.pattern.removeprefix('*/')}")
@@ -159,7 +163,7 @@ def _adapt_policy_to_single_member(policy: Policy, member: str) -> Policy:
 
 
 def _write_default_rules(folder: Path) -> Path:
-    """A folder with rules that cover everything and permit it, for a project without rules."""
+    """Write a policy that covers and permits everything, for a project without rules, and return its directory."""
     folder.mkdir(mode=0o700, exist_ok=True)
     write_file(folder / POLICY_FILE, _DEFAULT_POLICY_TOML.encode())
     write_file(folder / "policy.cedar", _DEFAULT_POLICY_CEDAR.encode())

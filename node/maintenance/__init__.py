@@ -1,4 +1,5 @@
-"""Make, check, back up and restore a home; new keys; the doctor.
+"""Creates, checks, backs up, and restores node directories, rotates keys, and implements `comity doctor`.
 
-Begin with `new_node_directory`; `doctor` puts together what the `doctor_*` modules find.
+Start with `node/maintenance/new_node_directory.py`. The `doctor` module combines the findings of the `doctor_*`
+modules.
 """

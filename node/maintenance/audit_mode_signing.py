@@ -1,7 +1,8 @@
-"""Signs each start, change and end of audit mode into the log before it counts, and again each day.
+"""Signs every start, change, and end of audit mode into the log before it takes effect, and again daily.
 
-`observed.json` is the wish. The node signs it in each coalition, and then notes it under `signed` in `governed.json`.
-An asset is in audit mode if both cover it. All of this runs in the worker's thread.
+`observed.json` contains the requested audit mode patterns. The node signs them in each coalition, and then records them
+under `signed` in `governed.json`. An asset is in audit mode only if both files cover it. All of this runs on the worker
+thread.
 
 Spec: docs/spec/logs.md section 5.
 """
@@ -29,10 +30,12 @@ log = structlog.get_logger("comity.node")
 
 
 class SignedAuditMode:
-    """A core's `observed` in a node with a home. No asset is in audit mode before `sync_audit_mode`.
+    """A callable that returns the audit mode patterns in effect, for a node that has a node directory.
+
+    It serves as a core's `CoalitionCore.observed`. No asset is in audit mode until `sync_audit_mode` has been called.
 
     Attributes:
-        followed: the wish, the day and the policies for which `signed` was found.
+        synced_state: The requested patterns, the day, and the policies for which `signed` was determined.
     """
 
     def __init__(self, home: NodeDirectory) -> None:
@@ -47,7 +50,10 @@ class SignedAuditMode:
         )
 
     def read_requested_patterns(self) -> AuditModePatterns:
-        """The patterns in the file; none if it is damaged, because policy is the safe choice."""
+        """Read the requested audit mode patterns from `observed.json`.
+
+        If the file is corrupt, return no patterns, because enforcing the policy is the safe default.
+        """
         try:
             return read_audit_mode_patterns(self.home.path)
         except ConfigError as exc:
@@ -56,7 +62,7 @@ class SignedAuditMode:
 
 
 def explain_signing_blocker(core: CoalitionCore) -> str:
-    """Why the node cannot sign a change of control in a coalition; empty if it can."""
+    """Return why the node can't sign a control change, such as audit mode, or an empty string if it can."""
     if core.is_disk_reverted:
         return f"its disk was reverted to an earlier state, so it needs a new key (run `{core.key_renewal_command}`)"
     is_certified = core.log.origin and core.clock.now() < (get_certificate_expiry(core) or 0)
@@ -64,10 +70,12 @@ def explain_signing_blocker(core: CoalitionCore) -> str:
 
 
 def sync_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = None) -> None:
-    """Sign the wish in each coalition whose log states something else. Call this outside of a batch.
+    """Sign the requested audit mode patterns in each coalition whose log records different ones.
+
+    Don't call this inside a store batch.
 
     Args:
-        governed: the other keys of `governed.json`, if they may have changed.
+        governed: The other keys of `governed.json`, if they may have changed.
     """
     mode = core.callbacks.read_audit_mode
     if not isinstance(mode, SignedAuditMode):
@@ -85,7 +93,7 @@ def sync_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = No
             else mode.signed
         )
         if core.coalitions.unavailable or not all(map(_can_sign_audit_mode, cores)):
-            # The earlier state stays for as long as each log states it.
+            # The previous state remains in effect as long as every coalition's log still records it.
             signed = (
                 earlier if all(_is_logged(coalition, earlier) for coalition in cores) else AuditModePatterns()
             )
@@ -106,8 +114,8 @@ def sync_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = No
         try:
             write_file(mode.home.governed, msgspec.json.encode(content))
         except ConfigError as exc:
-            # The next refresh tries again.
-            log.error("governed_not_written", detail=str(exc))  # noqa: TRY400  the sentence names the file and why
+            # The next refresh will retry.
+            log.error("governed_not_written", detail=str(exc))  # noqa: TRY400  the message gives the file and the cause
 
 
 def _can_sign_audit_mode(core: CoalitionCore) -> bool:
@@ -125,12 +133,15 @@ def _is_logged(core: CoalitionCore, patterns: AuditModePatterns) -> bool:
         AuditModeScope(),
         *parse_audit_mode_records(body.parameters for body in list_control_records(core.store, "audit_mode")),
     )
-    # The policies of a new epoch may arrive after it.
+    # A new epoch's policies may arrive after the epoch itself.
     return last == _build_statement(core, patterns) if core.policies else last != AuditModeScope()
 
 
 def _needs_daily_signature(core: CoalitionCore, requested: AuditModePatterns) -> bool:
-    """Audit mode is signed each day. Otherwise a report on a later period could leave out its only record."""
+    """Check whether audit mode is on and has not yet been signed today.
+
+    Without a daily signature, an audit report on a later period could omit the only record of audit mode.
+    """
     if _build_statement(core, requested) == AuditModeScope():
         return False
     today = core.clock.now() // DAY_S
@@ -138,11 +149,14 @@ def _needs_daily_signature(core: CoalitionCore, requested: AuditModePatterns) ->
 
 
 def _sign_audit_mode(core: CoalitionCore, requested: AuditModePatterns, *, is_first: bool) -> None:
-    """Sign a state, unless the log has it. `is_first`: the file is older than the log, and counted without a record."""
+    """Sign the requested audit mode state into the log, unless the log is already up to date.
+
+    `is_first` means that `observed.json` predates the log and has been in effect without a signed record.
+    """
     if not is_first and _is_logged(core, requested) and not _needs_daily_signature(core, requested):
         return
     store, now, newest = core.store, core.clock.now(), core.log.get_latest_checkpoint()
-    # A clock that was set back must not shorten the time in audit mode.
+    # Turning the clock back must not shorten the recorded time in audit mode.
     latest = max(now, newest.at if newest else 0, *(row.updated for row in store.list_observations()))
     extra_parameters = ({"latest": latest} if latest > now else {}) | ({"earlier": 1} if is_first else {})
     with store.open_batch(durable=True):

@@ -1,11 +1,12 @@
-"""`comity node backup` and `restore`: writes and unpacks one file with all that a home needs, except signing keys.
+"""Implements `comity node backup` and `comity node restore`.
 
-A backup is a tar archive. Its first file, `backup.json`, lists every other file with its size and digest. You can make
-a backup while the node runs.
+A backup is a single tar archive with everything that a node directory needs, except signing keys. Its first file,
+`backup.json`, lists every other file with its size and digest. You can create a backup while the node is running.
 
-Anyone who has a backup can read what the node kept, open its sealed files, and connect in the node's place. Nobody can
-sign with it: a home that is made from a backup gets a new key for its records, which its organization certifies
-(`key_renewal`). So records that the node signed and then forgot are never contradicted under the same key.
+Anyone who has a backup can read the node's data, decrypt its sealed files, and connect to peers as the node. However,
+nobody can sign with a backup: a restored node directory gets a new key for its records, which the organization
+certifies (see `node/maintenance/key_renewal.py`). As a result, records that the node signed and then lost are never
+contradicted under the same key.
 """
 
 from __future__ import annotations
@@ -39,34 +40,36 @@ from comity.protocol.errors import ConfigError
 MANIFEST_NAME: Final = "backup.json"
 FORMAT_VERSION: Final = 1
 MANIFEST_BYTES_MAX: Final = 256 * 1_048_576
-"""Bytes of the list of files. It holds more than a million indexes of subjects."""
+"""Maximum size of the manifest in bytes. This is enough to list more than a million data subject indexes."""
 FILE_BYTES_MAX: Final = 16 * 1_048_576
-"""Bytes of any file except databases and indexes. The largest is the coalition file, which has at most half as many."""
+"""Maximum size in bytes of any file other than a database or an index. The largest such file is the coalition file,
+which is limited to half of this.
+"""
 CHUNK_BYTES: Final = 1_048_576
 STORE_FILE_NAME: Final = "store.sqlite3"
-"""The name of the store in a backup, wherever the settings keep the store."""
+"""The file name of the store in a backup, regardless of where the settings put the store."""
 WEBHOOK_SECRET_NAME: Final = "notify-secret"
-"""The name of the webhook's secret in a backup."""
+"""The file name of the webhook secret in a backup."""
 OPENLINEAGE_TOKEN_NAME: Final = "openlineage-token"
-"""The name of the token for the OpenLineage endpoint in a backup."""
+"""The file name of the OpenLineage endpoint's token in a backup."""
 LOGIN_SECRET_NAME: Final = "login.secret"
-"""The file in which a restored node looks for the client secret of its provider. No backup holds that secret."""
+"""The file from which a restored node reads its login provider's client secret. Backups never contain that secret."""
 
 
 class FileEntry(msgspec.Struct, frozen=True):
-    """A file in a backup: its size in bytes and its SHA-256 in hex."""
+    """The size in bytes and the hex SHA-256 digest of one file in a backup."""
 
     bytes: int
     sha256: str
 
 
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The first file of a backup: which node it is of, when it was made, and which files it holds.
+    """The first file in a backup, which identifies the node, the creation time, and the files included.
 
     Attributes:
-        comity_backup: version of this format.
-        made: when the backup was begun, in seconds since 1970.
-        version: the version of Comity that made it.
+        comity_backup: The version of the backup format.
+        made: When the backup was started, as a Unix timestamp.
+        version: The version of Comity that created the backup.
     """
 
     comity_backup: int
@@ -88,18 +91,18 @@ def write_backup(
     new_secret: bool = False,
     on_progress: ProgressCallback = lambda _: None,
 ) -> Manifest:
-    """Write a backup of a home into one file that only the owner can read. The node may run.
+    """Back up a node directory to a single file that only its owner can read. The node may be running.
 
-    Until the backup is done, the folder of that file needs free space for twice the size of the store, and for
-    the indexes of subjects.
+    While the backup is being written, the target's directory needs free space for twice the size of the store, plus the
+    data subject indexes.
 
     Args:
-        new_secret: replace the secret that seals new versions.
-        told: is called with a few words when each step begins.
+        new_secret: Whether to replace the secret that seals new versions.
+        on_progress: Called with a short description at the start of each stage.
 
     Raises:
-        ConfigError: the home has no node or no coalition, or the file exists already or cannot be written.
-        StoreError: the store cannot be read, or is damaged.
+        `ConfigError`: if the directory has no node or no coalition, or the target already exists or can't be written.
+        `StoreError`: if the store can't be read or is corrupt.
     """
     home, config = NodeDirectory(home.path), read_config(home.config)
     if not home.list_coalitions_including_damaged():
@@ -117,7 +120,7 @@ def write_backup(
     require_no_device(target)
     started_at, sealing_files = now(), build_sealing_backup_files(home, renew=new_secret)
     with _create_temp_sibling_directory(target) as folder, _translate_os_errors(target, "written"):
-        # Copy the files first: a running node may change them meanwhile.
+        # Copy the small files first, because a running node may change them during the backup.
         small_files = {
             name: read_file(path, FILE_BYTES_MAX)[0] for name, path in _iter_small_files(home, config)
         }
@@ -131,7 +134,7 @@ def write_backup(
             check_store_integrity(folder / name)
         on_progress("writing the backup")
         paths = {path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()}
-        # An index is on disk before a record names it, and never changes.
+        # An index is written to disk before any record refers to it, and never changes afterward.
         paths |= _find_files_by_backup_rule(home, "large")
         manifest = Manifest(
             comity_backup=FORMAT_VERSION,
@@ -144,14 +147,18 @@ def write_backup(
         _write_archive(folder / MANIFEST_NAME, manifest, paths)
         (folder / MANIFEST_NAME).replace(target)
         sync_folder(target.parent)
-    # A job may back up a home that it can only read. The home then has no secret, and seals nothing.
+    # A backup job may have only read access to the node directory. In that case, the node gets no sealing secret and
+    # seals nothing.
     if new_secret or os.access(home.keys, os.W_OK):
         install_backed_up_secrets(home, sealing_files)
     return manifest
 
 
 def _require_readable_coalitions(home: NodeDirectory, target: Path) -> None:
-    """The earlier backup may hold the last sound copy of a coalition file."""
+    """Refuse to overwrite an existing backup if a coalition file is corrupt.
+
+    The existing backup may contain the last valid copy of that file.
+    """
     for coalition_home in home.list_coalitions():
         try:
             read_coalition_file(coalition_home.coalition)
@@ -163,7 +170,7 @@ def _require_readable_coalitions(home: NodeDirectory, target: Path) -> None:
 
 
 def _find_files_by_backup_rule(home: NodeDirectory, backup: str) -> dict[str, Path]:
-    """The files of a home that have one fate in a backup, by their names."""
+    """Return the files in a node directory that have the given backup rule, keyed by relative path."""
     with _translate_os_errors(home.path, "read"):
         paths = [
             path for file in FILES if file.backup == backup for path in file.list_existing_files(home.path)
@@ -177,7 +184,10 @@ def _get_backup_rule(name: str) -> str:
 
 
 def _list_databases(home: NodeDirectory, config: Config) -> list[tuple[str, Path]]:
-    """The databases, with their names. The stores come last, so that they hold each intent that a request names."""
+    """Return the name and path of each database to back up.
+
+    The record stores come last, so that they contain every intent that a request in another database refers to.
+    """
     stores = {
         coalition_home.store.name: coalition_home.resolve_store_path(config.store)
         for coalition_home in home.list_coalitions()
@@ -191,7 +201,10 @@ def _list_databases(home: NodeDirectory, config: Config) -> list[tuple[str, Path
 
 
 def _iter_small_files(home: NodeDirectory, config: Config) -> Iterator[tuple[str, Path]]:
-    """The files that a backup copies, by their names in it. The settings say where two secrets are."""
+    """Yield the archive name and path of each small file that a backup copies.
+
+    The paths of the webhook secret and the OpenLineage token come from the settings.
+    """
     yield from _find_files_by_backup_rule(home, "copied").items()
     for name, secret in (
         (WEBHOOK_SECRET_NAME, config.notify_secret_file),
@@ -232,19 +245,20 @@ def _add_to_archive(archive: tarfile.TarFile, name: str, size: int, at: int, sou
     archive.addfile(header, source)
 
 
-# Reading
+# Restoring
 
 
 def unpack_backup(
     source: Path, home: NodeDirectory, on_progress: ProgressCallback = lambda _: None
 ) -> Manifest:
-    """Unpack a backup into a new home. The home then still lacks tokens and a key for its records.
+    """Unpack a backup into a new node directory, which will still need API tokens and a key for signing records.
 
-    The store, the webhook's secret and the token for OpenLineage are put into the home, wherever the settings had them.
+    The store, the webhook secret, and the OpenLineage token are placed inside the node directory, regardless of where
+    the original settings had them.
 
     Raises:
-        ConfigError: the file is not a backup, or it was changed or cut off since it was made.
-        StoreError: the store in it is damaged.
+        `ConfigError`: if the file is not a backup, or was modified or truncated after it was created.
+        `StoreError`: if the store in the backup is corrupt.
     """
     with _translate_os_errors(source, "read"), source.open("rb") as file:
         try:
@@ -253,7 +267,7 @@ def unpack_backup(
                 on_progress("unpacking")
                 _extract_and_verify_files(source, archive, manifest, home)
         except (tarfile.TarError, ValueError, OverflowError, MemoryError) as exc:
-            # For impossible numbers, `tarfile` raises Python's own errors.
+            # `tarfile` raises built-in exceptions when a header contains out-of-range numbers.
             raise ConfigError(f"{source} is not a node backup, or is truncated: {exc}") from exc
     config = read_config(home.config)
     if (config.member, config.node) != (manifest.member, manifest.node):
@@ -261,7 +275,8 @@ def unpack_backup(
             f"The backup {source} is inconsistent. Its settings are for {config.node}, but its manifest is"
             f" for {manifest.node}."
         )
-    # The backup must not choose these paths: it could make the node write anywhere, or use a key that its author knows.
+    # Don't trust these paths from the backup. They could make the node write anywhere, or use a key that the backup's
+    # author knows.
     safe_config = replace(
         config,
         store=Path(STORE_FILE_NAME),
@@ -278,10 +293,10 @@ def unpack_backup(
 
 
 def read_sealing_secrets(source: Path) -> list[bytes]:
-    """The secrets for sealed versions in a backup. Nothing is unpacked.
+    """Read the secrets for sealed versions from a backup without unpacking it.
 
     Raises:
-        ConfigError: the file is not a backup.
+        `ConfigError`: if the file is not a backup.
     """
     with _translate_os_errors(source, "read"), source.open("rb") as file:
         try:
@@ -298,7 +313,7 @@ def read_sealing_secrets(source: Path) -> list[bytes]:
 
 
 def _read_manifest(source: Path, first: tarfile.TarInfo | None, archive: tarfile.TarFile) -> Manifest:
-    """Read the list of files in a backup, and check it before anything is written."""
+    """Read and validate a backup's manifest before any file is extracted."""
     reader = (
         archive.extractfile(first)
         if first is not None and first.isreg() and first.name == MANIFEST_NAME
@@ -358,17 +373,19 @@ def _extract_and_verify_files(
 
 @contextmanager
 def stage_restore(target: NodeDirectory) -> Generator[NodeDirectory, None, None]:
-    """Yield a temporary home to fill. It moves to `target` if all goes well, and is removed after an error.
+    """Yield a temporary node directory to restore into, and move it to `target` on success.
+
+    The temporary directory is removed if an error occurs.
 
     Raises:
-        ConfigError: `target` exists and is not empty, its path is too long, or it cannot be written.
+        `ConfigError`: if `target` exists and is not empty, its path is too long, or it can't be written.
     """
     if target.path.exists() and (not target.path.is_dir() or not target.is_unused()):
         raise ConfigError(
             f"{target.path} already exists and is not empty. Rename it, or restore into a new directory."
         )
     target.require_short_socket_path()
-    # The user of a service owns its empty directory, but cannot write beside it. It may also be a mount point.
+    # A service user owns its empty directory but can't write to the parent. The directory may also be a mount point.
     is_own = target.path.exists() and target.path.stat().st_uid == os.geteuid()
     with _create_temp_sibling_directory(target.path / "restoring" if is_own else target.path) as folder:
         home = NodeDirectory(folder / "home")
@@ -378,7 +395,7 @@ def stage_restore(target: NodeDirectory) -> Generator[NodeDirectory, None, None]
         with _translate_os_errors(target.path, "written"):
             if is_own:
                 target.path.chmod(0o700)
-                # The settings come last: no node starts without them.
+                # Move the settings last, because no node can start without them.
                 for path in sorted(home.path.iterdir(), key=lambda path: path == home.config):
                     path.replace(target.path / path.name)
                 return
@@ -390,7 +407,7 @@ def stage_restore(target: NodeDirectory) -> Generator[NodeDirectory, None, None]
 
 @contextmanager
 def _create_temp_sibling_directory(path: Path) -> Generator[Path, None, None]:
-    """Yield a new folder for the owner alone, beside `path` on the same file system. It is removed at the end."""
+    """Yield a temporary, owner-only directory next to `path` on the same file system, and remove it afterward."""
     folder = path.absolute().with_name(f".{path.name}.{secrets.token_hex(4)}")
     with _translate_os_errors(path, "written"):
         folder.mkdir(mode=0o700)
@@ -402,7 +419,7 @@ def _create_temp_sibling_directory(path: Path) -> Generator[Path, None, None]:
 
 @contextmanager
 def _translate_os_errors(path: Path, action: str) -> Generator[None, None, None]:
-    """Turn errors of the file system into `ConfigError`. This module does so only here."""
+    """Convert an `OSError` in the block into a `ConfigError`. This is the only such conversion in this module."""
     try:
         yield
     except OSError as exc:

@@ -1,7 +1,8 @@
-"""Writes a home's coalition file and roots, and updates them with the epochs, keys and addresses that the node learns.
+"""Writes a node directory's coalition file and roots, and keeps them in sync with the running node.
 
-Joining a coalition writes them, and a running node brings them up to date. So the files that a home hands out are never
-older than what its node decides by. Roots of earlier epochs stay, for bundles that end before the newest epoch.
+The files are first written when the node joins a coalition. A running node then updates them with the epochs, keys, and
+addresses that it learns, so the files that you hand out are never older than the epoch that the node uses. The roots of
+earlier epochs are retained for verifying bundles that end before the latest epoch.
 """
 
 from __future__ import annotations
@@ -33,10 +34,10 @@ from comity.protocol.serialization.envelope import SignedRecord
 
 
 def write_roots(home: NodeDirectory, file: CoalitionFile) -> None:
-    """Write a roots file for every epoch, and `roots.toml` with the roots of the newest one.
+    """Write a roots file for every epoch, and write the latest epoch's roots to `roots.toml`.
 
     Raises:
-        ConfigError: the coalition is not founded, or a file cannot be written.
+        `ConfigError`: if the coalition has no signed epoch yet, or a file can't be written.
     """
     folder = home.get_epoch_roots_path(0).parent
     with translate_os_errors(folder, "made"):
@@ -47,16 +48,18 @@ def write_roots(home: NodeDirectory, file: CoalitionFile) -> None:
     }
     for path, roots in (texts | {home.roots: file.build_roots()}).items():
         text = format_roots(roots).encode()
-        # Roots of earlier epochs never change, and each write waits for the disk.
+        # Skip unchanged files, because the roots of earlier epochs never change and every write waits for the disk.
         if not path.is_file() or path.read_bytes() != text:
             write_file(path, text, mode=WORLD_READABLE)
 
 
 def save_coalition(home: NodeDirectory, file: CoalitionFile) -> None:
-    """Write the roots and the coalition file of a home. The coalition file is last: it makes the home a member.
+    """Write the roots and the coalition file to a node directory.
+
+    The coalition file is written last, because its presence is what makes the node a member.
 
     Raises:
-        ConfigError: as `write_roots` and `write_coalition_file`.
+        `ConfigError`: for the same reasons as `write_roots` and `write_coalition_file`.
     """
     write_roots(home, file)
     write_coalition_file(home.coalition, file)
@@ -64,13 +67,13 @@ def save_coalition(home: NodeDirectory, file: CoalitionFile) -> None:
 
 @dataclass(frozen=True, slots=True)
 class GovernanceRecords:
-    """The governance records that a node holds of its coalition.
+    """The governance records that a node has for one of its coalitions.
 
     Attributes:
-        epochs: the chain in force, from the genesis on.
-        bodies: the taxonomies and policies of these epochs.
-        commits: the commits that chose these epochs, if ballots did.
-        addresses: those that nodes state, by the name of the node.
+        epochs: The current chain of epochs, starting with the first.
+        bodies: The taxonomies and policies of those epochs.
+        commits: The commit records of any epochs that were chosen by ballot.
+        addresses: The addresses that nodes have announced, by node name.
     """
 
     epochs: tuple[SignedRecord, ...]
@@ -81,9 +84,9 @@ class GovernanceRecords:
 
     @classmethod
     def from_core(cls, core: CoalitionCore) -> GovernanceRecords | None:
-        """Read the records from a core. None while the newest epoch's taxonomy or policies are missing.
+        """Read the governance records from a core, or return `None` if some of them haven't arrived yet.
 
-        Runs in the worker's thread.
+        The result is `None` while the latest epoch's taxonomy or policies are missing. This runs on the worker thread.
         """
         record_set = core.record_set
         if record_set.list_missing_governance_digests():
@@ -102,12 +105,13 @@ class GovernanceRecords:
 
 
 def merge_governance_records(file: CoalitionFile, governance: GovernanceRecords) -> CoalitionFile:
-    """Return a coalition file with the newer epochs that a node has learned, and with nodes and keys that it lacks.
+    """Return a coalition file extended with the newer epochs, nodes, and keys that the node has learned about.
 
-    Drafts take the keys of nodes from the file, and a node takes part in ballots only under a key that it has.
+    Node keys matter because draft epochs take them from the file, and a node can vote in ballots only with a key that
+    it has.
 
     Raises:
-        ConfigError: the node knows another chain than the file.
+        `ConfigError`: if the node's chain of epochs differs from the file's.
     """
     epochs = governance.epochs
     for known, epoch in zip(file.epochs, epochs, strict=False):
@@ -152,7 +156,7 @@ def merge_governance_records(file: CoalitionFile, governance: GovernanceRecords)
 
 
 def _select_latest_certificates(member: Member, certificates: Iterable[SignedRecord]) -> list[SignedRecord]:
-    """Return the newest certificate of each node of a member, for at most `NODES_MAX` nodes."""
+    """Return the newest certificate for each of a member's nodes, up to `NODES_MAX` nodes."""
     newest: dict[str, SignedRecord] = {}
     for record in certificates:
         current = newest.get(record.header.name)
@@ -168,7 +172,7 @@ def _get_issue_order(certificate: SignedRecord) -> tuple[int, int]:
 
 
 def _is_renewed(file: CoalitionFile, entry: MemberEntry, certificate: SignedRecord) -> bool:
-    """Whether a certificate gives a node of the file other keys than the file does, and is newer."""
+    """Check whether a certificate supersedes the coalition file's certificate for a node and changes its keys."""
     new = _to_node_entry(certificate)
     for node in entry.nodes:
         if node.node == new.node and (node.key, node.transport_key) != (new.key, new.transport_key):
@@ -180,7 +184,7 @@ def _is_renewed(file: CoalitionFile, entry: MemberEntry, certificate: SignedReco
 def _apply_renewed_keys(
     nodes: tuple[NodeEntry, ...], renewed: tuple[NodeEntry, ...]
 ) -> tuple[NodeEntry, ...]:
-    """The nodes of a member with their new keys; the new ones if there was none."""
+    """Return a member's node entries with their renewed keys, or the renewed entries if the member had none."""
     newer = {node.node: node for node in renewed}
     return tuple(replace(newer.get(n.node, n), addresses=n.addresses) for n in nodes) or renewed
 
@@ -193,10 +197,11 @@ def _to_node_entry(certificate: SignedRecord) -> NodeEntry:
 
 
 def update_coalition_files(home: NodeDirectory, governance: GovernanceRecords) -> bool:
-    """Write what a node has learned into its home. Return whether anything was new.
+    """Update a node directory's coalition file, roots, and card, and return whether anything changed.
 
     Raises:
-        ConfigError: the coalition file or the card is unreadable or cannot be written, or the file has another chain.
+        `ConfigError`: if the coalition file or the card can't be read or written, or if the file has a different chain
+            of epochs.
     """
     file = read_coalition_file(home.coalition)
     updated_file = merge_governance_records(file, governance)
@@ -204,7 +209,7 @@ def update_coalition_files(home: NodeDirectory, governance: GovernanceRecords) -
         return False
     save_coalition(home, updated_file)
     card = read_card(home.card)
-    # The newest epoch may give the organization another key.
+    # The latest epoch may give the organization a different key.
     if (updated_card := update_card_key(file, updated_file, card)) != card:
         write_card(home.card, updated_card)
     return True

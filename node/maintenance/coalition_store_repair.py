@@ -1,7 +1,9 @@
-"""Repairs a crash between two coalitions' stores: writes missing starts, versions and checks, and withdraws intents.
+"""Repairs a node's coalition stores after a crash that happened between writes to two of them.
 
-The node checks a request in all of its coalitions before it writes the first record. So a record in one store shows
-that its twin was due in the others. The node repairs before it answers a request, and whenever it opens a coalition.
+The repair writes missing start records, versions, and check results, and withdraws stranded intents. The node validates
+a request in all of its coalitions before it writes the first record. A record in one store therefore proves that its
+counterparts were due in the other stores. The node runs the repair before it serves any request, and whenever it opens
+a coalition.
 
 Spec: docs/spec/crossing.md section 4.
 """
@@ -45,24 +47,26 @@ from comity.protocol.serialization.verified import VerifiedRecord, filter_by_bod
 log = structlog.get_logger("comity.node")
 
 RECENT_STEPS_MAX: Final = 64
-"""Steps, and checked versions, that are compared: the newest of each store. A crash interrupts only one request."""
+"""Number of the most recent steps, and of the most recently checked versions, to compare in each store. A crash
+interrupts only one request.
+"""
 
 
 @dataclass(frozen=True)
 class _CoalitionStep:
-    """The intent of a step in one coalition, with the work under it."""
+    """A step's intent in one coalition, with the records of the work done under it."""
 
     core: CoalitionCore
     intent: VerifiedRecord[Intent]
 
     @cached_property
     def records(self) -> list[VerifiedRecord[Start | MaterializationRecord]]:
-        """The own starts and actuations under all permits of the intent, the oldest first."""
+        """This organization's start and materialization records under all of the intent's permits, oldest first."""
         return list_intent_execution_records(self.core, self.intent.id)
 
     @cached_property
     def starts(self) -> dict[tuple[str, str, str], list[VerifiedRecord[Start]]]:
-        """The starts by asset, partition and run, the oldest first."""
+        """The start records keyed by asset, partition, and run, oldest first."""
         by_output: defaultdict[tuple[str, str, str], list[VerifiedRecord[Start]]] = defaultdict(list)
         for start in filter_by_body_type(Start, self.records):
             body = start.body
@@ -77,7 +81,7 @@ class _CoalitionStep:
         return [group for group in self.intent.body.classes if group.asset == asset]
 
     def is_version_missing(self, asset: str, partition: str) -> bool:
-        """Whether the coalition decides on an output, and has no promoted version of it."""
+        """Check whether this coalition's intent lists an output partition that has no committed version yet."""
         positions = (
             (group, group.find_partition_index(partition)) for group in self.get_partition_groups(asset)
         )
@@ -87,7 +91,10 @@ class _CoalitionStep:
 
 
 def repair_coalition_stores(core: CoalitionCore) -> None:
-    """Bring the open coalitions of a node to what each of them has recorded. Runs in the worker's thread."""
+    """Bring a node's open coalitions into agreement by writing the records that only some of them have.
+
+    This runs on the worker thread.
+    """
     cores = list(core.coalitions) if core.coalitions.has_multiple and not core.is_disk_reverted else []
     steps: dict[frozenset[bytes], list[_CoalitionStep]] = {}
     for coalition in cores:
@@ -104,10 +111,10 @@ def repair_coalition_stores(core: CoalitionCore) -> None:
 
 
 def _try_repair(core: CoalitionCore, kind: str, repair: Callable[[], object]) -> None:
-    """Do one repair. Its failure stops neither another repair nor the node."""
+    """Run one repair and log any failure, so that it stops neither the other repairs nor the node."""
     try:
         repair()
-    except Exception as exc:  # noqa: BLE001  # a damaged store may hold anything
+    except Exception as exc:  # noqa: BLE001  # a corrupt store may contain anything
         log.warning("twin_missing", name=core.name, kind=kind, detail=str(exc))
 
 
@@ -116,7 +123,7 @@ def _log_repair(core: CoalitionCore, kind: str, asset: str) -> None:
 
 
 def _load_recent_own_records(core: CoalitionCore, body_type: type[B]) -> list[DecodedRecord[B]]:
-    """The newest own records of a kind. They are not verified again."""
+    """Load this organization's most recent records of one kind, without verifying them again."""
     records = core.store.find_by_kind(
         KIND_BY_BODY_TYPE[body_type], coalition=core.coalition, member=core.identity.member
     )
@@ -124,7 +131,10 @@ def _load_recent_own_records(core: CoalitionCore, body_type: type[B]) -> list[De
 
 
 def _withdraw_stranded_intents(core: CoalitionCore) -> None:
-    """Withdraw the undecided intents whose step was not filed whole, has begun without them, or was refused."""
+    """Withdraw the undecided intents of steps that can no longer use them.
+
+    This applies if the step wasn't submitted to all of its coalitions, has started without the intent, or was refused.
+    """
     for tracked in core.requester.list_active_intents():
         intent = tracked.intent.id
         others = [
@@ -135,7 +145,7 @@ def _withdraw_stranded_intents(core: CoalitionCore) -> None:
         if tracked.status not in UNDECIDED_STATUSES or not others:
             continue
         if any(row is None for *_, row in others):
-            # A coalition that is not open may have the intent.
+            # The missing intent may be in a coalition that isn't open.
             if not core.coalitions.unavailable:
                 intent_submission.withdraw_intent(core, intent)
         elif any(intent_submission.has_work_started(other, i) for other, i, _ in others):
@@ -145,7 +155,7 @@ def _withdraw_stranded_intents(core: CoalitionCore) -> None:
 
 
 def _iter_unfinished_steps(core: CoalitionCore) -> Iterator[tuple[frozenset[bytes], list[_CoalitionStep]]]:
-    """The newest steps of several coalitions with an output that one of them has not promoted."""
+    """Yield the recent multi-coalition steps that have an output not committed in one of their coalitions."""
     written = [
         (r.body.intent, r.body.asset, r.body.partition)
         for r in _load_recent_own_records(core, MaterializationRecord)
@@ -175,7 +185,10 @@ def _iter_unfinished_steps(core: CoalitionCore) -> Iterator[tuple[frozenset[byte
 def _find_counterpart_start(
     other: _CoalitionStep, source: _CoalitionStep, version: MaterializationRecord
 ) -> str:
-    """The start in another coalition under which a twin is recorded, as `actuations` chooses it."""
+    """Return the ID of the start record under which a version should be recorded in the `other` coalition.
+
+    The choice matches the one that `node/intents/execution/materializations.py` makes.
+    """
     start_record = source.core.record_set.get(version.start, Start)
     counterparts = (
         other.starts.get((version.asset, version.partition, start_record.body.run.run))
@@ -200,7 +213,7 @@ def _repair_versions(source: _CoalitionStep, other: _CoalitionStep) -> None:
     missing = [
         record for record in committed if other.is_version_missing(record.body.asset, record.body.partition)
     ]
-    # An intent lists each asset after those that it is made from.
+    # An intent lists each asset after the assets that it is derived from.
     order = [group.asset for group in source.intent.body.classes]
     for asset in sorted({version.body.asset for version in missing}, key=order.index):
         versions = [version for version in missing if version.body.asset == asset]
@@ -244,7 +257,7 @@ def _build_materialization_request(
 
 
 def _load_withheld_rows(source: _CoalitionStep, asset: str) -> dict[str, list[WithheldData]]:
-    """The rows that obligations took from the versions of an asset under an intent, by partition."""
+    """Return, by partition, the rows that obligations withheld from an asset's versions under an intent."""
     by_partition: defaultdict[str, list[WithheldData]] = defaultdict(list)
     for skip in count(0, QUERY_ROWS_MAX):
         page = source.core.store.list_withheld(asset, skip=skip, limit=QUERY_ROWS_MAX)
@@ -298,7 +311,10 @@ def _repair_discards(source: _CoalitionStep, other: _CoalitionStep) -> None:
 
 
 def _repair_starts(first: _CoalitionStep, other: _CoalitionStep) -> None:
-    """Begin the outputs that only the first coalition has begun. No work has followed such a start."""
+    """Write to `other` the start records that only the first coalition has.
+
+    No work has followed such a start.
+    """
     finished_starts = {
         record.body.start for record in first.records if isinstance(record.body, MaterializationRecord)
     }
@@ -323,7 +339,7 @@ def _repair_starts(first: _CoalitionStep, other: _CoalitionStep) -> None:
 
 
 def _repair_checks(core: CoalitionCore) -> None:
-    """Record the newest result of each check for the twins that have fewer results of it."""
+    """Copy each check's latest result to the version's other coalitions, if they have fewer results for it."""
     results = (
         record.header
         for record in _load_recent_own_records(core, Observation)
@@ -353,7 +369,10 @@ def _repair_checks(core: CoalitionCore) -> None:
 def _find_latest_unmatched_result(
     results: Sequence[VerifiedRecord[Observation]], counterparts: Sequence[VerifiedRecord[Observation]]
 ) -> VerifiedRecord[Observation] | None:
-    """The newest result of which the twin has fewer, unless the twin has a later result."""
+    """Return the newest check result whose outcome appears fewer times in `counterparts`.
+
+    Return `None` if there is no such result, or if `counterparts` contains a later result.
+    """
     surplus = Counter(check.header.outcome for check in results) - Counter(
         counterpart.header.outcome for counterpart in counterparts
     )

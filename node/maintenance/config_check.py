@@ -1,6 +1,7 @@
-"""`comity config check`: checks the settings, keys, tokens, card and coalition file that a node needs to start.
+"""Implements `comity config check`, which validates the files that a node needs in order to start.
 
-The check also compares the files: a name in the settings that is in no other file is probably misspelt.
+These are the settings, keys, tokens, card, and coalition file. The check also compares the files with each other,
+because a name in the settings that appears in no other file is probably misspelled.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ from comity.protocol.serialization.toml_document import TomlDocument, suggest_cl
 
 @dataclass(frozen=True, slots=True)
 class ConfigCheckResult:
-    """A home whose node can start.
+    """The result of checking a node directory whose node is able to start.
 
     Attributes:
-        coalition: the coalition file; None before the home has joined a coalition.
-        warnings: probable mistakes that do not prevent a start, each with file, line and key.
+        coalition: The coalition file, or `None` if the node hasn't joined a coalition yet.
+        warnings: Probable mistakes that don't prevent startup, each with its file, line, and key.
     """
 
     config: Config
@@ -48,10 +49,11 @@ class ConfigCheckResult:
 
 
 def check_node_directory(home: NodeDirectory) -> ConfigCheckResult:
-    """Check the files of a home.
+    """Validate the files in a node directory.
 
     Raises:
-        ConfigError: something is wrong. The message says what to do, and names file, line and key if there are any.
+        `ConfigError`: if anything is invalid. The message says what to do, and gives the file, line, and key where
+            applicable.
     """
     home.require_private()
     _require_node_directory_files(home)
@@ -82,7 +84,7 @@ def check_node_directory(home: NodeDirectory) -> ConfigCheckResult:
             raise ConfigError(f"{membership.home.coalition}: {exc}") from exc
         files.append(membership.file)
     _validate_members(files, config, document)
-    # The settings are for all coalitions, so it is enough that one knows a name.
+    # The settings apply to all coalitions, so a name only needs to be known to one of them.
     purposes = [tuple(_check_purpose(file, config, document)) for file in files]
     return ConfigCheckResult(
         config, files[0], (*min(purposes, key=len), *_check_peers(files, document), *warnings)
@@ -105,9 +107,9 @@ def _require_node_directory_files(home: NodeDirectory) -> None:
 
 
 def _validate_card(home: NodeDirectory, config: Config, document: TomlDocument) -> None:
-    """Check that the card names the same member and node as the settings: the certificate is made from the card."""
+    """Check that the card has the same member and node as the settings, since it is the certificate's source."""
     if not home.card.exists():
-        # The card may have been moved away. The home needs it only for the next signature.
+        # The card may have been moved elsewhere. It isn't needed until the next time something is signed.
         return
     card = read_card(home.card)
     for key, setting, on_card in (("member", config.member, card.member), ("node", config.node, card.node)):
@@ -118,7 +120,7 @@ def _validate_card(home: NodeDirectory, config: Config, document: TomlDocument) 
 
 
 def _validate_members(files: Sequence[CoalitionFile], config: Config, document: TomlDocument) -> None:
-    """Check that the settings name members of the coalition, and do not list the node itself as a peer."""
+    """Check that the settings refer only to coalition members, and don't list the node itself as a peer."""
     newest_epochs = (file.epochs[-1] if file.epochs else file.draft for file in files)
     members = [
         member.id for epoch in newest_epochs if epoch is not None for member in decode_epoch(epoch).members
@@ -134,10 +136,10 @@ def _validate_members(files: Sequence[CoalitionFile], config: Config, document: 
 
 
 def _check_worker_certificate(home: NodeDirectory, config: Config, document: TomlDocument) -> tuple[str, ...]:
-    """Check the organization's own certificate for workers, and warn if it is not valid for the names in the settings.
+    """Load the custom TLS certificate for workers, and warn if it doesn't cover the configured host names.
 
     Raises:
-        ConfigError: a file is missing, or certificate and key do not belong together.
+        `ConfigError`: if a file is missing, or the certificate and key don't match.
     """
     if not config.workers_certificate_file:
         return ()
@@ -150,7 +152,11 @@ def _check_worker_certificate(home: NodeDirectory, config: Config, document: Tom
 
 
 def _check_login_provider(home: NodeDirectory, config: Config, document: TomlDocument) -> tuple[str, ...]:
-    """Ask the provider, if the settings name one. Raises: ConfigError: the client secret or `joserfc` is missing."""
+    """Contact the login provider, if one is configured, and return a warning if it reports a problem.
+
+    Raises:
+        `ConfigError`: if the client secret or the `joserfc` package is missing.
+    """
     try:
         if config.login_issuer:
             OidcProvider(home.path, config).check_client_config()
@@ -170,7 +176,10 @@ def _check_purpose(file: CoalitionFile, config: Config, document: TomlDocument) 
 
 
 def _check_peers(files: Sequence[CoalitionFile], document: TomlDocument) -> list[str]:
-    """Warn of peers that the coalition file does not list: they are misspelt, or certified after it was written."""
+    """Return a warning for each configured peer that the coalition file doesn't list.
+
+    Such a peer is either misspelled or was certified after the file was written.
+    """
     known_nodes = [node.node for file in files for entry in file.members for node in entry.nodes]
     return [
         str(

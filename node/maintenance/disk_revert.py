@@ -1,4 +1,6 @@
-"""Finds out from the stores of a home that its disk was set back. A new key then counts as a restore.
+"""Detects from a node's stores that its disk was reverted to an earlier state.
+
+After a revert, switching to a new node key is recorded as a restore.
 
 Spec: docs/spec/logs.md.
 """
@@ -24,14 +26,15 @@ SELECT origin, key, (
     )
 ) FROM logs WHERE length(ahead) AND first = (SELECT max(first) FROM logs)
 """
-"""A last log that has stopped, with the time of its newest record that is known to be older than the loss. Such a
-record was witnessed, or written before the store was found to be a copy."""
+"""Selects the latest log if it has stopped, with the time of its newest record that is known to predate the data loss.
+Such a record was either witnessed or written before the store was found to be a copy.
+"""
 
 
 def _read_stopped_logs(home: NodeDirectory, config: Config) -> list[tuple[str, bytes, int]]:
     logs: list[tuple[str, bytes, int]] = []
     for coalition_home in home.list_coalitions():
-        # The store may be missing, or of a release without logs.
+        # The store may be missing, or may come from a release that had no logs.
         with (
             suppress(StoreError),
             open_read_only(coalition_home.resolve_store_path(config.store)) as connection,
@@ -41,15 +44,20 @@ def _read_stopped_logs(home: NodeDirectory, config: Config) -> list[tuple[str, b
 
 
 def is_key_stopped_by_revert(home: NodeDirectory, config: Config, key: bytes) -> bool:
-    """Whether a node's key, given by its id, must sign nothing more. The node may run, and need not."""
+    """Check whether the node key with this ID must stop signing because the disk was reverted.
+
+    This works whether or not the node is running.
+    """
     return any(signer == key for _, signer, _ in _read_stopped_logs(home, config))
 
 
 def record_revert_as_restore(home: NodeDirectory, config: Config, key: bytes) -> bool:
-    """Note a restore if a key, given by its id, replaces one that has stopped. Returns whether the note is new.
+    """Record a restore if the key with this ID replaces a key that was stopped by a disk revert.
+
+    Return whether a new restore was recorded.
 
     Raises:
-        ConfigError: as `record_restore`.
+        `ConfigError`: for the same reasons as `record_restore`.
     """
     recorded = {origin for restore in read_restores(home) for origin in restore.set_back}
     new = {

@@ -1,10 +1,12 @@
-"""`comity node doctor`: runs the checks for each coalition, and merges their findings. The doctor changes nothing.
+"""Implements `comity node doctor`, which runs read-only checks for each coalition and merges the findings.
 
-A finding says what is wrong with a node or its home, and which command repairs it.
-This module orders the checks. They are in `doctor_node_dir` (files and their contents), `doctor_machine`
-(clock, port, disk, store, packages), `doctor_workers` (programs that run steps), `doctor_web_ui` (the web page behind a
-proxy) and `doctor_node` (answers of a running node). If a check needs something that is not sound, it is not tried, and
-its finding says what it needs.
+A finding says what is wrong with a node or its directory, and which command fixes it.
+
+This module defines the order of the checks. They are implemented in `node/maintenance/doctor_node_dir.py` (files and
+their contents), `node/maintenance/doctor_machine.py` (clock, port, disk, store, and packages),
+`node/maintenance/doctor_workers.py` (processes that run steps), `node/maintenance/doctor_web_ui.py` (the web UI behind
+a proxy), and `node/maintenance/doctor_node.py` (responses from a running node). If a check's prerequisite is invalid,
+the check is skipped and its finding states the prerequisite.
 """
 
 from __future__ import annotations
@@ -48,14 +50,14 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
 
 _AVAILABILITY_CHECKS: Final = ("coalition", "membership", "certificate", "store")
-"""The checks that can say why a coalition is out."""
+"""The checks that can explain why a coalition is unavailable."""
 
 
 def run_doctor(home: NodeDirectory, clock: Clock, environment: Mapping[str, str]) -> list[DoctorFinding]:
-    """Run every check that can be tried, for each coalition of a home. The findings are in the order of `CHECKS`."""
+    """Run every applicable check for each of a node's coalitions, and return the findings in `CHECKS` order."""
     coalitions: dict[NodeDirectory, CoalitionMembership] = {}
     unavailable: dict[NodeDirectory, tuple[str, str]] = {}
-    # The checks of the files say what is wrong with them.
+    # Ignore errors here, because the file checks will report them.
     with suppress(ConfigError, OSError):
         coalitions, unavailable = (
             (list_all_coalitions(home), find_coalition_problems(home))
@@ -114,7 +116,10 @@ def run_doctor(home: NodeDirectory, clock: Clock, environment: Mapping[str, str]
 
 
 def _diagnose_unavailable_coalition(home: NodeDirectory, problem: str, clock: Clock) -> list[DoctorFinding]:
-    """The findings of a coalition that is out. The node has not opened its store, even if it runs."""
+    """Return the findings that explain why a coalition is unavailable.
+
+    The node hasn't opened that coalition's store, even if the node is running.
+    """
     context = DoctorContext(home, clock, {}, is_home_readable=True)
     checks = (
         doctor_node_dir.check_settings,
@@ -145,7 +150,7 @@ def _run_coalition_checks(
             ),
         ]
     checks: tuple[Check, ...] = (
-        # The other checks depend on whether the node runs.
+        # This comes first, because the other checks depend on whether the node is running.
         doctor_node.check_node_responds,
         *doctor_node_dir.FILE_CHECKS,
         *doctor_node_dir.COALITION_CHECKS,
@@ -171,7 +176,10 @@ def _to_finding(problem: HealthProblem) -> DoctorFinding:
 
 
 def _merge_health_problems(context: DoctorContext, findings: list[DoctorFinding]) -> list[DoctorFinding]:
-    """Add the problems of the node's health, unless a check has said more about them. Tokens need no running node."""
+    """Add the node's health problems to the findings, unless a check has already reported them in more detail.
+
+    Expiring tokens are reported even if the node isn't running.
+    """
     problems: list[HealthProblem] = context.responses.get("status", {}).get("problems", [])
     if not context.is_responding:
         now, ignored = context.clock.now(), read_expiry_dismissals(context.home)

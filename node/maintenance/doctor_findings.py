@@ -1,4 +1,7 @@
-"""The doctor's findings, and the facts about a home that its checks share. `doctor` has the order of the checks."""
+"""Defines the findings of `comity node doctor` and the state that its checks share.
+
+The order of the checks is defined in `node/maintenance/doctor.py`.
+"""
 
 from __future__ import annotations
 
@@ -55,12 +58,12 @@ CHECKS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class DoctorFinding:
-    """The result of one check.
+    """The result of one doctor check.
 
     Attributes:
-        check: one of `CHECKS`.
-        about: the thing that the finding is about, such as a member, if the check has several findings; else empty.
-        command: a command that helps if the verdict is not `ok`; empty if no command does.
+        check: The name of the check, from `CHECKS`.
+        about: The subject of the finding, such as a member, if the check has several findings. Otherwise empty.
+        command: A command that helps if the verdict is not `ok`, or an empty string if there is none.
     """
 
     check: str
@@ -72,16 +75,17 @@ class DoctorFinding:
 
 @dataclass(slots=True)
 class DoctorContext:
-    """The facts about a home that earlier checks have found, for the checks that need them.
+    """What earlier doctor checks have learned about a node directory, for use by later checks.
 
     Attributes:
-        entered: whether the home exists and this user may look into it.
-        config, file: the settings and the coalition file; None if they are not sound.
-        epoch: the newest epoch of the file.
-        keys: public keys of the home by the name of their file.
-        answers: answers of the running node by route; empty if no node answers.
-        asked: the times before and after the node said what time it is.
-        is_up: whether the home's node runs. It may not answer, because it is starting or busy.
+        is_home_readable: Whether the node directory exists and the current user can read it.
+        config: The settings, or `None` if they are invalid.
+        file: The coalition file, or `None` if it is invalid.
+        epoch: The latest epoch in the coalition file.
+        keys: The node directory's public keys, by file name.
+        responses: The running node's API responses, by route. Empty if no node responds.
+        status_request_times: The local times just before and after the node reported its own time.
+        is_up: Whether the node is running. A running node may not respond if it is starting or busy.
     """
 
     home: NodeDirectory
@@ -102,12 +106,12 @@ class DoctorContext:
 
     @property
     def is_responding(self) -> bool:
-        """Whether the home's node answers."""
+        """Whether the node responded to a status request."""
         return "status" in self.responses
 
     @property
     def start_command(self) -> str:
-        """The command that starts the node. A node that runs has to end first."""
+        """The command that starts the node, preceded by an instruction to stop it if it is running."""
         start = f"comity node start --home {self.home.quoted_path}"
         return f"stop the node, then run: {start}" if self.is_responding or self.is_up else start
 

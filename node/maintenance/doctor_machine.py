@@ -1,6 +1,6 @@
-"""The doctor's checks of the machine: clock, packages, environment, systemd unit, port, disk, and the store's file.
+"""The doctor's checks of the host: clock, packages, environment, systemd unit, ports, disk, and store file.
 
-The store is read without a lock, and only if no node has it open: opening it as the node does would write to it.
+The store is read without a lock, and only if no node has it open. Opening it the way the node does would write to it.
 """
 
 from __future__ import annotations
@@ -33,10 +33,12 @@ from comity.protocol.limits import VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 CLOCK_SKEW_MAX_S: Final = VOTE_REQUEST_AHEAD_S
-"""Seconds that an ask may lie ahead of a voter's clock. Voters decline asks that are further ahead."""
+"""Number of seconds that a vote request's timestamp may be ahead of a voter's clock. Voters decline requests that are
+further ahead.
+"""
 YAMUX_PREFIX: Final = "PY_YAMUX_"
 YAMUX_TESTED_VALUES: Final = {"PY_YAMUX_RELEASE_ON_READ": "0"}
-"""The values that the benchmarks set. Other values change how connections send, and their effect is unknown."""
+"""The values that the benchmarks use. Other values change how connections send data, with unknown effects."""
 _REQUIREMENT_PATTERN: Final = re.compile(
     r"([A-Za-z0-9_.-]+)(?:\[[^\]]*\])?\s*([^;]*)(?:;\s*extra == .([a-z]+).)?"
 )
@@ -45,7 +47,10 @@ _MISSING_PACKAGE_MESSAGE: Final = "The package is not installed. Install it from
 
 
 def check_clock(context: DoctorContext) -> list[DoctorFinding]:
-    """Compare the clock with signed times, with the node's clock, and with the reasons why members gave no vote."""
+    """Compare the system clock with signed timestamps and the node's clock, and look for skew-related declines.
+
+    A member declines to vote if a request's timestamp is too far from its own clock.
+    """
     now = context.clock.now()
     sync_command = "timedatectl set-ntp true"
     file = context.file
@@ -62,7 +67,7 @@ def check_clock(context: DoctorContext) -> list[DoctorFinding]:
             " node."
         )
         return [build_ok_finding("clock", text)]
-    # The node looked at its clock at some moment while it was asked.
+    # The node read its clock at some point during the status request.
     before, after = context.status_request_times or (now, now)
     node_time = int(context.responses["status"]["now"])
     skew = node_time - min(max(node_time, before), after)
@@ -82,7 +87,7 @@ def check_clock(context: DoctorContext) -> list[DoctorFinding]:
             " clock is wrong."
         )
         return [build_warning_finding("clock", text, sync_command)]
-    # The node's answers do not include declined votes on intents that were decided anyway.
+    # The node's responses don't include declined votes for intents that were decided anyway.
     return [
         build_ok_finding(
             "clock",
@@ -93,7 +98,7 @@ def check_clock(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_packages(_: DoctorContext) -> Iterator[DoctorFinding]:
-    """Check that the packages of a node are installed, and that pinned packages have the pinned version."""
+    """Check that the packages a node needs are installed, and that pinned packages have the pinned version."""
     problems: list[DoctorFinding] = []
     fix_command = "pip install '/path/to/comity[node]'"
     for name, pinned in _iter_required_packages():
@@ -102,7 +107,7 @@ def check_packages(_: DoctorContext) -> Iterator[DoctorFinding]:
             text = f"The node can't connect to other members without this package. {_MISSING_PACKAGE_MESSAGE}"
             problems.append(build_warning_finding("packages", text, fix_command, about=name))
         elif (name, installed) == ("joserfc", None):
-            # The check of the settings asks for it, if they name a login provider.
+            # The settings check requires this package only if a login provider is configured.
             continue
         elif installed is None:
             problems.append(
@@ -125,7 +130,7 @@ def check_packages(_: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def _iter_required_packages() -> Iterator[tuple[str, str]]:
-    """Yield the packages that a node needs, each with its pinned version, or an empty text if it has none."""
+    """Yield each package that a node needs, with its pinned version or an empty string if it isn't pinned."""
     for line in metadata.requires("comity") or ():
         match = _REQUIREMENT_PATTERN.fullmatch(line.strip())
         if match is not None and match[3] in (None, "node"):
@@ -141,7 +146,7 @@ def _get_installed_version(name: str) -> str | None:
 
 
 def check_environment_variables(context: DoctorContext) -> list[DoctorFinding]:
-    """Warn of variables that change how the network library sends."""
+    """Warn about environment variables that change how the networking library sends data."""
     yamux = {name: value for name, value in context.environment.items() if name.startswith(YAMUX_PREFIX)}
     untested = sorted(name for name, value in yamux.items() if YAMUX_TESTED_VALUES.get(name) != value)
     if untested:
@@ -159,7 +164,7 @@ def check_environment_variables(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_service_unit(context: DoctorContext, units: Path = SYSTEM_UNITS) -> Iterator[DoctorFinding]:
-    """Warn if systemd reads its unit from the node directory."""
+    """Warn if the node's systemd unit is a symlink into the node directory."""
     for unit in find_linked_units(context.home, units):
         text = (
             f"{unit} is a symlink into the node directory, so the node's user could edit the unit to gain"
@@ -172,7 +177,7 @@ def check_service_unit(context: DoctorContext, units: Path = SYSTEM_UNITS) -> It
 
 
 def check_ports(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Check that the node has its ports, or could have them."""
+    """Check that the node is listening on its ports or, if it is stopped, that the ports are available."""
     if context.config is None:
         yield build_skipped_finding("port", "Requires valid settings.")
         return
@@ -211,7 +216,7 @@ def check_ports(context: DoctorContext) -> Iterator[DoctorFinding]:
 def check_port_available(
     check: str, key: str, host: str, number: int, about: str = ""
 ) -> Iterator[DoctorFinding]:
-    """Yield a finding if the node could not listen at the address of a setting."""
+    """Yield a finding if the node would be unable to listen on the address in the setting named `key`."""
     problem = find_bind_problem(host, number) if number else None
     if problem is not None:
         text = (
@@ -244,7 +249,7 @@ def check_disk_space(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_store_file(context: DoctorContext) -> list[DoctorFinding]:
-    """Check that the store's file is private, is a store, and has a schema that this release reads."""
+    """Check that the store file is private, is a Comity store, and has a schema that this version supports."""
     path = context.store_path
     if path is None:
         return [build_skipped_finding("store", "Requires valid settings.")]
@@ -314,10 +319,10 @@ def _check_store_schema(path: Path) -> DoctorFinding:
 
 
 def _read_store_metadata(path: Path) -> dict[str, Any]:
-    """Read the facts that a store keeps about itself. They are empty if the file is a database of another kind.
+    """Read the store's `facts` metadata table, or return an empty dict if the database isn't a Comity store.
 
     Raises:
-        sqlite3.Error: the file is not a database, or one of its pages is damaged.
+        sqlite3.Error: if the file is not a database, or one of its pages is corrupt.
     """
     with closing(_connect_read_only(path)) as connection:
         tables = {row[0] for row in connection.execute("SELECT name FROM sqlite_master")}
@@ -328,19 +333,19 @@ def _read_store_metadata(path: Path) -> dict[str, Any]:
 
 
 def _connect_read_only(path: Path) -> sqlite3.Connection:
-    """Open a connection that makes no lock, log or index beside the file.
+    """Open a read-only SQLite connection that creates no lock, write-ahead log, or index file.
 
-    The connection also reads the log of a store that was not closed. After a kill, changes may be partly in the log and
-    partly in the file: together they are sound.
+    The connection also reads the write-ahead log of a store that wasn't closed cleanly. After the node is killed,
+    changes may be split between the log and the database file, which are consistent only when read together.
     """
     connection = sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro&vfs=unix-none", uri=True)
-    # An exclusive connection needs no index of the log that other processes could read.
+    # In exclusive mode, SQLite doesn't need a shared-memory index of the write-ahead log.
     connection.execute("PRAGMA locking_mode = EXCLUSIVE")
     return connection
 
 
 def read_latest_epoch(path: Path, coalition: bytes) -> tuple[int, bytes] | None:
-    """Return number and id of the newest epoch in a closed store; None if it has no epoch or cannot be read."""
+    """Return the number and ID of the latest epoch in a closed store, or `None` if it has none or is unreadable."""
     query = (
         "SELECT number, id FROM records WHERE kind = 'epoch' AND coalition = ? ORDER BY number DESC LIMIT 1"
     )
@@ -353,7 +358,7 @@ def read_latest_epoch(path: Path, coalition: bytes) -> tuple[int, bytes] | None:
 
 
 def is_store_reverted(path: Path, key: bytes) -> bool:
-    """Whether a closed store notes that its disk was set back under the key with this id."""
+    """Check whether a closed store has recorded a disk revert under the node key with this ID."""
     with suppress(sqlite3.Error), closing(_connect_read_only(path)) as connection:
         return bool(
             connection.execute("SELECT 1 FROM logs WHERE key = ? AND ahead != x''", (key,)).fetchone()

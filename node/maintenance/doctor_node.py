@@ -1,6 +1,7 @@
-"""The doctor's checks of the running node: epoch, peers, quorum, witnesses, credentials, consents, assets, exports.
+"""The doctor's checks of a running node.
 
-The first check is whether the node answers.
+The first check is whether the node responds. The others cover its epoch, peers, quorum, witnesses, credentials,
+consents, assets, and exports.
 """
 
 from __future__ import annotations
@@ -36,11 +37,15 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 TIMEOUT_S: Final = 10.0
-"""A node that needs more seconds to report its state is too busy to be of use."""
+"""A node that takes longer than this to report its status is too busy to be useful."""
 SLOW_RESPONSE_S: Final = 2
-"""A node on the same machine answers within milliseconds."""
+"""A response that takes longer than this triggers a warning. A node on the same machine normally responds within
+milliseconds.
+"""
 UNWITNESSED_S_MAX: Final = HOUR_S
-"""Witnesses cosign within two minutes. An hour leaves room for their maintenance. The shipped alert waits as long."""
+"""How long the log may go without a witness's cosignature. Witnesses normally cosign within two minutes, and an hour
+leaves room for their maintenance. The bundled alert rule waits equally long.
+"""
 _ROUTES: Final[dict[str, Callable[[NodeClient], Any]]] = {
     "coalition": NodeClient.get_coalition,
     "credentials": NodeClient.list_credentials,
@@ -58,7 +63,7 @@ def _create_client(context: DoctorContext) -> NodeClient:
 
 
 def check_node_responds(context: DoctorContext) -> list[DoctorFinding]:
-    """Check that the node answers on its socket, and keep its answers for other checks."""
+    """Check that the node responds on its socket, and save its responses for the other checks."""
     context.is_up = is_node_process_running(context.home.path)
     sent_at = context.clock.now()
     try:
@@ -66,7 +71,7 @@ def check_node_responds(context: DoctorContext) -> list[DoctorFinding]:
         initial_status = client.get_status()
         received_at = context.clock.now()
         context.status_request_times = sent_at, received_at
-        # If an answer is missing, the checks that need the node are not tried.
+        # Save all responses or none, so that if one fails, the checks that need the node are skipped.
         context.responses |= {"status": initial_status} | {
             name: fetch(client) for name, fetch in _ROUTES.items()
         }
@@ -116,7 +121,7 @@ def check_node_responds(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_epoch(context: DoctorContext) -> list[DoctorFinding]:
-    """Check that the coalition file has the epoch that the node decides by."""
+    """Check that the coalition file has the same latest epoch as the node."""
     file = context.file
     if file is None or file.coalition is None:
         return [build_skipped_finding("epoch", "Requires an established coalition.")]
@@ -173,7 +178,7 @@ def check_epoch(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_peers(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Say for each other member whether it is reachable, since when, and at which addresses it is dialled."""
+    """Report whether each other member is reachable, since when, and at which addresses it is dialed."""
     if not context.is_responding:
         yield build_skipped_finding("peer", _NODE_REQUIRED_MESSAGE)
         return
@@ -211,7 +216,7 @@ def check_peers(context: DoctorContext) -> Iterator[DoctorFinding]:
         )
         yield build_warning_finding("peer", since_text + address_text, "comity node status", about=name)
     status = context.responses["status"]
-    # If a decision needs every member anyway, a single relay adds no risk.
+    # If every member is needed for a decision anyway, depending on a single relay adds no risk.
     is_healthy = status["reachable"] == status["quorum"] == len(status["members"]) and not status.get(
         "cannot_meet"
     )
@@ -224,7 +229,7 @@ def check_peers(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def check_quorum(context: DoctorContext) -> list[DoctorFinding]:
-    """Check that enough members are reachable to decide something."""
+    """Check that enough members are reachable to make a decision."""
     if not context.is_responding:
         return [build_skipped_finding("quorum", _NODE_REQUIRED_MESSAGE)]
     status = context.responses["status"]
@@ -250,7 +255,7 @@ def check_quorum(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_log_witnesses(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Check that the disk was not set back, and say how far the node's log is witnessed."""
+    """Check that the disk wasn't reverted, and report how much of the node's log the witnesses have cosigned."""
     log = context.responses.get("status", {}).get("log")
     path, key = context.store_path, context.keys.get(NODE_KEY)
     if (
@@ -298,14 +303,17 @@ def check_log_witnesses(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def check_credentials(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Warn of credentials with unknown classes, and of a missing one for automation. The health has their ends."""
+    """Warn about credentials with unknown authority classes, and about a missing automation credential.
+
+    Expiring credentials are reported by the node's health status instead.
+    """
     if not context.is_responding:
         yield build_skipped_finding("credentials", _NODE_REQUIRED_MESSAGE)
         return
     member = context.responses["status"]["member"]
     own = [row for row in context.responses["credentials"] if row["member"] == member]
     active = [row for row in own if row["state"] == "in force"]
-    # Only the newest credential of a subject, kind and realm is checked: it replaces the older ones.
+    # Check only the newest credential for each subject, kind, and environment, because it replaces the older ones.
     newest: dict[tuple[str, str, str], Any] = {}
     for row in sorted(active, key=lambda row: row["not_after"]):
         newest[row["subject"], row["subject_kind"], _get_credential_environment(row)] = row
@@ -316,8 +324,8 @@ def check_credentials(context: DoctorContext) -> Iterator[DoctorFinding]:
             f" {', '.join(unknown)}. Requests that depend on these classes will be refused."
         )
         yield build_warning_finding("credentials", text, "comity coalition show")
-    # If an organization never had a credential for production, its automation works in previews
-    # (node/derived_state/automation_credentials.py).
+    # If an organization has never had a production credential, its automation runs in previews (see
+    # `node/derived_state/automation_credentials.py`).
     automation = [row for row in own if row["subject_kind"] == "automation"]
     for_production = [row for row in automation if _get_credential_environment(row) == PRODUCTION]
     problems = context.responses["status"].get("problems", ())
@@ -336,13 +344,13 @@ def check_credentials(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def _get_credential_environment(credential: Any) -> str:
-    """Return the realm in which the node uses a credential: production if the credential covers it."""
+    """Return the environment in which the node uses a credential, preferring production if it is covered."""
     realms: list[str] = credential["realms"]
     return PRODUCTION if PRODUCTION in realms else realms[0]
 
 
 def check_owner_policy(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Check that the organization's owner policy names existing data classes."""
+    """Check that the organization's owner policy refers only to data classes that exist."""
     if not context.is_responding:
         yield build_skipped_finding("owner_policy", _NODE_REQUIRED_MESSAGE)
         return
@@ -367,7 +375,10 @@ def check_owner_policy(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def check_expiring_items(context: DoctorContext) -> list[DoctorFinding]:
-    """The node's health replaces this finding if an offer, a waiver, an agreement or a code review ends."""
+    """Return a default finding that no offer, waiver, agreement, or code review is due for renewal.
+
+    If one of them is expiring, a problem from the node's health status replaces this finding.
+    """
     return [
         build_ok_finding("ends", "No offers, waivers, agreements, or code reviews are due for renewal.")
         if context.is_responding
@@ -376,7 +387,7 @@ def check_expiring_items(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_assets_under_old_policy(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Name the assets that were made or copied under an earlier policy, and that the present one does not allow."""
+    """Report assets that were written or copied under an earlier policy and that violate the current policy."""
     if not context.is_responding or context.file is None:
         return
     policy_digests = decode_epoch(context.file.epochs[-1]).policies
@@ -388,7 +399,7 @@ def check_assets_under_old_policy(context: DoctorContext) -> Iterator[DoctorFind
     )
     try:
         client = _create_client(context)
-        # No decision is that new, so none is judged again.
+        # No decision is this recent, so none is reevaluated.
         versions = client.reevaluate_decisions(DecisionTrialRequest(draft, INT_MAX)).outdated
     except (NodeError, ConfigError) as exc:
         yield build_skipped_finding(
@@ -415,7 +426,7 @@ def check_assets_under_old_policy(context: DoctorContext) -> Iterator[DoctorFind
 
 
 def check_exports(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Name the closed exports with undecided columns, and the assets with personal columns that nothing reads."""
+    """Report closed exports with undecided columns, and assets with personal columns that no step reads."""
     if not context.is_responding:
         yield build_skipped_finding("exports", _NODE_REQUIRED_MESSAGE)
         return
@@ -437,7 +448,7 @@ def check_exports(context: DoctorContext) -> Iterator[DoctorFinding]:
             review,
         )
     if export_listing.unread:
-        # Most of these are reports for the organization itself.
+        # Not a warning, because most of these are the organization's internal reports.
         text = (
             "These assets contain personal columns and are not read by any governed step:"
             f" {_format_asset_names(export_listing.unread)}"

@@ -1,6 +1,8 @@
-"""The doctor's checks of a home: permissions, keys, tokens, card, coalition, certificate, policies, wildcard copies.
+"""The doctor's checks of the files in a node directory.
 
-They say who may read the files, whether these are sound, and whether they match.
+The checks cover permissions, keys, tokens, the card, the coalition file, the certificate, policies, and copies
+published through a wildcard. They report who can read the files, whether the files are valid, and whether they agree
+with each other.
 """
 
 from __future__ import annotations
@@ -60,11 +62,12 @@ from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 NOTE_BYTES_MAX: Final = 65_536
-"""A note names one asset, two paths and the data classes."""
+"""Maximum size of the file that tracks a published copy. It contains one asset name, two paths, and the data classes.
+"""
 
 
 def check_directory_access(context: DoctorContext) -> list[DoctorFinding]:
-    """Check that the home exists, and that only this user may look into it."""
+    """Check that the node directory exists and that only the current user can read it."""
     node_directory = context.home
     if not node_directory.path.is_dir() or (
         os.access(node_directory.path, os.R_OK | os.X_OK) and node_directory.is_unused()
@@ -121,7 +124,7 @@ def check_settings(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_keys(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Check that the keys of a running node exist, are private, and match their public files."""
+    """Check that the keys needed to run the node exist, are private, and match their public key files."""
     problems: list[DoctorFinding] = []
     for name in (
         NODE_KEY,
@@ -145,7 +148,7 @@ def check_keys(context: DoctorContext) -> Iterator[DoctorFinding]:
                 else recovery_command
             )
             if path.exists() and not os.access(path, os.R_OK):
-                # A command that ran as another user, such as root, has written it.
+                # The key was written by a command that ran as another user, such as root.
                 fix_command = f"sudo chown --reference {context.home.quoted_path} {quote_for_shell(path)}"
             problems.append(build_error_finding("keys", exc, fix_command, about=name))
     yield from problems
@@ -154,7 +157,7 @@ def check_keys(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def check_organization_key(context: DoctorContext) -> list[DoctorFinding]:
-    """Warn if the organization's key is in the home without encryption. A running node never needs it."""
+    """Warn if the organization key is stored unencrypted in the node directory. A running node never needs it."""
     path = context.home.get_key_path(ORGANIZATION_KEY)
     if not path.exists():
         return [_check_saved_key_address(context.home)]
@@ -183,7 +186,7 @@ def check_organization_key(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def _check_saved_key_address(home: NodeDirectory) -> DoctorFinding:
-    """Check the address of the organization's key, if there is one. The device is not touched."""
+    """Check the saved address of an externally stored organization key, without accessing the key's device."""
     recovery_command = f"comity key show ADDRESS --remember --home {home.quoted_path}"
     try:
         entry = (
@@ -211,7 +214,7 @@ def _check_saved_key_address(home: NodeDirectory) -> DoctorFinding:
 
 
 def check_tokens(context: DoctorContext) -> list[DoctorFinding]:
-    """Check that the tokens of the local API, and the secrets that the settings name, exist and are private."""
+    """Check that the local API tokens, and the secrets referenced by the settings, exist and are private."""
     try:
         read_tokens(context.home)
     except ConfigError as exc:
@@ -236,7 +239,7 @@ def check_tokens(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_card(context: DoctorContext) -> list[DoctorFinding]:
-    """Check that the card, which others get, has the same names and keys as the home."""
+    """Check that the node's public card has the same names and keys as the node directory."""
     restore_command = f"tar xf BACKUP -C {context.home.quoted_path} card.toml"
     try:
         on_card = read_card(context.home.card)
@@ -244,7 +247,7 @@ def check_card(context: DoctorContext) -> list[DoctorFinding]:
         return [build_error_finding("card", exc, restore_command)]
     config = context.config
     mismatches: list[str] = []
-    # An interrupted renewal goes on. No backup has the node's key.
+    # Renewing again resumes an interrupted renewal. Restoring can't help, because backups don't contain the node key.
     fix_command = context.renew_command
     if NODE_KEY in context.keys and on_card.node_key != context.keys[NODE_KEY]:
         mismatches.append("The node key on the card doesn't match the one in keys/.")
@@ -267,11 +270,11 @@ def check_card(context: DoctorContext) -> list[DoctorFinding]:
     return [build_ok_finding("card", f"The card matches the keys and lists {', '.join(on_card.addresses)}.")]
 
 
-# The coalition
+# Coalition checks
 
 
 def check_coalition_file(context: DoctorContext) -> list[DoctorFinding]:
-    """Check that the coalition file exists, that its coalition is founded, and that every record in it verifies."""
+    """Check that the coalition file exists, that its first epoch is fully signed, and that all records verify."""
     path = context.home.coalition
     if not path.exists():
         text = (
@@ -308,7 +311,7 @@ def check_coalition_file(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_membership(context: DoctorContext) -> list[DoctorFinding]:
-    """Check that the newest epoch lists the organization with the key on its card."""
+    """Check that the latest epoch lists this organization with the key that is on its card."""
     file, config = context.file, context.config
     if file is None or config is None:
         return [build_skipped_finding("membership", "Requires valid settings and an established coalition.")]
@@ -334,7 +337,7 @@ def check_membership(context: DoctorContext) -> list[DoctorFinding]:
             " restart the node."
         )
         return [build_warning_finding("membership", text, context.renew_command)]
-    # An epoch names a quorum only if it is higher than the quorum for that number of members.
+    # An epoch specifies a quorum only if it is higher than the default for that number of members.
     votes = max(body.quorum, compute_quorum_size(len(body.members)))
     text = (
         f"{config.member} is a member of a coalition of {len(body.members)}. Votes required for a decision:"
@@ -344,7 +347,7 @@ def check_membership(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def _lacks_ballot_key(context: DoctorContext, file: CoalitionFile, config: Config) -> bool:
-    """Whether no node of the organization has a key that speaks for it in ballots."""
+    """Check whether none of the organization's nodes has a key that can vote for it in ballots."""
     epoch, member = context.epoch, config.member
     listed_key = get_ballot_key(decode_epoch(file.epochs[-1]), member)
     node_key = context.keys.get(NODE_KEY)
@@ -359,7 +362,7 @@ def _lacks_ballot_key(context: DoctorContext, file: CoalitionFile, config: Confi
 
 
 def check_certificate(context: DoctorContext) -> list[DoctorFinding]:
-    """Check that the node's certificate is for its keys, is in force, and does not end soon."""
+    """Check that the node's certificate matches its keys, is currently valid, and doesn't expire soon."""
     file, config = context.file, context.config
     if file is None or config is None or not {NODE_KEY, TRANSPORT_KEY} <= context.keys.keys():
         return [
@@ -420,7 +423,7 @@ def check_certificate(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_evaluation_engine(context: DoctorContext) -> list[DoctorFinding]:
-    """Check that the epoch accepts an engine of this release."""
+    """Check that the current epoch accepts one of the evaluation engines in this version of Comity."""
     if context.file is None:
         return [build_skipped_finding("engine", "Requires an established coalition.")]
     accepted = decode_epoch(context.file.epochs[-1]).engines
@@ -440,7 +443,10 @@ def check_evaluation_engine(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_policies(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Check that policies in force name only members as observers, have no entries that never apply, and can seal."""
+    """Check the active policies for observers that aren't members and for entries that can never match.
+
+    If a policy requires sealing, also check that this node is able to seal data.
+    """
     if context.file is None:
         yield build_skipped_finding("policies", "Requires an established coalition.")
         return
@@ -482,7 +488,7 @@ def check_policies(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def check_unpublished_policy(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Warn if the policy in the current folder's project differs from the organization's own policy in force."""
+    """Warn if the project's policy in the current directory differs from the organization's active policy."""
     path = Path(RULES_FOLDER, POLICY_FILE)
     if context.file is None or len(context.file.current_members) > 1 or not path.is_file():
         return
@@ -501,7 +507,7 @@ def check_unpublished_policy(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def check_audit_mode(context: DoctorContext) -> list[DoctorFinding]:
-    """Name the assets for which no policy is enforced, in case somebody has forgotten them."""
+    """Warn about assets that are in audit mode, in case someone has forgotten that no policy is enforced on them."""
     try:
         audit_mode = read_audit_mode_patterns(context.home.path)
     except ConfigError as exc:
@@ -533,7 +539,7 @@ COALITION_CHECKS: Final = (
 
 
 def check_wildcard_publishing(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Warn of assets that partners can read only because a wildcard in `publish` matches them."""
+    """Warn about assets that partners can read only because a wildcard in `publish` matches them."""
     has_warned = False
     for path in sorted(context.home.wildcard_copies.glob("*.json")):
         try:

@@ -1,4 +1,4 @@
-"""The doctor's checks of the web page: whether browsers reach it through the proxy, and can log in."""
+"""The doctor's checks of the web UI: whether browsers can reach it through the proxy and log in."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from comity.protocol.errors import ConfigError
 
 TIMEOUT_S: Final = 5.0
 RESPONSE_BYTES_MAX: Final = 4_096
-"""Bytes of an answer that are read. The page's refusals have a few hundred."""
+"""Number of bytes read from a response. The web UI's error responses are only a few hundred bytes."""
 _PROBE_PATH: Final = "/api/people"
-"""Without a session, only the page of a node answers it with `session_ended`."""
+"""Without a session, only a node's web UI responds to this path with `session_ended`."""
 
 
 def check_web_ui(context: DoctorContext) -> list[DoctorFinding]:
-    """Ask for the page as a browser does, at the address that the settings state."""
+    """Check that the web UI is reachable at its configured address by requesting it as a browser would."""
     config = context.config
     if config is None:
         return [build_skipped_finding("page", "Requires valid settings.")]
@@ -52,7 +52,7 @@ def check_web_ui(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_login_provider(context: DoctorContext) -> list[DoctorFinding]:
-    """Ask the provider that the settings name, as the page does."""
+    """Check the configured login provider by contacting it in the same way as the web UI."""
     config = context.config
     if config is None:
         return [build_skipped_finding("login", "Requires valid settings.")]
@@ -83,7 +83,7 @@ def check_login_provider(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def _diagnose_web_ui(address: str, listen: str) -> str:
-    """Return why a browser does not reach the page; empty if it does."""
+    """Return why a browser can't reach the web UI, or an empty string if it can."""
     try:
         status, error_body = _probe_web_ui(address)
     except ssl.SSLCertVerificationError as exc:
@@ -102,10 +102,10 @@ def _diagnose_web_ui(address: str, listen: str) -> str:
 
 
 def _probe_web_ui(address: str) -> tuple[int, dict[str, Any]]:
-    """Return the status of an answer, and the problem in it; empty if it has none.
+    """Send a request without a session to the web UI, and return the HTTP status and the JSON error body.
 
-    Raises:
-        OSError, HTTPException, ConfigError: nobody answers.
+    The body is an empty dict if the response isn't a JSON object. If there is no response, this raises `OSError`,
+    `HTTPException`, or `ConfigError`.
     """
     route = build_http_route(urlsplit(address + _PROBE_PATH), TIMEOUT_S)
     try:

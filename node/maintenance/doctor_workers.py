@@ -1,4 +1,4 @@
-"""The doctor's checks of workers: their port, certificate and tokens, and whether Dagster can read the node's keys."""
+"""The doctor's checks of workers: their port, certificate, and tokens, and Dagster's access to node keys."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ DAGSTER: Final = b"dagster"
 
 
 def check_workers(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Check the port for workers, its certificate, and the files of their tokens."""
+    """Check the port that workers connect to, its TLS certificate, and the worker token files."""
     config = context.config
     if config is None:
         yield build_skipped_finding("workers", "Requires valid settings.")
@@ -59,7 +59,7 @@ def check_workers(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 def _check_worker_port(context: DoctorContext) -> Iterator[DoctorFinding]:
     if context.is_responding or context.is_up or context.config is None:
-        # A node that runs has the port: it does not start without it.
+        # A running node must have the port, because it can't start without it.
         return
     host, number = split_host_port(context.config.workers_listen)
     yield from check_port_available("workers", "`listen` under [workers]", host, number, about="port")
@@ -68,7 +68,7 @@ def _check_worker_port(context: DoctorContext) -> Iterator[DoctorFinding]:
 def _check_worker_certificate(context: DoctorContext) -> Iterator[DoctorFinding]:
     config, home = context.config, context.home
     if config is None or not (config.workers_certificate_file or home.worker_server.exists()):
-        # The node makes its own when it starts.
+        # The node generates its own certificate at startup.
         return
     try:
         certificate = load_server_certificate(home, config)
@@ -106,9 +106,9 @@ def _check_worker_tokens(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def check_user_separation(context: DoctorContext) -> list[DoctorFinding]:
-    """Look for processes of Dagster that run as the owner of the keys, or as root, and so can read the keys.
+    """Warn about Dagster processes that can read the node's keys because they run as the keys' owner or as root.
 
-    This sees the processes of this machine at this moment, by the word `dagster` in their command line.
+    Only processes that are currently running on this machine with `dagster` in their command line are found.
     """
     if not (PROC_DIRECTORY / "self").exists():
         return [build_skipped_finding("separation", "Requires /proc, which is available only on Linux.")]
@@ -136,10 +136,11 @@ def _iter_dagster_pids(users: set[int]) -> Iterator[int]:
             args = (folder / "cmdline").read_bytes().split(b"\0")
             owner = folder.stat().st_uid
         except OSError:
-            # It has ended meanwhile, or is hidden.
+            # The process has exited in the meantime, or is hidden from this user.
             continue
-        # The program, its module or its script: a path further on may name a folder of that name.
-        is_dagster = any(DAGSTER in os.path.basename(arg) for arg in args[:4])  # noqa: PTH119  these are bytes
+        # Match only the executable, module, or script. A later argument could be the path of a directory called
+        # `dagster`.
+        is_dagster = any(DAGSTER in os.path.basename(arg) for arg in args[:4])  # noqa: PTH119  the arguments are bytes
         if owner in users and is_dagster:
             yield int(folder.name)
 

@@ -1,6 +1,7 @@
-"""`comity renew`: signs successors on the same terms, and gives them to the node.
+"""Implements `comity renew`, which reissues expiring records on the same terms and sends them to the node.
 
-The running node only says what ends. The command signs, and only what the same key has signed before.
+The running node only reports what is expiring. The command does the signing, and it renews only records that the same
+key signed originally.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 
 
 def compute_next_expiry(item: ExpiringItem) -> int:
-    """The end of a successor that lives as many days."""
+    """Return the expiry time for a renewal that starts now and lasts as many days as the original."""
     lifetime = item.ends - item.began
     return now() + (round(lifetime / DAY_S) * DAY_S or lifetime)
 
@@ -48,10 +49,12 @@ def compute_next_expiry(item: ExpiringItem) -> int:
 def sign_renewals(
     signing: SigningContext, identity: SigningIdentity, items: Sequence[ExpiringItem]
 ) -> list[tuple[ExpiringItem, SignedRecord, int]]:
-    """Sign for the organization in one coalition. Returns each ending with its successor and the new end.
+    """Sign renewals of the organization's expiring records in one coalition.
+
+    Return each expiring item with its replacement record and its new expiry time.
 
     Raises:
-        ConfigError: the organization has not signed a record, or has revoked it.
+        `ConfigError`: if the organization didn't sign one of the records, or has revoked it.
     """
     signed: list[tuple[ExpiringItem, SignedRecord, int]] = []
     certificates = load_member_records(signing, "node_certificate", identity.member)
@@ -103,7 +106,7 @@ def _decode_own_record(signing: SigningContext, item: ExpiringItem) -> SignedRec
 
 
 def _build_key_directory(signing: SigningContext, credential: SignedRecord | None = None) -> KeyDirectory:
-    """The members' keys, and those of a credential's chain."""
+    """Build a key directory with the members' keys and the keys in a credential's delegation chain."""
     if credential is None:
         directory = KeyDirectory()
         directory.add_member_keys(decode_epoch(signing.read_coalition_file().epochs[-1]).members)
@@ -119,7 +122,10 @@ def _build_key_directory(signing: SigningContext, credential: SignedRecord | Non
 def _find_matching_certificate_expiry(
     item: ExpiringItem, certificates: Sequence[SignedRecord], credential: Credential
 ) -> int:
-    """If the node's credential has lasted as long as a certificate: the end of a later one. Otherwise 0."""
+    """Return the expiry time that keeps the node's credential aligned with its certificate, or 0.
+
+    If the credential expires at about the same time as a certificate, this is the expiry of a later certificate.
+    """
     bodies = [decode_body(record, NodeCertificate) for record in certificates]
     if not any(abs(body.not_after - item.ends) < HOUR_S for body in bodies):
         return 0
@@ -134,7 +140,10 @@ def _find_matching_certificate_expiry(
 def _sign_extended_consents(
     identity: SigningIdentity, record: SignedRecord, items: Sequence[ExpiringItem]
 ) -> tuple[SignedRecord, dict[str, int]]:
-    """The owner policy with its rules and its other consents as they are, and the new ends by data class."""
+    """Sign a new owner policy that extends the expiring consents and leaves everything else unchanged.
+
+    Return the policy record and the new expiry times by data class.
+    """
     body, expiry_times = (
         decode_expected_body(record, OwnerPolicy, "an owner policy"),
         {e.name: compute_next_expiry(e) for e in items},
@@ -144,7 +153,7 @@ def _sign_extended_consents(
         for consent in body.consents
     )
     renewed = msgspec.structs.replace(body, salt=NO_SALT, consents=consents)
-    # The next number, so that it never outranks an owner policy that this node lacks.
+    # Use the very next number, so that this policy never outranks a newer owner policy that this node doesn't have.
     number = record.header.number + 1
     return identity.create_record(
         "owner_policy", renewed, now(), name=record.header.name, number=number
@@ -160,7 +169,7 @@ def _sign_successor(
         changes["not_before"] = max(begin, now() - CLOCK_SKEW_S)
     subject = header.subject
     if isinstance(body, Credential):
-        # Only a renewal has a subject. `credential issue --previous` leaves it empty.
+        # Only a renewal sets the subject. `credential issue --previous` leaves it empty.
         changes["previous"], subject = record.id, (record.id,)
     return identity.create_record(
         header.kind,
@@ -175,11 +184,13 @@ def _sign_successor(
 
 
 def deliver_renewals(signing: SigningContext, records: Sequence[SignedRecord], *, is_running: bool) -> None:
-    """Give records to the node. Certificates also go into the coalition file, and so does all for a stopped node.
+    """Send renewed records to the node, or add them to the coalition file if the node is stopped.
+
+    Certificates are always added to the coalition file.
 
     Raises:
-        ConfigError: the file cannot be written.
-        NodeError: the running node does not take a record.
+        `ConfigError`: if the file can't be written.
+        `NodeError`: if the running node rejects a record.
     """
     unique = list({record.id: record for record in records}.values())
     for_file = [record for record in unique if record.header.kind == "node_certificate" or not is_running]
@@ -193,11 +204,11 @@ def deliver_renewals(signing: SigningContext, records: Sequence[SignedRecord], *
 
 
 def renew_as_holder(signing: SigningContext, item: ExpiringItem, key: Path) -> tuple[SignedRecord, int]:
-    """Sign a delegation, review or approval again, under the newest credential of the key that signed it.
+    """Renew a delegation, review, or approval under the newest credential of the key that originally signed it.
 
     Raises:
-        ConfigError: the key is another one, or its credential allows no later end.
-        NodeError: the node does not answer, or does not take the record.
+        `ConfigError`: if a different key signed the original, or the key's credential doesn't allow a later expiry.
+        `NodeError`: if the node doesn't respond, or rejects the record.
     """
     record = parse_signed_record(base64.b64decode(item.record), item.what)
     original_credential = signing.load_record((record.header.authority or b"").hex())
@@ -235,10 +246,9 @@ def renew_as_holder(signing: SigningContext, item: ExpiringItem, key: Path) -> t
 
 
 def renew_offer(signing: SigningContext, item: ExpiringItem) -> int:
-    """Have the node check and offer the same table again, with the same options.
+    """Have the node validate and offer the same table again with the same options, and return the new expiry.
 
-    Raises:
-        ConfigError, NodeError: the table is unknown, or no longer fits its terms.
+    This raises `ConfigError` or `NodeError` if the table is unknown or no longer meets the offer's terms.
     """
     client = signing.create_operator_client()
     requests = (offer.form for offer in pool_client.list_own_offers(client) if offer.table == item.name)
@@ -251,7 +261,7 @@ def renew_offer(signing: SigningContext, item: ExpiringItem) -> int:
 
 
 def renew_worker_token(signing: SigningContext, item: ExpiringItem) -> int:
-    """Let a worker keep its token."""
+    """Extend the lifetime of a worker's existing token, and return the new expiry time."""
     expires_at = compute_next_expiry(item)
     worker_tokens.extend_worker_token(signing.home, item.name, now(), expires_at)
     return expires_at

@@ -1,8 +1,8 @@
-"""`comity lineage link`: notes at each version in a successor coalition its foreign lineage in the old coalition.
+"""Implements `comity lineage link`, which links versions in a successor coalition to their earlier lineage.
 
-The two coalitions share no keys and no votes, so the old records do not count in the new one. The note says which
-version of the old coalition has the same content. Anybody who has a bundle of that version and the old roots can check
-both.
+The two coalitions share no keys or votes, so the old coalition's records are not valid in the new one. Each link is a
+signed observation that identifies the version in the old coalition with the same content. Anyone who has a bundle of
+that version and the old roots can verify both.
 """
 
 from __future__ import annotations
@@ -27,11 +27,13 @@ CLAIM: Final = "foreign_lineage"
 def sign_lineage_links(
     signing: SigningContext, old: NodeDirectory, organization_key: KeyReference | None
 ) -> list[SignedRecord]:
-    """The notes about versions of this organization whose content the old coalition has, and that have none yet.
+    """Sign a link for each of this organization's versions whose content also exists in the old coalition.
+
+    Versions that already have a link are skipped.
 
     Raises:
-        ConfigError: the old home is of the same coalition, or of another organization.
-        StoreError: one of the two homes has no store.
+        `ConfigError`: if the old node directory belongs to the same coalition or to another organization.
+        `StoreError`: if either node directory has no store.
     """
     member, current_file, old_file = (
         signing.read_config().member,
@@ -74,7 +76,7 @@ def _read_records(home: NodeDirectory, kind: str, coalition: bytes, member: str)
 
 
 def _get_content_key(record: SignedRecord) -> tuple[str, str, bytes]:
-    """Asset, partition and digest of a version. Versions that no digest binds are told apart by their id."""
+    """Return a version's asset, partition, and digest, using its record ID if it isn't bound to a digest."""
     body = decode_body(record, MaterializationRecord)
     is_bound = body.content.bound_by != "nothing"
     return body.asset, body.partition, body.content.digest if is_bound else record.id

@@ -1,4 +1,7 @@
-"""`comity coalition join`: checks a coalition file or its next epoch, takes it into the home, and says what is left."""
+"""Implements `comity coalition join`, which validates a coalition file and saves it in the node directory.
+
+The file may describe a new coalition or a coalition's next epoch. The result says what remains to be done.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,10 @@ from comity.protocol.errors import ConfigError, VerificationError
 
 @dataclass(frozen=True, slots=True)
 class UnsignedEpoch:
-    """An epoch that cannot be joined until `members` sign it. `todo` has the next steps, with their commands."""
+    """An epoch that can't be joined until `members` have signed it.
+
+    `next_steps` tells the user what to do, including the commands.
+    """
 
     epoch: int
     members: tuple[str, ...]
@@ -40,7 +46,7 @@ class UnsignedEpoch:
         return f"epoch {self.epoch} is not active yet, because {', '.join(self.members)} {have} not signed it"
 
     def to_error(self, path: Path, suffix: str = "") -> VerificationError:
-        """Return the error for a file that has nothing else for this home."""
+        """Return the error to raise if this unsigned epoch is the only thing in the file that is new to the node."""
         return VerificationError(
             "epoch_unsigned", f"{path}: {self}. Nothing was changed{suffix}. {self.next_steps}"
         )
@@ -51,11 +57,11 @@ class JoinResult:
     """The result of joining a coalition.
 
     Attributes:
-        file: the coalition file that the home has now.
-        left: the epoch of the file that was not joined; None if there is none.
-        told: whether the running node has the records.
-        problem: why the running node did not take them; empty if it did, or if no node runs.
-        is_further: whether the coalition is new to a home that has others.
+        file: The coalition file that is now in the node directory.
+        unsigned_epoch: The file's epoch that wasn't joined because it lacks signatures, or `None`.
+        is_sent_to_node: Whether the running node has received the records.
+        problem: Why the running node rejected the records. Empty if it accepted them or no node is running.
+        is_additional: Whether the coalition was newly added to a node that already has other coalitions.
     """
 
     file: CoalitionFile
@@ -67,12 +73,13 @@ class JoinResult:
 
 
 def join_coalition(signing: SigningContext, path: Path, fingerprint: str | None) -> JoinResult:
-    """Check a coalition file, and take its records into the home, except an epoch that lacks signatures.
+    """Validate a coalition file and save its records in the node directory, except for an unsigned epoch.
 
     Raises:
-        ConfigError: the home cannot take part with this file.
-        VerificationError: the fingerprint differs; or the file only has an epoch for this home that lacks signatures.
-        NodeStartingError: the home has the records, and its node has not finished its start in time.
+        `ConfigError`: if the node can't join with this file.
+        `VerificationError`: if the fingerprint doesn't match, or the only epoch that is new to this node lacks
+            signatures.
+        `NodeStartingError`: if the records were saved, but the node didn't finish starting in time.
     """
     file, old_card = finalize_draft_if_signed(read_coalition_file(path)), read_card(signing.home.card)
     signing = signing.with_coalition(file.coalition)
@@ -83,7 +90,7 @@ def join_coalition(signing: SigningContext, path: Path, fingerprint: str | None)
     card = update_card_key(current_file, file, old_card)
     unsigned_epoch = _find_unsigned_epoch(file, path, signing, old_card.member)
     if unsigned_epoch is not None and (not file.epochs or old_card.member in get_new_members(file)):
-        # According to the epochs in force, this home is not a member.
+        # The signed epochs don't include this organization as a member.
         verify_coalition_file(file)
         raise unsigned_epoch.to_error(path)
     require_joinable(file, card, now())
@@ -95,7 +102,7 @@ def join_coalition(signing: SigningContext, path: Path, fingerprint: str | None)
     merged = merge_coalition_files(current_file, file)
     if fingerprint is not None:
         _verify_fingerprint(fingerprint, merged, path)
-    # Reading the token may fail, so it comes before anything is written.
+    # Reading the token may fail, so do it before writing anything.
     client = signing.create_operator_client()
     is_unchanged = is_joined and card == old_card and replace(merged, made=current_file.made) == current_file
     changed = (
@@ -110,12 +117,13 @@ def join_coalition(signing: SigningContext, path: Path, fingerprint: str | None)
         signing.home.left_marker.unlink(missing_ok=True)
         if signing.home.has_multiple_coalitions:
             for coalition_home in signing.home.list_coalitions():
-                # Only the node changes the assets in a note that exists, and it may be doing so now.
+                # Only the node updates the assets in an existing file of governed assets, and it may be doing so right
+                # now.
                 if not coalition_home.governed_assets_file.exists() or (
                     coalition_home == signing.home and not is_node_process_running(coalition_home.path)
                 ):
                     write_coverage_file(coalition_home, load_coverage(coalition_home))
-    # This follows the writing: a node that begins to start later reads the new files.
+    # Wait only after writing, because a node that begins starting later reads the new files by itself.
     signing.wait_for_node_startup()
     is_sent, problem = _send_records_to_node(client, merged)
     return JoinResult(
@@ -129,7 +137,10 @@ def join_coalition(signing: SigningContext, path: Path, fingerprint: str | None)
 
 
 def _is_coalition_file_corrupt(home: NodeDirectory) -> bool:
-    """Whether the file of a coalition that is out has to be replaced. Its store still knows the epochs."""
+    """Check whether an unavailable coalition's file is invalid and must be replaced.
+
+    The coalition's store still has the epochs.
+    """
     if not home.has_multiple_coalitions:
         return False
     try:
@@ -140,10 +151,10 @@ def _is_coalition_file_corrupt(home: NodeDirectory) -> bool:
 
 
 def merge_coalition_files(current_file: CoalitionFile, file: CoalitionFile) -> CoalitionFile:
-    """Return the founded part of the file, with the records that the home had already and the file lacks."""
+    """Return the signed epochs and records of `file`, plus the records that only `current_file` has."""
     invitees = get_new_members(file)
-    # The draft is left out. Without it, nobody could verify the records that newcomers have signed so far. The commits
-    # of a newcomer that was a member before have chosen epochs that stay.
+    # The draft is left out, and without it nobody could verify the records that invitees have signed so far. An
+    # invitee's commits are kept, because as a former member it may have helped to choose epochs that remain.
     established = tuple(
         r for r in file.records if r.header.member not in invitees or r.header.kind == "commit"
     )
@@ -177,21 +188,22 @@ def _find_unsigned_epoch(
 
 
 def _send_records_to_node(client: NodeClient, file: CoalitionFile) -> tuple[bool, str]:
-    """Send the file's records to the home's node, if it runs. Return whether it has them, and why it refused them.
+    """Send a coalition file's records to the node, if it is running.
 
-    Epochs are sent first, because the node judges the other records under them. Each follows the commits that chose it.
+    Return whether the node received them, and its reason if it rejected them. Epochs are sent first, because the node
+    evaluates the other records against them. Each epoch is sent after the commits that chose it.
     """
     commits = file.get_records_by_kind("commit")
     epochs = [r for e in file.epochs for r in (*(c for c in commits if e.id in c.header.subject), e)]
     sent = {record.id for record in epochs}
     try:
-        # This also has the node open a coalition that is new to it.
+        # This request also makes the node open a coalition that it hasn't seen before.
         client.get_coalition()
         for record in (*epochs, *(record for record in file.records if record.id not in sent)):
             client.submit_record(record.to_bytes())
     except NodeNotRunningError:
         return False, ""
     except NodeError as exc:
-        # The home has joined. The node reads the missing records from its files when it starts.
+        # The join has still succeeded. The node reads the missing records from its files when it next starts.
         return False, exc.message
     return True, ""

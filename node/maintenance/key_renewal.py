@@ -1,11 +1,11 @@
-"""`comity key renew`: gives a node new keys, also after loss or theft, and signs certificate and credentials again.
+"""Implements `comity key renew`, which gives a node new keys and reissues its certificate and credentials.
 
-A node gets new keys when it is restored from a backup, when its key was lost or stolen, and whenever its organization
-wants so (docs/recovery.md).
+A node gets new keys when it is restored from a backup, when its key is lost or stolen, and whenever its organization
+chooses to rotate them (see docs/recovery.md).
 
-The same function signs records again whose key an epoch has taken from the organization. It signs only those that the
-user names: if that key was stolen, the thief may have signed some of them. The node then keeps its key if its
-certificate still counts.
+The same function also reissues records that were signed with an organization key that an epoch has since removed. It
+reissues only the records that the user selects, because if that key was stolen, the thief may have signed some of them.
+In that case, the node keeps its own key if its certificate is still valid.
 """
 
 from __future__ import annotations
@@ -61,31 +61,35 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.kinds import list_kinds_with_trait
 
 ALL_RECORDS: Final = "all"
-"""A word instead of an id: all records that a dropped key had signed."""
+"""A keyword, accepted in place of a record ID, that selects all records signed by a removed key."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeyTheft:
-    """Signatures of the node's stolen keys are in doubt from `since` on, in seconds since 1970; 0 if nobody knows."""
+    """A report that the node's keys were stolen.
+
+    Their signatures are suspect from `since` onward, which is a Unix timestamp, or 0 if the time is unknown.
+    """
 
     since: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class KeyRenewal:
-    """The records that were signed for new keys, and what is left to do.
+    """The records that a key renewal signed, and what remains to be done.
 
     Attributes:
-        new_key: whether the node has a new key. It keeps its key if only records of dropped keys were signed again.
-        again: records that replace others, beside the certificate.
-        void: records that no longer count, because their signer's key was dropped, and that were not signed again.
-        revocations: the revocations of the old certificates, and of the credentials that the old keys held.
-        running: whether the node runs, with its old keys.
-        delegated_anew: subjects whose credentials depend on a replaced one. Their delegators have to sign again.
-        automation: id in hex of the credential that replaces the one in the settings; empty if none does.
-        unknown: whether the other members cannot know the new transport key. One of them has to join with the home's
-            file.
-        set_back: whether the node's disk was set back, so that the renewal counts as a restore.
+        new_key: Whether the node has a new key. It keeps its key if only records from removed keys were reissued.
+        reissued: The records that replace others, apart from the certificate.
+        void: The records that are no longer valid because their signing key was removed, and that weren't reissued.
+        revocations: The revocations of the old certificates and of the old keys' credentials.
+        running: Whether the node is still running with its old keys.
+        needs_redelegation: The subjects whose credentials were delegated from a replaced credential. Their delegators
+            must sign again.
+        automation: The hex ID of the credential that replaces the one in the settings, or an empty string.
+        is_transport_key_unknown: Whether the other members have no way to learn the new transport key. If so, one of
+            them must join with this node's coalition file.
+        is_disk_reverted: Whether the node's disk was reverted, in which case the renewal counts as a restore.
     """
 
     new_key: bool
@@ -102,11 +106,11 @@ class KeyRenewal:
 
 @dataclass(frozen=True, slots=True)
 class ActiveRecords:
-    """The records of an organization that have neither ended nor been revoked.
+    """An organization's records that have neither expired nor been revoked.
 
     Attributes:
-        counting: records that count in the newest epoch.
-        void: records of a key that the organization has dropped, if no other record has replaced them.
+        valid: The records that are valid in the latest epoch.
+        void: The records that were signed by a removed organization key and haven't been replaced.
     """
 
     valid: list[SignedRecord]
@@ -121,22 +125,24 @@ def renew_node_keys(
     again: Sequence[str] = (),
     theft: KeyTheft | None = None,
 ) -> KeyRenewal:
-    """Give a home's node new keys, in all of its coalitions. The old ones work until its next start.
+    """Give a node new keys in all of its coalitions. The old keys keep working until the node restarts.
 
-    With `again`, a node whose certificate counts keeps its keys.
-    If a call was interrupted, the next call goes on with the keys that it had made.
+    If `reissue_ids` is given and the node's certificate is still valid, the node keeps its keys. If a previous call was
+    interrupted, this call continues with the keys that it generated.
 
     Args:
-        organization_key: the organization's key, if the home neither holds nor remembers it.
-        days: how long the new certificate holds.
-        again: which records of dropped keys to sign again: the beginnings of their ids, or `ALL`.
-        taken: given if the old keys were stolen. The transport key is then new, too, and the records that vouch for the
-            old keys are revoked as soon as the node starts. The members learn of the new keys from the running node.
+        organization_key: The organization key, if the node directory has neither the key nor its saved address.
+        days: How long the new certificate is valid.
+        reissue_ids: ID prefixes of the records from removed keys to reissue, or `ALL_RECORDS`.
+        theft: Pass this if the old keys were stolen. The transport key is then replaced too, and the records that
+            certify the old keys are revoked as soon as the node starts. The members learn the new keys from the running
+            node.
 
     Raises:
-        ConfigError: the home belongs to no coalition, the organization's key is not here, or `again` names nothing.
-        NodeError: `taken` is given, and the node does not run.
-        StoreError: the store cannot be read.
+        `ConfigError`: if the node belongs to no coalition, the organization key is unavailable, or `reissue_ids`
+            matches nothing.
+        `NodeError`: if `theft` is given and the node isn't running.
+        `StoreError`: if the store can't be read.
     """
     signing_contexts = list_coalition_contexts(signing)
     signer = signing_contexts[0].load_organization_identity(
@@ -178,7 +184,7 @@ def renew_node_keys(
         signed.append(
             _sign_renewal_records(coalition_signing, identity, (card, new_card), certificate, records, theft)
         )
-    # Nothing is written before the last signature: the organization's key may be in a device that fails.
+    # Write nothing until everything is signed, because the organization key may be on a device that fails.
     _stage_new_keys(signing.home, seeds, theft)
     for coalition_signing, renewal in zip(identities, signed, strict=True):
         issued = (renewal.certificate, *renewal.reissued.values())
@@ -214,7 +220,10 @@ def renew_node_keys(
 
 @dataclass(frozen=True, slots=True)
 class _RenewalRecords:
-    """The records for new keys in one coalition. `anew` are by the ids of the records that they replace."""
+    """The records signed for a node's new keys in one coalition.
+
+    `reissued` is keyed by the ID of the record that each new record replaces.
+    """
 
     certificate: SignedRecord
     reissued: dict[bytes, SignedRecord]
@@ -229,10 +238,13 @@ def _sign_renewal_records(
     active: ActiveRecords,
     theft: KeyTheft | None,
 ) -> _RenewalRecords:
-    """Sign one coalition's records for the newer of two cards. All records in `held.void` are signed again."""
+    """Sign the records that one coalition needs when a node switches from its old card to its new card.
+
+    `cards` is the pair of old and new cards. All records in `active.void` are reissued.
+    """
     card, new_card = cards
-    # A thief of the newest key may have the earlier ones, too: none of them was revoked when it was replaced. An
-    # interrupted call may already have written the card, or certified the new key.
+    # Whoever stole the newest key may also have the earlier keys, which weren't revoked when they were replaced. An
+    # interrupted call may already have written the card or certified the new key.
     new_node_key = new_card.node_key
     certificates = [
         record
@@ -266,7 +278,7 @@ def _build_renewed_card(
 ) -> Card:
     return replace(
         card,
-        # An epoch that a ballot chose may have replaced the key on the card.
+        # An epoch chosen by ballot may have replaced the key on the card.
         organization_key=card.organization_key
         if card.organization_key in current_keys
         else identity.signer.public_key,
@@ -280,12 +292,16 @@ def _build_renewed_card(
 def get_coalition_identity(
     signer: SigningIdentity, signing: SigningContext, organization_key: KeyReference | None
 ) -> SigningIdentity:
-    """The organization's author for one coalition. Raises: ConfigError: its key does not count there."""
+    """Return the organization's signing identity for one coalition.
+
+    Raises:
+        `ConfigError`: if the organization's key isn't valid in that coalition.
+    """
     file = signing.read_coalition_file()
     identity = replace(signer, coalition=file.coalition)
     keys = file.get_member_keys(identity.member)
     if keys and organization_key is None and identity.signer.public_key not in keys:
-        # While a key is being replaced, the coalitions of a home have different keys.
+        # While an organization key is being replaced, the node's coalitions may list different keys.
         identity = signing.load_organization_identity(None, file.coalition)
     if not keys:
         raise ConfigError(
@@ -314,12 +330,12 @@ def _is_node_running(signing: SigningContext, *, required: bool) -> bool:
 
 
 def _load_or_generate_seed(path: Path) -> bytes:
-    """The seed of a new key, or of the one that an interrupted call had made."""
+    """Return the key seed that an interrupted renewal left at `path`, or generate a new one."""
     return load_seed(path) if path.exists() else secrets.token_bytes(SEED_BYTES)
 
 
 def _stage_new_keys(home: NodeDirectory, seeds: Mapping[str, bytes], theft: KeyTheft | None) -> None:
-    """Write new keys beside the old ones."""
+    """Write the new keys next to the old ones, without replacing them yet."""
     for name, seed in seeds.items():
         path = _get_staged_key_path(home, name, theft)
         if path.exists() and load_seed(path) == seed:
@@ -329,17 +345,17 @@ def _stage_new_keys(home: NodeDirectory, seeds: Mapping[str, bytes], theft: KeyT
 
 
 def _get_staged_key_path(home: NodeDirectory, name: str, theft: KeyTheft | None) -> Path:
-    """Return the file of a new key before it replaces the old one.
+    """Return the path at which a new key is stored before it replaces the old key.
 
-    After a theft it is another file: the thief may also have a key that an earlier renewal had left beside the old one.
+    A different path is used after a theft, because the thief may also have a staged key from an earlier renewal.
     """
     return home.get_key_path(f"{name}.next" if theft is None else f"{name}.after-theft")
 
 
 def _update_retained_ballot_keys(home: NodeDirectory, theft: KeyTheft | None) -> None:
-    """Keep the old key of the node: the newest epoch may name it for ballots, or a draft of the next one.
+    """Retain the node's old key for voting in ballots or, after a theft, delete all retained keys.
 
-    After a theft, remove all earlier keys.
+    The latest epoch, or a draft of the next epoch, may still list the old key for ballots.
     """
     if theft is not None:
         for ballot_key_path in home.list_ballot_key_paths():
@@ -355,12 +371,13 @@ def _update_retained_ballot_keys(home: NodeDirectory, theft: KeyTheft | None) ->
 
 
 def _install_staged_keys(home: NodeDirectory, names: Sequence[str], theft: KeyTheft | None) -> None:
-    """Replace old keys by the new ones, and remove everything that is left of the old keys."""
+    """Replace the old keys with the staged keys, and remove any leftover key files."""
     if names:
         _update_retained_ballot_keys(home, theft)
     for name in names:
         new, old = _get_staged_key_path(home, name, theft), home.get_key_path(name)
-        # Remove the old companion first: a key can be read without a companion, but not with that of another key.
+        # Remove the old public key file first. A key can be loaded without its public key file, but not with another
+        # key's.
         get_public_key_path(old).unlink(missing_ok=True)
         new.replace(old)
         get_public_key_path(new).replace(get_public_key_path(old))
@@ -370,7 +387,10 @@ def _install_staged_keys(home: NodeDirectory, names: Sequence[str], theft: KeyTh
 
 
 def _classify_active_records(signing: SigningContext, member: str) -> ActiveRecords:
-    """A record counts if it names an authority, or if a present key of the organization has signed it."""
+    """Split an organization's unexpired, unrevoked records into those that are valid and those that are void.
+
+    A record is valid if it was signed under a delegated authority or by one of the organization's current keys.
+    """
     file, directory = signing.read_coalition_file(), KeyDirectory()
     for epoch in file.epochs:
         directory.add_member_keys(decode_epoch(epoch).members)
@@ -383,7 +403,8 @@ def _classify_active_records(signing: SigningContext, member: str) -> ActiveReco
     revoked = find_revoked_ids(signing, member)
     keys = {compute_key_id(key) for key in file.get_member_keys(member)}
     valid = [r for r in records if r.header.authority is not None or r.header.key in keys]
-    # A revoked or ended record still replaces the one before it: ending it was not meant to bring the earlier one back.
+    # A revoked or expired record still supersedes its predecessor. Revoking it wasn't meant to reinstate the earlier
+    # record.
     replaced = {getattr(decode_body(record), "previous", None) for record in valid}
     valid_names = {(r.header.kind, r.header.name) for r in valid if r.header.kind != "credential"}
     void = [
@@ -395,7 +416,10 @@ def _classify_active_records(signing: SigningContext, member: str) -> ActiveReco
 
 
 def has_valid_signature(record: SignedRecord, directory: KeyDirectory) -> bool:
-    """Whether an organization's key signed a record. The store may come from a backup that somebody else wrote."""
+    """Check whether a record was really signed by an organization key in `directory`.
+
+    The store can't be trusted, because it may come from a backup that someone else created.
+    """
     try:
         verify_record(record, directory)
     except (VerificationError, DecodeError):
@@ -415,7 +439,7 @@ def _filter_active_records(records: Sequence[SignedRecord], revoked: Container[b
         for record in records
         if record.id not in revoked
         and getattr(decode_body(record), "not_after", 0) not in range(1, at)
-        # All credentials of one subject count. If other records share a name, only the newest counts.
+        # All of a subject's credentials are valid. For other kinds, only the newest record with each name is valid.
         and (
             record.header.kind == "credential"
             or record.header.number >= newest.get((record.header.kind, record.header.name), 0)
@@ -424,7 +448,7 @@ def _filter_active_records(records: Sequence[SignedRecord], revoked: Container[b
 
 
 def _select_by_id_prefix(void: Sequence[SignedRecord], reissue_ids: Sequence[str]) -> list[SignedRecord]:
-    """Return the records that the user names, each by the beginning of its id."""
+    """Return the void records that the user selected by ID prefix."""
     if ALL_RECORDS in reissue_ids:
         return list(void)
     selected: list[SignedRecord] = []
@@ -440,7 +464,7 @@ def _select_by_id_prefix(void: Sequence[SignedRecord], reissue_ids: Sequence[str
 
 
 def has_dropped_key(home: NodeDirectory) -> bool:
-    """Whether the organization's key in the home was in force once, and is so in no coalition any more."""
+    """Check whether the organization key in the node directory was once valid but is now in no coalition."""
     path = home.get_key_path(ORGANIZATION_KEY)
     with suppress(ConfigError):
         key, member = load_public_key(get_public_key_path(path)), read_card(home.card).member
@@ -456,11 +480,11 @@ def has_dropped_key(home: NodeDirectory) -> bool:
 
 
 def list_active_credentials(signing: SigningContext, member: str) -> list[SignedRecord]:
-    """Return an organization's credentials in the home's store that count, and are neither ended nor revoked.
+    """Return an organization's valid credentials from the node's store, excluding expired and revoked ones.
 
     Raises:
-        ConfigError: the home belongs to no coalition.
-        StoreError: the store cannot be read.
+        `ConfigError`: if the node belongs to no coalition.
+        `StoreError`: if the store can't be read.
     """
     return [r for r in _classify_active_records(signing, member).valid if r.header.kind == "credential"]
 
@@ -473,7 +497,10 @@ def _get_credential_key(record: SignedRecord) -> PublicKey | None:
 def reissue_record(
     identity: SigningIdentity, record: SignedRecord, old_keys: Container[PublicKey], new_key: PublicKey
 ) -> SignedRecord:
-    """Sign a record again with the organization's current key. Credentials of the old keys go to `new_key`."""
+    """Sign a copy of a record with the organization's current key.
+
+    A credential that was issued to one of `old_keys` is reissued to `new_key`.
+    """
     body = decode_body(record)
     changes: dict[str, Any] = {"salt": NO_SALT}
     if isinstance(body, Credential):
@@ -491,7 +518,10 @@ def reissue_record(
 
 
 def _list_active_certificates(signing: SigningContext, card: Card) -> list[SignedRecord]:
-    """Return the certificates in force for any key that the card's node has or had, from the file and the store."""
+    """Return the unexpired, unrevoked certificates for all current and former keys of the card's node.
+
+    Both the coalition file and the store are searched.
+    """
     revoked = find_revoked_ids(signing, card.member)
     in_force: list[SignedRecord] = []
     for record in load_member_records(signing, "node_certificate", card.member):
@@ -502,9 +532,9 @@ def _list_active_certificates(signing: SigningContext, card: Card) -> list[Signe
 
 
 def _find_valid_certificate(signing: SigningContext, file: CoalitionFile, card: Card) -> SignedRecord | None:
-    """Return the certificate of the home's present keys, if a present key of the organization has signed it."""
+    """Return the certificate for the node's current key, if a current organization key signed it."""
     path = signing.home.get_key_path(NODE_KEY)
-    # After an interrupted renewal, the card may name a key that is not in place yet.
+    # After an interrupted renewal, the card may list a key that hasn't been installed yet.
     if not path.exists() or load_key(path).public_key != card.node_key:
         return None
     signers = {compute_key_id(key) for key in file.get_member_keys(card.member)}
@@ -519,14 +549,17 @@ def _get_certificate_key(certificate: SignedRecord) -> PublicKey:
 def add_records_to_coalition_file(
     home: NodeDirectory, file: CoalitionFile, card: Card, records: Sequence[SignedRecord]
 ) -> None:
-    """Add records to the coalition file. A node reads them from it when it starts."""
+    """Add records to the coalition file, from which the node loads them at startup."""
     members = add_node_to_members(file.members, card)
     known = {record.id: record for record in (*file.records, *records)}
     save_coalition(home, CoalitionFile(file.name, file.made, members, tuple(known.values()), file.draft))
 
 
 def _publish_through_node(signing: SigningContext, records: Sequence[SignedRecord]) -> None:
-    """Let the running node publish records. It reads those that it does not take now when it starts."""
+    """Submit records to the running node for publication.
+
+    Errors are ignored, because the node loads any rejected records from the coalition file when it next starts.
+    """
     client = signing.create_operator_client()
     for record in records:
         with suppress(NodeError):
@@ -536,6 +569,6 @@ def _publish_through_node(signing: SigningContext, records: Sequence[SignedRecor
 def _find_delegated_subjects(
     active: Sequence[SignedRecord], replaced_ids: Container[bytes | None]
 ) -> tuple[str, ...]:
-    """Return the subjects of credentials that were delegated from a replaced one."""
+    """Return the subjects of the credentials that were delegated from a replaced credential."""
     delegated = [record for record in active if record.header.authority in replaced_ids]
     return tuple(sorted({body.subject for r in delegated if isinstance(body := decode_body(r), Credential)}))

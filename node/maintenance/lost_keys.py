@@ -1,6 +1,6 @@
-"""`comity key lost` and `stolen`: replaces the key of a person, an agent or a code location.
+"""Implements `comity key lost` and `comity key stolen` for the key of a person, agent, or code location.
 
-All credentials of the old key are revoked, and a new key can get the same authority.
+All of the old key's credentials are revoked, and a new key can be given the same authority.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from comity.protocol.serialization.envelope import SignedRecord
 
 @dataclass(frozen=True, slots=True)
 class KeyReplacement:
-    """The records that were signed to replace a key.
+    """The records that were signed to replace a lost or stolen key.
 
     Attributes:
-        revoked: the revoked credentials, each with its revocation.
-        issued: the credentials that a new key got in their place.
-        to_delegate: subjects that had delegated their authority to the lost key. Only they can delegate it again, with
-            their own keys.
+        revoked: Each revoked credential, paired with its revocation.
+        issued: The replacement credentials that were issued to the new key.
+        to_delegate: The subjects that had delegated their authority to the lost key. Only they can delegate it again,
+            using their own keys.
     """
 
     revoked: tuple[tuple[SignedRecord, SignedRecord], ...]
@@ -44,17 +44,17 @@ def replace_key(
     reason: str,
     since: int = 0,
 ) -> KeyReplacement:
-    """Sign the records that all coalitions of the home need after the loss of a key. Nothing is published here.
+    """Sign the records that replace a lost key in all of the node's coalitions, without publishing them.
 
     Args:
-        whose: the subject, as credentials name it, or the file of the public key.
-        new: the public key that gets the same authority.
-        reason: `key_lost` or `key_stolen`.
-        since: from when the key's signatures are in doubt, in seconds since 1970; 0 if nobody knows.
+        holder: The credential subject, or the path of the lost key's public key file.
+        new_key_path: The public key that receives the same authority.
+        reason: Either `key_lost` or `key_stolen`.
+        since: The Unix timestamp from which the key's signatures are suspect, or 0 if unknown.
 
     Raises:
-        ConfigError: no credential of the organization in force has this holder, `new` is the lost key, or the
-            organization's key is not here.
+        `ConfigError`: if none of the organization's active credentials has this holder, the new key is the lost key, or
+            the organization key is unavailable.
     """
     identity = signing.load_organization_identity(organization_key, None)
     credentials = [
@@ -101,7 +101,7 @@ def _find_holder_credentials(
         key = load_holder_key(path)
         return [record for record in credentials if decode_credential_body(record).key == key]
     subject = qualify_subject(member, holder)
-    # The finder or thief of a key can use all its credentials, also those that name another subject.
+    # Anyone who finds or steals a key can use all of its credentials, including those issued for another subject.
     keys = [
         decode_credential_body(record).key
         for record in credentials

@@ -1,7 +1,7 @@
-"""Found a coalition whose homes are all made here: usually of one organization, whose rules are then its own.
+"""Creates a coalition whose node directories are all on this machine, usually for a single organization.
 
-`comity init`, the local node of a developer and `comity dev` call `create_coalition`. Organizations on several machines
-each make their own home, and pass a draft on (`comity.node.coalition.epoch_signing`).
+`comity init`, a developer's local node, and `comity dev` call `create_coalition`. Organizations on separate machines
+instead create their own node directories and circulate a draft (see `comity.node.coalition.epoch_signing`).
 """
 
 from __future__ import annotations
@@ -35,12 +35,13 @@ class CoalitionOptions:
     """The rules of a new coalition, and what its members allow from the start.
 
     Attributes:
-        classes: the classes of authority that the automation of each member gets.
-        realms: where that automation may work.
-        consents: whether each member consents in advance to every use that the rules allow. Otherwise it is
-            asked each time, also when partners have joined.
-        owner_rules: a Cedar file with the rules of each member for the use of its data, in addition to its consent.
-        days: how long certificates, credentials and consents are valid.
+        classes: The authority classes granted to each member's automation.
+        realms: The environments in which that automation may run.
+        consents: Whether each member consents in advance to every use that the rules allow. If not, its consent is
+            requested each time, even after partners have joined.
+        owner_rules: A Cedar file with each member's rules for the use of its data, which apply in addition to its
+            consent.
+        days: How long certificates, credentials, and consents are valid.
     """
 
     name: str
@@ -58,13 +59,13 @@ def create_coalition(
     homes: Sequence[tuple[NodeDirectory, NodeDirectoryOptions]],
     passphrase: PassphraseCallback | None = None,
 ) -> tuple[CoalitionFile, list[str]]:
-    """Make the homes, and found the coalition of their organizations. Return its file, and notes for the user.
+    """Create the node directories and a coalition of their organizations.
 
-    Each node has a credential for automation, and the consent of its member. Both are in the coalition file, so a node
-    has them from its first start.
+    Return the coalition file and a list of notices for the user. Each node gets an automation credential and its
+    member's consent. Both are in the coalition file, so the node has them from its first start.
 
     Raises:
-        ConfigError: a home has a node already, a value is not valid, or something cannot be written.
+        `ConfigError`: if a directory already contains a node, a value is invalid, or a file can't be written.
     """
     get_passphrase = passphrase or make_passphrase_reader(None)
     created = [create_node_directory(home, options, get_passphrase) for home, options in homes]
@@ -98,10 +99,10 @@ def create_coalition(
 def sign_initial_authority(
     signing: SigningContext, coalition_options: CoalitionOptions, organization_key: KeyReference | None = None
 ) -> tuple[SignedRecord, ...]:
-    """Sign a member's credential for the automation of its node, and its consent if it gives one.
+    """Sign the automation credential for a member's node, and the member's advance consent if it is enabled.
 
     Raises:
-        ConfigError: the home belongs to no coalition, or a value is not valid.
+        `ConfigError`: if the node belongs to no coalition, or a value is invalid.
     """
     credential_options = CredentialOptions(
         subject=AUTOMATION_SUBJECT,

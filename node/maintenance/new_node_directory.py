@@ -1,4 +1,4 @@
-"""Makes a node directory for `comity init` and `comity node init`: keys, tokens, settings, and the card."""
+"""Creates a node directory, with keys, tokens, settings, and card, for `comity init` and `comity node init`."""
 
 from __future__ import annotations
 
@@ -36,16 +36,17 @@ from comity.protocol.errors import ConfigError
 
 @dataclass(frozen=True, slots=True)
 class NodeDirectoryOptions:
-    """The values from which a home is made.
+    """The options for creating a node directory.
 
     Attributes:
-        node: the node's name under the organization, e.g. `n1`, or its whole SPIFFE id.
-        listen: empty for a node that opens no port.
-        addresses: the values of `--address`. If empty, the card gets `listen`, if that names one host and port.
-        namespaces: domains of the organization beside `member`.
-        organization_key: a key file outside of the home, or a device.
-        encrypt: whether a new organization key is encrypted.
-        observe: whether all assets are under observation at first.
+        node: The node's name within the organization, such as `n1`, or its full SPIFFE ID.
+        listen: The listen address, or an empty string for a node that opens no port.
+        addresses: The values of `--address`. If empty, the card lists `listen`, provided that it has a specific host
+            and port.
+        namespaces: The organization's domains other than `member`.
+        organization_key: A key file outside the node directory, or a signing device.
+        encrypt: Whether to encrypt a newly generated organization key.
+        audit_mode: Whether all assets start in audit mode.
     """
 
     member: str
@@ -61,10 +62,10 @@ class NodeDirectoryOptions:
 
 
 def validate_new_node_directory(home: NodeDirectory, options: NodeDirectoryOptions) -> Config:
-    """Check that a home can be made, before anything is. Return its settings.
+    """Check that a node directory can be created, without writing anything, and return its settings.
 
     Raises:
-        ConfigError: the home has a node already, or a value is not valid.
+        `ConfigError`: if the directory already contains a node, or a value is invalid.
     """
     if home.config.exists():
         raise ConfigError(
@@ -92,10 +93,10 @@ def validate_new_node_directory(home: NodeDirectory, options: NodeDirectoryOptio
 def create_node_directory(
     home: NodeDirectory, options: NodeDirectoryOptions, passphrase: PassphraseCallback
 ) -> tuple[Card, list[str]]:
-    """Make a home. Return its card, and notes for the user.
+    """Create a node directory, and return its card and a list of notices for the user.
 
     Raises:
-        ConfigError: as `validate_new_node_directory`.
+        `ConfigError`: for the same reasons as `validate_new_node_directory`.
     """
     config, notes = validate_new_node_directory(home, options), list[str]()
     addresses = (
@@ -135,13 +136,16 @@ def create_node_directory(
     write_card(home.card, card)
     if options.audit_mode:
         write_audit_mode_file(home, AuditModePatterns((ALL_ASSETS_PATTERN,)))
-    # The settings are written last: a home that has them is complete.
+    # Write the settings last, so that a node directory with settings is always complete.
     write_config(home.config, config)
     return read_card(home.card), notes
 
 
 def _derive_card_addresses(listen: str, notes: list[str]) -> tuple[str, ...]:
-    """Return `listen` for the card, or nothing if it has no fixed port or names no single host; a note says which."""
+    """Return the listen address as the card's only address, if it has a fixed port and a specific host.
+
+    Otherwise, return no addresses and append the reason to `notes`.
+    """
     _, kind, host, _, port = listen.split("/")
     if port == "0":
         notes.append(
@@ -165,14 +169,14 @@ def _load_or_create_organization_key(
     *,
     encrypt: bool,
 ) -> PublicKey:
-    """Return the organization's public key: from the file or the device that is named, or from a new key."""
+    """Return the organization's public key from the given file or device, generating a key if there is none."""
     if isinstance(key_location, SigningDevice):
         remember_device(home, key_location)
         write_public_key_file(home.get_key_path(ORGANIZATION_KEY), key_location.public_key)
         return key_location.public_key
     path = key_location or home.get_key_path(ORGANIZATION_KEY)
     if (path.exists() or key_location is not None) and get_public_key_path(path).exists():
-        # This needs no passphrase, and the private key may be offline.
+        # Reading the public key file needs no passphrase, and the private key may be offline.
         return load_public_key(get_public_key_path(path))
     if path.exists():
         return load_key(path, passphrase=passphrase(path) if is_encrypted(path) else None).public_key

@@ -1,4 +1,4 @@
-"""Set the address at which partners reach this node, and the address on which it listens: `--address`, `--listen`."""
+"""Sets the address that partners use to reach this node (`--address`) and its listen address (`--listen`)."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from comity.protocol.serialization.toml_document import set_toml_value
 from comity.protocol.serialization.toml_values import format_toml_value
 
 NO_ADDRESS: Final = "none"
-"""The value of `--address` for a node that only dials out."""
+"""The value of `--address` for a node that makes only outbound connections."""
 _WILDCARD_HOSTS: Final = ("0.0.0.0", "::")  # noqa: S104  the operator has published an address
 
 
 def parse_card_addresses(values: Sequence[str]) -> tuple[str, ...]:
-    """The addresses for the card, from the values of `--address`.
+    """Parse the values of `--address` into the addresses to list on the node's card.
 
     Raises:
-        ConfigError: a value is not an address.
+        `ConfigError`: if a value is not a valid address.
     """
     try:
         return () if tuple(values) == (NO_ADDRESS,) else parse_dial_addresses(values)
@@ -42,12 +42,13 @@ def parse_card_addresses(values: Sequence[str]) -> tuple[str, ...]:
 
 
 def derive_listen_address(values: Sequence[str]) -> str:
-    """The setting `listen` that fits the values of `--address`: all interfaces at the port of the first address.
+    """Derive the `listen` setting from the values of `--address`.
 
-    A loopback address opens only itself, and `none` opens no port.
+    The node listens on all interfaces, at the port of the first address. For a loopback address it listens only on that
+    address, and for `none` it opens no port.
 
     Raises:
-        ConfigError: a value is not an address that partners can dial.
+        `ConfigError`: if a value is not an address that partners can connect to.
     """
     addresses = parse_card_addresses(values)
     if any(address.split("/")[2] in _WILDCARD_HOSTS for address in addresses):
@@ -64,10 +65,11 @@ def derive_listen_address(values: Sequence[str]) -> str:
 
 
 def set_address(home: NodeDirectory, values: Sequence[str], listen: str | None) -> None:
-    """Keep `--address` and `--listen` in the card and the settings of a stopped node. Comments in both stay.
+    """Save `--address` and `--listen` in a stopped node's card and settings, preserving comments in both files.
 
     Raises:
-        ConfigError: a value is not valid, the port cannot be opened, or the node runs. Nothing is changed then.
+        `ConfigError`: if a value is invalid, the port can't be opened, or the node is running. Nothing is changed in
+            these cases.
     """
     config, card = read_config(home.config), read_card(home.card)
     try:

@@ -1,7 +1,7 @@
-"""The folder `proposals` of a home: a coalition file for each proposal of the next epoch.
+"""Maintains the `proposals` directory, which has a coalition file for each proposal for the next epoch.
 
-A running node writes the files, so that people can look at a proposal and sign it (`comity coalition sign`). It takes
-the signatures from there, and reads the drafts again when it starts.
+A running node writes these files so that people can review a proposal and sign it with `comity coalition sign`. The
+node picks up the signatures from the files, and reloads the drafts when it starts.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ def get_proposal_path(home: NodeDirectory, draft: bytes) -> Path:
 
 
 def build_proposal_files(core: CoalitionCore, file: CoalitionFile) -> dict[bytes, CoalitionFile]:
-    """By draft id, the home's `file` with each proposal that follows its last epoch. Runs in the worker's thread."""
+    """Return a coalition file for each proposed successor to the last epoch in `file`, keyed by draft ID.
+
+    This runs on the worker thread.
+    """
     newest = file.epochs[-1].id if file.epochs else None
     drafts = (draft for draft in core.epoch_chooser.drafts if draft.verified.body.previous == newest)
     return {draft.record.id: _build_file_with_draft(core, file, draft) for draft in drafts}
@@ -66,7 +69,10 @@ def _build_file_with_draft(core: CoalitionCore, file: CoalitionFile, draft: Epoc
 
 
 def _build_invitee_node_entries(records: tuple[SignedRecord, ...], member: str) -> tuple[NodeEntry, ...]:
-    """The nodes of a newcomer, each with the keys of its newest certificate. The newcomer may have been here before."""
+    """Return an invitee's nodes, each with the keys from its newest certificate.
+
+    There may be several certificates for a node, because the invitee may have been a member before.
+    """
     nodes: dict[str, NodeEntry] = {}
     for record in sorted(records, key=lambda record: (record.header.at, record.header.number)):
         body = decode_body(record) if record.header.member == member else None
@@ -76,10 +82,12 @@ def _build_invitee_node_entries(records: tuple[SignedRecord, ...], member: str) 
 
 
 def sync_proposal_files(home: NodeDirectory, files: Mapping[bytes, CoalitionFile]) -> list[SignedRecord]:
-    """Write the files of all proposals, and delete those of the others. Returns drafts that were signed in their file.
+    """Write a file for each current proposal, and delete all other proposal files.
+
+    Return the drafts that gained signatures in their files.
 
     Raises:
-        ConfigError: a file cannot be written.
+        `ConfigError`: if a file can't be written.
     """
     if not files and not home.proposals.exists():
         return []
@@ -99,7 +107,7 @@ def sync_proposal_files(home: NodeDirectory, files: Mapping[bytes, CoalitionFile
 
 
 def _merge_with_saved_proposal(saved: CoalitionFile | None, file: CoalitionFile) -> CoalitionFile:
-    """The file with the signatures, records and addresses that an earlier copy has beyond it."""
+    """Return `file` with any additional signatures, records, and addresses from its saved copy."""
     if saved is None or saved.draft is None or file.draft is None or saved.draft.id != file.draft.id:
         return file
     members = {entry.id: entry for entry in file.members}
@@ -122,7 +130,7 @@ def _try_read_proposal(path: Path) -> CoalitionFile | None:
 
 
 def resume_proposals(core: CoalitionCore, home: NodeDirectory) -> None:
-    """Take the drafts that an earlier process kept in the home. Those that are over are ignored."""
+    """Reload the drafts that an earlier node process saved in the node directory, ignoring obsolete ones."""
     for path in sorted(home.proposals.glob("*.toml")):
         file = _try_read_proposal(path)
         if file is None or file.draft is None:

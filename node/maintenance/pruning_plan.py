@@ -1,18 +1,19 @@
-"""`comity node prune`: decides which records of past decisions a node no longer needs, and removes them.
+"""Implements `comity node prune`, which removes records of past decisions that a node no longer needs.
 
-These records stay:
+The following records are retained:
 
-- everything that a standing version, the version before it, or a newer record depends on, and every record about these;
-- all governance records: authority, policies, and every record that counts against another;
-- every actuation, because a slot is filled only once;
-- statements about code that have not ended;
-- every record of a copy that a partner got, and the newest versions of a slot whose copies wait for approvals;
-- revoked vouchers, without which a report cannot show their revocation;
-- every look at the rows of a result;
-- every change of control, and the id of each record in the log;
-- launch tickets, and intents under a ticket that can still be used.
+- Everything that a current version, its predecessor, or a record newer than the cutoff depends on, and every record
+  about these.
+- All governance records: authority, policies, and every record that counts against another, such as a revocation.
+- Every materialization record, because each version number may be used only once.
+- Statements about code that have not expired.
+- Every record of a copy that a partner received, and a partition's newest versions if their copies await approval.
+- Revoked vouchers, because a report can't show their revocation without them.
+- Every record that someone viewed the rows of a result.
+- Every record of a control change, such as audit mode, and the ID of each record in the log.
+- Launch tickets, and the intents under any ticket that can still be used.
 
-Permits, asks and votes are valid for an hour at most, so nobody can use an old one again.
+Permits, vote requests, and votes are valid for at most an hour, so an old one can never be reused.
 """
 
 from __future__ import annotations
@@ -41,25 +42,30 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.kinds import list_kinds_with_trait
 
 VALID_VERSIONS_RETAINED: Final = 2
-"""Versions of each slot that stay. If the standing version is rolled back later, the one before it takes its place."""
+"""Number of valid versions to retain for each partition. If the current version is rolled back later, its predecessor
+takes its place.
+"""
 RECORD_CACHE_SIZE: Final = 65_536
-"""Records in memory while the search goes through what depends on what."""
+"""Number of records to cache while tracing dependencies."""
 _NEVER_PRUNED_KINDS: Final = list_kinds_with_trait("never_pruned")
 _RETRACTED_OUTCOMES: Final = frozenset({"rolled_back", "quarantined"})
 
 OnPruneProgress = Callable[[str, int], object]
-"""Receives the current stage, and the number of records that it has gone through."""
+"""A callback that receives the current stage and the number of records processed in it."""
 
 
 @dataclass(slots=True)
 class PruningPlan:
-    """The old records that go, and the old versions that stay.
+    """The old records that pruning will remove, and counts of what it will retain.
 
     Attributes:
-        records, decisions, bytes: how many records and intents go, and the size of the records.
-        stay: how many old intents stay.
-        versions: by asset, how many old versions stay, because they stand or newer versions descend from them.
-        controls: the records with the subject of a change of control.
+        records: The number of records to remove.
+        decisions: The number of intents to remove.
+        bytes: The total size of the records to remove.
+        retained_intents: The number of old intents that are retained.
+        versions: For each asset, the number of old versions that are retained because they are current or are ancestors
+            of newer versions.
+        controls: The records whose subject marks them as a control change, such as audit mode.
     """
 
     before: int = 0
@@ -73,11 +79,11 @@ class PruningPlan:
 
 
 def open_store(path: Path) -> StorePruner:
-    """Open the store of a node.
+    """Open a node's store for pruning.
 
     Raises:
-        ConfigError: the node has no store yet.
-        StoreError: the disk failed.
+        `ConfigError`: if the node has no store yet.
+        `StoreError`: if the disk fails.
     """
     if not path.is_file():
         raise ConfigError(f"The store {path} doesn't exist yet, so there is nothing to prune.")
@@ -87,7 +93,7 @@ def open_store(path: Path) -> StorePruner:
 def plan_pruning(
     store: StorePruner, before: int, progress: OnPruneProgress = lambda _text, _done: None
 ) -> PruningPlan:
-    """Find the records from before a time that the node no longer needs. Nothing is changed."""
+    """Find the records older than `before` that the node no longer needs, without changing anything."""
     needed = _find_needed_record_ids(store, before, progress)
     newest, now, plan = store.find_latest_rows(), SystemClock().now(), PruningPlan(before)
     for done, (row, record) in enumerate(store.iter_records()):
@@ -126,10 +132,10 @@ def plan_pruning(
 def execute_pruning_plan(
     store: StorePruner, plan: PruningPlan, sign: Callable[[Mapping[str, int]], object]
 ) -> bool:
-    """Remove the records of a plan. Returns whether the disk got its space back.
+    """Remove the records in a pruning plan, and return whether their disk space was reclaimed.
 
     Args:
-        sign: writes the record `pruned` with some parameters, durably.
+        sign: A callback that durably writes the `pruned` record with the given parameters.
     """
     if plan.rows:
         count, end = store.count_leaves_for_rows(plan.rows)
@@ -138,7 +144,7 @@ def execute_pruning_plan(
             try_decode_record(record, Observation) for record in plan.controls if record.header.key in keys
         )
         own_controls = [control for control in signed if control]
-        # A record that is missing without a pruning may have been a change of control.
+        # A record that is missing but was never pruned may have been a control change, so count it as one.
         missing = store.count_missing_records(
             max([0, *(get_int_parameter(c.body.parameters, "position") for c in own_controls)])
         )
@@ -157,12 +163,12 @@ def execute_pruning_plan(
 
 
 def _find_needed_record_ids(store: StorePruner, before: int, progress: OnPruneProgress) -> set[bytes]:
-    """The ids of all records that standing versions and newer records depend on."""
+    """Return the IDs of all records that current versions, or records newer than the cutoff, depend on."""
 
     @lru_cache(maxsize=RECORD_CACHE_SIZE)
     def find(record_id: bytes) -> DecodedRecord[CanonicalStruct] | None:
         record = store.get(record_id)
-        # All governance records stay, and depend on no other records. An erased body names no records.
+        # Governance records are always retained and have no dependencies. An erased body doesn't refer to any records.
         return (
             try_decode_record(record, CanonicalStruct)
             if record is not None and get_record_log(record) != "governance"
@@ -182,9 +188,11 @@ def _find_needed_record_ids(store: StorePruner, before: int, progress: OnPrunePr
 
 
 def _iter_retained_versions(store: StorePruner, newest: bytes) -> Iterator[bytes]:
-    """The versions of a slot from its newest one back, until `VALID_VERSIONS_RETAINED` of them were not taken back.
+    """Yield the IDs of a partition's versions to retain, newest first.
 
-    If one of them waited for approval, go `ROLLBACK_DEPTH_MAX` back: these may still wait, or be the last approved one.
+    Stop after `VALID_VERSIONS_RETAINED` versions that weren't rolled back or quarantined. If any version has waited for
+    approval, go back `ROLLBACK_DEPTH_MAX` versions instead, because those may still be waiting or may be the last
+    approved version.
     """
     valid_count, version, seen, has_results = 0, newest, 0, False
     while version and (valid_count < VALID_VERSIONS_RETAINED or (has_results and seen <= ROLLBACK_DEPTH_MAX)):
@@ -206,13 +214,16 @@ def _iter_retained_versions(store: StorePruner, newest: bytes) -> Iterator[bytes
 
 
 def _has_usable_launch_ticket(store: StorePruner, intent: SignedRecord, now: int) -> bool:
-    """Whether an intent is under a launch ticket that can still be used. It shows that the ticket was used."""
+    """Check whether an intent was submitted under a launch ticket that hasn't expired.
+
+    Such an intent must be retained, because it proves that the ticket has been used.
+    """
     tickets = (try_decode_record(store.get(subject), LaunchTicket) for subject in intent.header.subject)
     return any(ticket is not None and ticket.body.not_after >= now for ticket in tickets)
 
 
 def _is_observation_still_needed(observation: SignedRecord, now: int) -> bool:
-    """Whether an observation is about copies, or is a statement about code that has not ended."""
+    """Check whether an observation is about copies of a version, or is an unexpired statement about code."""
     record = try_decode_record(observation, Observation)
     return record is not None and (
         record.body.claim in (RELEASED_TO, COPY_DECLINED, PREVIEW_CLAIM)

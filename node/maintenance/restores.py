@@ -1,6 +1,7 @@
-"""Notes and confirms a restore, and lists the lists and credentials that wait after it, also for the doctor.
+"""Records and confirms a restore from backup, and reports what is on hold until it is confirmed.
 
-The node may run, and need not.
+Filter lists and credentials are put on hold because they may have changed after the backup. The doctor also reports
+them. These functions work whether or not the node is running.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ _CODE_REVIEWS_LOST_MESSAGE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class AffectedCredential:
-    """A credential to look at."""
+    """A credential that the operator needs to review after a restore."""
 
     credential: str
     subject: str
@@ -78,12 +79,14 @@ class AffectedCredential:
 
 @dataclass(frozen=True, slots=True)
 class RestoreReport:
-    """The things that an operator has to look at after a restore.
+    """What an operator needs to review after a restore.
 
     Attributes:
-        lists, credentials, shares: those that wait.
-        taken_back: credentials that only this node treats as revoked or suspended.
-        undone: sentences about the changes that may be lost.
+        lists: The filter lists that are on hold.
+        credentials: The credentials that are on hold.
+        taken_back: The credentials that only this node treats as revoked or suspended.
+        undone: Messages describing the changes that may have been lost.
+        shares: The shares that are on hold.
     """
 
     lists: list[str] = field(default_factory=list[str])
@@ -94,10 +97,10 @@ class RestoreReport:
 
 
 def record_restore(home: NodeDirectory, backup: int, set_back: tuple[str, ...] = ()) -> None:
-    """Note that a home was just made from a backup of some time, and has its new key.
+    """Record that a node directory was just restored and given a new key. `backup` is the backup's timestamp.
 
     Raises:
-        ConfigError: the card cannot be read, or the note cannot be written.
+        `ConfigError`: if the card can't be read, or the restore can't be saved.
     """
     key = compute_key_id(read_card(home.card).node_key).hex()
     write_restores(
@@ -107,10 +110,12 @@ def record_restore(home: NodeDirectory, backup: int, set_back: tuple[str, ...] =
 
 
 def confirm_restore(home: NodeDirectory) -> bool:
-    """Let the lists and credentials from before the last restore count again. Returns whether they were waiting.
+    """Confirm the last restore, so that the filter lists and credentials from before it are valid again.
+
+    Return whether there was an unconfirmed restore.
 
     Raises:
-        ConfigError: the note cannot be written.
+        `ConfigError`: if the confirmation can't be saved.
     """
     restores = read_restores(home)
     if (last := find_unconfirmed_restore(restores)) is not None:
@@ -119,10 +124,10 @@ def confirm_restore(home: NodeDirectory) -> bool:
 
 
 def build_restore_report(home: NodeDirectory) -> RestoreReport:
-    """Find the lists and credentials that wait, in all coalitions of a home.
+    """Find the filter lists and credentials that are on hold after a restore, in all of a node's coalitions.
 
-    Raises:
-        ConfigError, StoreError: the settings, all coalition files, or the version of a list cannot be read.
+    This raises `ConfigError` or `StoreError` if the settings, all of the coalition files, or a list's version can't be
+    read.
     """
     restores = read_restores(home)
     if not restores:
@@ -182,7 +187,7 @@ def build_restore_report(home: NodeDirectory) -> RestoreReport:
 
 
 def _load_record_set(membership: JoinedCoalition, config: Config) -> RecordSet:
-    """The rules of a coalition, and its credentials with their revocations and suspensions."""
+    """Load a coalition's rules, and this organization's credentials with their revocations and suspensions."""
     file, record_set = membership.file, RecordSet(ENGINES, examines=False)
     for epoch in file.epochs:
         record_set.adopt_epoch(epoch, None, file.get_records_by_kind("commit"))
@@ -208,7 +213,7 @@ def _get_credential_state_after_restore(
     record_set: RecordSet,
     record: VerifiedRecord[Credential],
 ) -> Literal["", "waits", "revoked", "suspended"]:
-    """As `AffectedCredential.state`; empty if the restore changes nothing for a credential."""
+    """Return how a restore affects a credential: `waits`, `revoked`, `suspended`, or an empty string if not at all."""
     links, at, last = get_credential_chain(record.id, record_set), now(), find_unconfirmed_restore(restores)
     against = [
         adverse.body
@@ -227,7 +232,7 @@ def _get_credential_state_after_restore(
 
 
 def _iter_filter_list_ids(record_set: RecordSet, member: str) -> Iterator[str]:
-    """The whole ids of the lists that the policies of a coalition name."""
+    """Yield the full asset IDs of the filter lists that a coalition's policies refer to."""
     if (governance := record_set.get_governance()) is None:
         return
     for bundle in governance.policies:
@@ -241,7 +246,7 @@ def _iter_filter_list_ids(record_set: RecordSet, member: str) -> Iterator[str]:
 def _find_lists_on_hold(
     coalitions: Sequence[JoinedCoalition], config: Config, last: RestoreEntry, lists: set[str]
 ) -> list[str]:
-    """The lists that have a version, and none that was made after the restore."""
+    """Return the filter lists that have a version but haven't been materialized since the restore."""
     is_new: dict[str, bool] = {}
     if not lists:
         return []
@@ -257,7 +262,10 @@ def _find_lists_on_hold(
 
 
 def format_revocation_command(home: NodeDirectory, affected: AffectedCredential) -> str:
-    """The command that signs the lost record about a credential again, so that partners and reports have it."""
+    """Return the command that reissues a credential's lost revocation or suspension.
+
+    The record must be signed again so that partners and audit reports have it.
+    """
     if affected.state == "suspended":
         return f"comity agent suspend {quote_for_shell(affected.subject)} --home {home.quoted_path}"
     options = f"--coalition {quote_for_shell(affected.coalition)} --home {home.quoted_path}"
@@ -267,7 +275,7 @@ def format_revocation_command(home: NodeDirectory, affected: AffectedCredential)
 
 
 def check_restore(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """The doctor's check: warn of a restore that the operator has not confirmed, and of everything that waits."""
+    """Run the doctor check that warns about an unconfirmed restore and everything that it has put on hold."""
     home, pending = NodeDirectory(context.home.path), None
     with suppress(ComityError):
         pending = build_restore_report(home)

@@ -1,4 +1,7 @@
-"""Writes the systemd unit for `comity init`: that of `deploy/`, with this machine's user, program and home."""
+"""Writes the systemd unit for `comity init`.
+
+The unit is the one in `deploy/`, adapted to this machine's user, executable, and node directory.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,12 @@ SYSTEM_UNITS: Final = Path("/etc/systemd/system")
 
 
 def write_service_unit(home: NodeDirectory) -> Path | None:
-    """Write the unit into the node directory, for root to copy to `SYSTEM_UNITS`.
+    """Write the systemd unit into the node directory, for root to copy to `SYSTEM_UNITS`.
 
-    Return None, and write nothing, outside Linux or for a user without a passwd entry, as in a container.
+    Write nothing and return `None` on systems other than Linux, or if the user has no passwd entry, as in a container.
 
     Raises:
-        ConfigError: the file cannot be written.
+        `ConfigError`: if the file can't be written.
     """
     user = _find_user_name() if sys.platform == "linux" else None
     if user is None:
@@ -35,7 +38,7 @@ def write_service_unit(home: NodeDirectory) -> Path | None:
         ("/opt/comity/bin/comity ", f"{_quote_for_systemd(program).replace('$', '$$')} "),
         ("StateDirectory=comity\nStateDirectoryMode=0700\n", f"ReadWritePaths={folder}\n"),
         ("WorkingDirectory=/var/lib/comity\n", ""),
-        # The program and the home can be in the home folder of the user.
+        # The executable and the node directory may be inside the user's home directory.
         ("ProtectHome=yes\n", "ProtectHome=read-only\n"),
     ):
         if before not in text:
@@ -66,6 +69,6 @@ def _find_user_name() -> str | None:
 
 
 def _quote_for_systemd(value: object) -> str:
-    """A word of a unit. A percent sign begins a specifier there."""
+    """Quote a value for a systemd unit file, escaping `%` because it would start a specifier."""
     text = str(value).replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
     return f'"{text}"'

@@ -1,4 +1,5 @@
-"""Every sentence that people read about a decision: causes, needs, remedies.
+"""The user-facing messages about decisions: causes, needs, and remedies.
 
-The texts stand in `causes.json`; `catalogue` reads them, `sentences` fills them in.
+The text is in `causes.json`. `node/messages/catalog.py` loads it, and `node/messages/reason_text.py` fills in the
+parameters.
 """

@@ -1,7 +1,7 @@
-"""Loads every stable code with its texts from causes.json, and suggests similar codes for `comity cause`.
+"""Loads the catalog of reason codes from `causes.json`, and suggests similar codes for `comity cause`.
 
-`comity cause`, `comity why`, the messages of the local API, the people's page, docs/reference/causes.md and the
-tables of docs/spec/causes.md are made from that file.
+That file is the source for `comity cause`, `comity why`, the local API's messages, the web UI,
+docs/reference/causes.md, and the tables in docs/spec/causes.md.
 """
 
 from __future__ import annotations
@@ -29,26 +29,28 @@ FAMILIES: Final[Mapping[Family, str]] = {
     "node": "why your node rejected a request",
     "bridge": "why Comity stopped a step in the process that handles the data",
 }
-"""The question that the codes of a family answer."""
+"""What the codes in each family explain."""
 SUGGESTIONS_MAX: Final = 3
-"""Suggestions for an unknown code."""
+"""Maximum number of suggestions for an unknown code."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class CatalogEntry:
-    """One code in one family.
+    """The messages and documentation for one reason code in one family, such as causes or needs.
 
     Attributes:
-        effect: how a cause changes the outcome; empty in other families.
-        retryable: whether the same step or request, unchanged, may pass later. None if the code stops neither.
-        sentence: what happened, with parameters in braces, as a part of a sentence: "because ...", "needs ...".
-        meaning: what happened and why.
-        who: who can fix it.
-        how: how to fix it. The `commands` have placeholders in capitals.
-        deed: of a need, how to meet it in one line, with parameters in braces.
-        related: codes of any family.
-        example: parameters as a cause or need of this code has them.
-        optional: parameters that are not always given.
+        effect: How a cause changes the outcome. Empty for other families.
+        retryable: Whether the same step or request may succeed later without changes. `None` if the code blocks
+            neither.
+        sentence: A template for what happened, with parameters in braces. It is a fragment that follows "because" or
+            "needs".
+        meaning: What happened and why.
+        who: Who can fix the problem.
+        how: How to fix the problem. The accompanying `commands` have uppercase placeholders.
+        deed: For a need, a one-line template that says how to meet it, with parameters in braces.
+        related: Related codes from any family.
+        example: Example parameters for a cause or need with this code.
+        optional: The parameters that aren't always present.
     """
 
     code: str
@@ -68,7 +70,7 @@ class CatalogEntry:
 
 @cache
 def load_catalog() -> Mapping[str, tuple[CatalogEntry, ...]]:
-    """Each code with its texts, one for each family that has the code, in the order of the families."""
+    """Return the catalog entries by code. A code has one entry for each of its families, in `FAMILIES` order."""
     raw_entries = json.loads(Path(__file__).with_name("causes.json").read_bytes())
     entries = [CatalogEntry(**fields) for fields in raw_entries]
     order = list(FAMILIES)
@@ -79,13 +81,16 @@ def load_catalog() -> Mapping[str, tuple[CatalogEntry, ...]]:
 
 
 def find_catalog_entry(code: str, *families: Family) -> CatalogEntry | None:
-    """The texts of a code in the first of these families that has it; None for a code of a policy."""
+    """Return a code's catalog entry from the first of `families` that has one.
+
+    Return `None` if there is no entry, as for a code that is defined by a policy.
+    """
     entries = {entry.family: entry for entry in load_catalog().get(code, ())}
     return next((entries[family] for family in families or FAMILIES if family in entries), None)
 
 
 def suggest_similar_codes(code: str) -> tuple[str, ...]:
-    """Codes with a similar spelling, and codes that contain the given text."""
+    """Return known codes that are spelled similarly to `code` or that contain it."""
     import difflib
 
     containing = [known for known in load_catalog() if code and code in known]

@@ -1,4 +1,7 @@
-"""Converts causes, needs and obligations between records and the API, picks a policy's sentence, and checks codes."""
+"""Converts causes, needs, and obligations between their signed record format and the local API's format.
+
+The conversion adds a message, from the policy if it has one, and validates codes that come from clients.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,8 @@ from comity.protocol.serialization.name_escaping import escape_column_name, unes
 
 _NO_MESSAGES: Final[Mapping[str, str]] = MappingProxyType({})
 ROWS_BY_MISSING: Final = "rows_by_missing"
-"""The only cause that names a rule and is not the reason of that rule: the policy cannot be carried out."""
+"""The only cause that refers to a rule without being that rule's own reason. It means that the policy can't be applied.
+"""
 
 
 def convert_obligation_to_reason(obligation: Obligation) -> CodedReason:
@@ -40,7 +44,10 @@ def convert_need_to_reason(need: Need) -> CodedReason:
 
 
 def convert_cause_to_reason(cause: Cause, sentences: Mapping[str, str] = _NO_MESSAGES) -> CodedReason:
-    """A cause with its sentence. The policy's `sentences`, by rule id, come before those of causes.json."""
+    """Convert a cause from a record into an API reason with a message.
+
+    The policy's `rule_messages`, keyed by rule ID, take precedence over the messages in `causes.json`.
+    """
     parameters = dict(cause.parameters)
     message = "" if cause.code == ROWS_BY_MISSING else sentences.get(cause.rule, "")
     message = message or unescape_asset_names(format_cause(cause.code, parameters))
@@ -51,7 +58,7 @@ def convert_cause_to_reason(cause: Cause, sentences: Mapping[str, str] = _NO_MES
 
 
 def _describe_class_origins(parameters: Mapping[str, int | str]) -> str:
-    """Say which classes have followed the columns of a cause, and from which assets."""
+    """Describe which classes a cause's columns inherited, and from which assets."""
     classes, assets = (str(parameters.get(name, "")).split(",") for name in ("column_classes", "classed_in"))
     phrase = f"class {', '.join(map(escape_inline, classes))}"
     origins = ", ".join(escape_inline(unescape_asset_names(asset)) for asset in assets if asset)
@@ -59,10 +66,10 @@ def _describe_class_origins(parameters: Mapping[str, int | str]) -> str:
 
 
 def require_valid_code(label: str, text: str) -> None:
-    """Refuse a text that is not a code, in words for the person who typed it.
+    """Check that user input is a well-formed reason code, and explain the format if it isn't.
 
     Raises:
-        Refused: `form_invalid`.
+        `RequestRefusedError`: `form_invalid`.
     """
     if re.fullmatch(r"[a-z][a-z0-9_]{0,63}", text) is None:
         error = (
@@ -73,12 +80,13 @@ def require_valid_code(label: str, text: str) -> None:
 
 
 def convert_reason_to_cause(reason: CodedReason) -> Cause:
-    """Convert a reason that a program gives to this node into the cause for a record, with at most eight parameters.
+    """Convert a reason that a client submitted into a cause for a record, keeping at most eight parameters.
 
-    A parameter may be the name of a column, with line breaks and longer than a cause can hold. It is then shortened.
+    A parameter may be a column name that contains line breaks or is too long for a cause, in which case it is
+    truncated.
 
     Raises:
-        Refused: `form_invalid`.
+        `RequestRefusedError`: `form_invalid`.
     """
     require_valid_code("the cause", reason.code)
     parameters = {

@@ -1,4 +1,4 @@
-"""Adds `--coalition` or `--home` to the commands in a message, and lists the commands that need these options."""
+"""Adds `--coalition` or `--home` to the commands in a message, and lists the commands that need them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ COMMANDS_NEEDING_COALITION: Final = _parse_command_list(
     reference endorse, reference publish, reference withdraw, release approve, release show, release withdraw,
     transition publish, transition withdraw, verification list, verification withdraw, waive"""
 )
-"""Commands that may have to be told which coalition is meant. Commands that act in all coalitions are not listed."""
+"""Commands that may need `--coalition` to select a coalition. Commands that act on all coalitions aren't listed."""
 READ_ONLY_COMMANDS: Final = _parse_command_list(
     """audit, usage, uses, waiting, why, withheld, agent list, agent show, code list, code show, coalition list,
     coalition proposals, coalition roots, coalition show, credential list, credential revocations, decision list,
@@ -28,26 +28,29 @@ READ_ONLY_COMMANDS: Final = _parse_command_list(
     audit-mode report, observe report,
     policy test, record show, release list, transition list, verification list, worker list"""
 )
-"""Commands that only read. If there is no home, they use the local node of the current folder."""
+"""Read-only commands. If no node directory is specified, they use the current directory's local node."""
 COMMANDS_NEEDING_HOME: Final = (COMMANDS_NEEDING_COALITION - READ_ONLY_COMMANDS) | _parse_command_list(
     """approve, ticket, agent narrow, agent resume, agent suspend, credential revoke, intent withdraw,
     verification publish, code author, code review, code withdraw, invalidate"""
 )
-"""Commands that have to be told the home of a local node."""
+"""Commands that must be given a local node's directory explicitly."""
 
 _COMMAND: Final = re.compile(r"(?<![^\s`(])comity ([a-z-]+)( [a-z-]+)?(?![\w/])")
 _COMMAND_END: Final = re.compile(r"[`\n]| comity ")
 
 
 def add_coalition_option(text: str, label: str) -> str:
-    """Add `--coalition LABEL` to each command in a text that needs it."""
+    """Add `--coalition LABEL` to each command in `text` that needs it."""
     return add_option_to_commands(text, COMMANDS_NEEDING_COALITION, "--coalition", lambda: label)
 
 
 def add_option_to_commands(
     text: str, commands: Collection[str], option: str, value: Callable[[], str]
 ) -> str:
-    """Add an option to some commands in a text, unless they have it. Nothing is added if its value is empty."""
+    """Add an option to each occurrence of the given commands in `text` that doesn't already have it.
+
+    Nothing is added if the option's value is empty.
+    """
 
     def insert_option(match: re.Match[str]) -> str:
         name = next(

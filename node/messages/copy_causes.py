@@ -1,4 +1,4 @@
-"""Words why a partner gets no copy of a version, and what would help, such as `comity release approve`."""
+"""Explains why a partner gets no copy of a version, and suggests fixes such as `comity release approve`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def describe_pending_copy(asset: str, *, is_shared: bool) -> str:
 
 
 def suggest_rematerialization(asset: str, state: str) -> str:
-    """The advice for a version that is `declined` or `outdated`."""
+    """Return advice on how to replace a version whose copy is `declined` or `outdated`."""
     if not is_pooled_query_pattern(asset):
         return "Materialize the asset again"
     if is_site_response_asset(asset) and state == "declined":
@@ -46,7 +46,7 @@ def suggest_rematerialization(asset: str, state: str) -> str:
 def explain_canceled_copy(
     body: MaterializationRecord, member: str, state: str, reason: str, *, is_result: bool
 ) -> CodedReason:
-    """Why a version will not be copied: it is `declined` or `outdated`."""
+    """Explain that a version will never be copied to a member because its state is `declined` or `outdated`."""
     approval_text = (
         " and get the new version approved" if is_result and not is_site_response_asset(body.asset) else ""
     )
@@ -59,7 +59,7 @@ def explain_canceled_copy(
 
 
 def explain_pending_copy(asset: str, *, is_result: bool) -> CodedReason:
-    """Why a copy that is cleared is not made yet."""
+    """Explain why a copy that is allowed has not been made yet."""
     if is_site_response_asset(asset):
         return CodedReason("copy_due", message=PENDING_RESPONSE_HINT)
     if is_result:
@@ -86,8 +86,8 @@ def explain_exclusion(
     """Explain that an owner's recipient list blocks a copy.
 
     Args:
-        source: the owner's restricted asset, or an empty string if this node has lost the owner's lists.
-        is_member: whether `member` belongs to the owner's coalition. Otherwise, only `--to '*'` can cover it.
+        source: The owner's restricted asset, or an empty string if this node has lost the owner's lists.
+        is_member: Whether `member` belongs to the owner's coalition. If not, only `--to '*'` can cover it.
     """
     recipient = quote_for_shell(member if is_member else ALL_MEMBERS)
     command = (
@@ -104,7 +104,7 @@ def explain_exclusion(
 
 
 def explain_no_common_coalition(asset: str, member: str, coalitions: Sequence[str]) -> CodedReason:
-    """Why a copy is not made: its sidecar would show the records of a coalition to somebody outside of it."""
+    """Explain that a copy is blocked because its sidecar would reveal a coalition's records to a nonmember."""
     recipient_text = "your partners" if member == ALL_MEMBERS else member
     message = (
         f"this version of {asset} is not recorded in any coalition that includes {recipient_text}."
@@ -127,7 +127,7 @@ def _format_version(body: MaterializationRecord) -> str:
 def explain_missing_permissions(
     asset: str, member: str, missing: ReleaseNeeds, coalition: str = ""
 ) -> Iterator[CodedReason]:
-    """The permissions that a copy for a member lacks, and what would help."""
+    """Yield a cause, with a suggested fix, for each permission that is missing for a copy to a member."""
     to = "every member" if member == ALL_MEMBERS else member
     parameters: dict[str, int | str] = {"asset": asset, "member": member}
     for name in missing.withheld:

@@ -1,7 +1,7 @@
-"""Escapes control and invisible characters of records for terminals and JSON, and quotes words for the shell.
+"""Escapes control and invisible characters for terminals and JSON, and quotes arguments for the shell.
 
-A partition, a step or a reason has the text that its author wrote. On a terminal, such a text could move the cursor,
-turn the direction of reading, or begin a line that looks like one of Comity's.
+A partition key, step name, or reason in a record is arbitrary text chosen by the record's author. On a terminal, such
+text could move the cursor, reverse the reading direction, or start a line that looks like Comity's own output.
 """
 
 from __future__ import annotations
@@ -15,13 +15,16 @@ from comity.protocol.serialization.name_escaping import quote_asset_for_shell, u
 _IGNORABLE: Final = (
     "\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef"
 )
-"""Letters and marks that are drawn as nothing, but that `str.isprintable` takes for visible: fillers of Hangul,
-inherent vowels of Khmer, joiners and variation selectors. They have Unicode's property Default_Ignorable_Code_Point
-(DerivedCoreProperties.txt, Unicode 17). UAX 44 says what it means, and UAX 31 advises against them in names.
-`str.isprintable` rejects all other characters with this property."""
+"""Letters and marks that render as nothing but that `str.isprintable` accepts: Hangul fillers, Khmer inherent vowels,
+joiners, and variation selectors. They have the Unicode property Default_Ignorable_Code_Point
+(DerivedCoreProperties.txt, Unicode 17). UAX 44 defines the property, and UAX 31 advises against using these characters
+in names. `str.isprintable` rejects all other characters with this property.
+"""
 _BLANK: Final = "\u2800\U00013441\U00013442\U00016fe4\U0001d159"
-"""Signs without that property whose glyph is empty by their name in UnicodeData.txt: Braille pattern blank, full and
-half blank of Egyptian hieroglyphs, filler of Khitan small script, null notehead."""
+"""Characters that lack Default_Ignorable_Code_Point but whose names in UnicodeData.txt indicate an empty glyph: the
+Braille blank pattern, the Egyptian hieroglyph full and half blanks, the Khitan small script filler, and the null
+notehead.
+"""
 _INVISIBLE: Final = re.compile(f"[{_IGNORABLE}{_BLANK}]")
 _NOT_PRINTABLE_ASCII: Final = re.compile(r"[^ -~]")
 _PLAIN_TOKEN: Final = re.compile(r"[A-Za-z0-9_./:@+=~-]+")
@@ -29,11 +32,11 @@ _SPACES: Final = re.compile(r"  +")
 
 
 def escape_invisible(text: str) -> str:
-    r"""Return the text with an escape for every character that cannot be seen: `\x1b`, `\n`, `\u202e`.
+    r"""Replace every invisible character in `text` with an escape such as `\x1b`, `\n`, or `\u202e`.
 
-    These are Unicode's control, format, private, unassigned and surrogate characters, every separator except the space,
-    and letters, marks and signs that are drawn as nothing. Visible characters stay as they are, except in ids of
-    assets: those are shown as the names that people gave.
+    Invisible characters are Unicode's control, format, private-use, unassigned, and surrogate characters, every
+    separator except the space, and any letters, marks, and symbols that render as nothing. Visible characters are
+    unchanged, except that asset IDs are converted to the names that users gave the assets.
     """
     text = unescape_asset_names(text)
     if is_visible(text):
@@ -42,20 +45,23 @@ def escape_invisible(text: str) -> str:
 
 
 def is_visible(text: str) -> bool:
-    """Return whether every character can be seen, or is the space."""
+    """Check whether every character in `text` is visible or is a space."""
     return text.isprintable() and _INVISIBLE.search(text) is None
 
 
 def escape_inline(text: str) -> str:
-    """Return a free text for use within a line: like `visible`, and with escapes for blanks in a row.
+    """Escape untrusted text for use within a line, covering invisible characters and runs of spaces.
 
-    Without these escapes, a text could fill a line with blanks.
+    Runs of spaces are escaped because the text could otherwise pad out the rest of the line.
     """
     return _SPACES.sub(lambda match: r"\x20" * len(match.group()), escape_invisible(text))
 
 
 def quote_if_needed(text: str) -> str:
-    """Return a free text for use among others: a plain word as it is, any other text in quotes that show its end."""
+    """Format untrusted text for a message, escaping and quoting it unless it is a single plain word.
+
+    The quotes show the reader where the text ends.
+    """
     if _PLAIN_TOKEN.fullmatch(text):
         return text
     escaped = escape_inline(text).replace('"', '\\"')
@@ -63,7 +69,7 @@ def quote_if_needed(text: str) -> str:
 
 
 def quote_for_shell(text: object) -> str:
-    """Return a path or name as one word of a command that is shown to people, for a POSIX shell."""
+    """Quote a path or name as a single POSIX shell argument, for a command that is shown to the user."""
     return quote_asset_for_shell(str(text))
 
 
@@ -78,7 +84,7 @@ def _escape_json_character(match: re.Match[str]) -> str:
 
 
 def restore_asset_names(value: Any) -> Any:
-    """Return a JSON value in which assets have the names that people gave them, as in `visible`."""
+    """Return a copy of a JSON value in which asset IDs are replaced with the names that users gave the assets."""
     if isinstance(value, str):
         return unescape_asset_names(value)
     if isinstance(value, dict):
@@ -90,9 +96,9 @@ def restore_asset_names(value: Any) -> Any:
 
 
 def format_safe_json(value: Any, *, indent: int | None = None) -> str:
-    """Return JSON that is safe to show: characters that cannot be seen are escaped as in JSON."""
+    """Serialize a value as JSON that is safe to display, with invisible characters written as JSON escapes."""
     text = json.dumps(value, ensure_ascii=False, sort_keys=False, indent=indent)
     if indent is None and is_visible(text):
         return text
-    # The only line breaks in JSON are those between its lines.
+    # Any raw line break comes from indentation, because JSON escapes line breaks inside strings.
     return _NOT_PRINTABLE_ASCII.sub(_escape_json_character, text)

@@ -1,4 +1,4 @@
-"""Names answers, pooled figures and extracts in messages, and advises how to ask a pooled query again."""
+"""Message text for pooled queries: names for site responses, results, and extracts, and advice on rerunning."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ PADDED_CONTENT_DESCRIPTIONS: Final = {
     POOLED_TYPE: "a pooled query result",
     EXTRACT_TYPE: "an extract of an offered table",
 }
-"""By media type: the contents whose records have 0 rows and a padded size, whatever they hold."""
+"""Descriptions, by media type, of the content whose records always report 0 rows and a padded size."""
 PENDING_RESPONSE_HINT: Final = (
     "the requester receives the response by rerunning the query, unless it conflicts with another response"
     " that is sent first"
@@ -19,7 +19,7 @@ PENDING_RESPONSE_HINT: Final = (
 
 
 def suggest_rerunning_query(asset: str) -> str:
-    """The way to a new version of an answer, or of pooled figures."""
+    """Return advice on how to get a new version of a site response or a pooled query result."""
     if is_site_response_asset(asset):
         return "While the site's offer is active, rerunning the query produces a new response"
     return "To get an updated result, rerun the query with `comity pool`"

@@ -1,7 +1,7 @@
-"""Fills in the sentence of a cause, need or obligation, and words standings and why an approval does not count.
+"""Formats the messages for causes, needs, and obligations, and describes intent statuses and invalid records.
 
-Programs read code and parameters; nothing is ever parsed from these words. The sentences are in causes.json. A code of
-a policy has no sentence here and is shown as it is.
+Programs read a reason's code and parameters, and never parse these messages. The templates are in `causes.json`. A code
+that is defined by a policy has no template and is shown as is.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ STATUS_DESCRIPTIONS: Final = {
     "withdrawn": "the requesting organization withdrew the intent before a decision was made",
     "unasked": "voting cannot start until a prerequisite is available, so the run is on hold",
 }
-"""The meaning of each standing. `stopped` is a permit under which nothing can begin any more."""
+"""The meaning of each intent status. `stopped` means that no further work can start under the permit."""
 
 INVALID_RECORD_REASONS: Final = {
     "another_intent": "it is for a different intent",
@@ -49,15 +49,15 @@ INVALID_RECORD_REASONS: Final = {
     "suspended": "it is suspended",
     "withdrawn": "it was withdrawn, or the credential used to sign it was revoked",
 }
-"""The reasons why an approval or another record does not count, by code."""
+"""Explanations, by code, of why an approval or another record is not valid."""
 _REVIEWER_TEMPLATES: Final = (" from {member}", " with the {class} authority class")
-"""A rule may say either, both or neither of these about a review."""
+"""A rule that requires a review may specify the reviewer's member, authority class, both, or neither."""
 
 
 def format_cause(code: str, parameters: Parameters) -> str:
-    """Return the sentence of a cause. Empty if the code has no sentence, or if the sentence needs other parameters.
+    """Return the message for a cause, or an empty string if it has no template or lacks a required parameter.
 
-    If the sentence names no asset, the version and the check that it is about follow in parentheses.
+    If the template doesn't mention the asset, the affected version and check are appended in parentheses.
     """
     entry = find_catalog_entry(code, "cause", "node")
     message = _fill_template(entry.sentence, parameters) if entry else ""
@@ -68,7 +68,7 @@ def format_cause(code: str, parameters: Parameters) -> str:
 
 
 def _format_version_and_check(parameters: Parameters) -> str:
-    """Return the version and the check that the parameters name."""
+    """Format the asset, partition, generation, and check that appear in a cause's parameters."""
     escaped = {name: escape_inline(str(value)) for name, value in parameters.items()}
     asset_partition = escaped.get("asset", "") + (
         f"@{escaped['partition']}" if escaped.get("partition") else ""
@@ -79,7 +79,10 @@ def _format_version_and_check(parameters: Parameters) -> str:
 
 
 def format_need(code: str, parameters: Parameters) -> str:
-    """Return the sentence of a need, which says what is missing. Empty in the same cases as `format_cause`."""
+    """Return the message for a need, which says what a deferred step is waiting for.
+
+    Return an empty string if the code has no template or a required parameter is missing.
+    """
     entry = find_catalog_entry(code, "need")
     reviewer_phrases = [
         _fill_template(template, parameters) for template in _REVIEWER_TEMPLATES if code == "code_review"
@@ -89,7 +92,10 @@ def format_need(code: str, parameters: Parameters) -> str:
 
 
 def format_obligation(code: str, parameters: Parameters) -> str:
-    """Return the sentence of an obligation: what the step must do. Empty in the same cases as `format_cause`."""
+    """Return the message for an obligation, which says what the step must do.
+
+    Return an empty string if the code has no template or a required parameter is missing.
+    """
     entry, parameters = find_catalog_entry(code, "obligation"), restore_column_names(parameters)
     if code in VALUE_OBLIGATIONS:
         return escape_inline(describe_value_obligation(code, parameters))
@@ -104,7 +110,7 @@ def format_obligation(code: str, parameters: Parameters) -> str:
 
 
 def restore_column_names(parameters: Parameters) -> dict[str, int | str]:
-    """The parameters of an obligation, with the names that its columns have in the table."""
+    """Return an obligation's parameters with column names spelled as they are in the table."""
     return {
         name: unescape_column_name(value)
         if name in ("column", "distinct") and isinstance(value, str)
@@ -114,9 +120,10 @@ def restore_column_names(parameters: Parameters) -> dict[str, int | str]:
 
 
 def format_remedy(need: CodedReason, intent: str) -> str:
-    """How to meet a need, in one line; empty if there is no general way.
+    """Return one line that says how to unblock a deferred step, or an empty string if there is no general fix.
 
-    A voter has written the parameters. Each becomes one word of the shell, because people copy commands.
+    The need's parameters were written by a voting member, and users copy the commands, so each parameter is
+    shell-quoted.
     """
     entry = find_catalog_entry(need.code, "need")
     remedy = (
@@ -130,32 +137,35 @@ UNAPPROVED_CODE_REMEDY: Final = (
     "no publisher has approved this code and its packages yet. Run it in a preview, then run:"
     " comity preview accept NAME"
 )
-"""How to meet the need of a higher tier if the context of the step was measured."""
+"""How to meet the need for a higher tier when the step's code and packages have been measured."""
 
 
 def describe_reason(reason: CodedReason) -> str:
-    """A term for people: its sentence with its rule, or its code with the parameters."""
+    """Describe a cause, need, or obligation for users: its message and rule, or else its code and parameters."""
     return f"{reason.message} [{reason.rule}]" if reason.message and reason.rule else reason.describe()
 
 
 def describe_obligation(obligation: CodedReason) -> str:
-    """An obligation as in `spelled`. If it counts rows, that is said, because a row need not be a person."""
+    """Describe an obligation for users, pointing out if a minimum group size counts rows rather than people."""
     if obligation.code == "min_group_rows" and "distinct" not in obligation.parameters:
         return f"{describe_reason(obligation)}; the threshold counts rows, not individuals"
     return describe_reason(obligation)
 
 
 def describe_cause_with_columns(cause: CodedReason) -> str:
-    """A cause as in `spelled`, with its columns. The sentence that a policy gives to a rule does not name them."""
+    """Describe a cause for users, followed by the columns that it affects.
+
+    The columns are appended because a policy's message for a rule doesn't list them.
+    """
     columns = str(cause.parameters.get("columns", ""))
     if not cause.message or not columns:
-        # Without a sentence, the parameters are listed.
+        # Without a message, `describe_reason` already lists the parameters.
         return describe_reason(cause)
     return f"{describe_reason(cause)} (columns {', '.join(map(unescape_column_name, columns.split(',')))})"
 
 
 def format_example_lines(entry: CatalogEntry) -> tuple[str, ...]:
-    """The lines in which commands show a cause or a need of this code; none for other families."""
+    """Return example lines that show how commands print a cause or need, or nothing for other kinds of code."""
     parameters = dict(entry.example)
     if entry.family == "cause":
         reason = CodedReason(entry.code, parameters, message=format_cause(entry.code, parameters))
@@ -169,7 +179,7 @@ def format_example_lines(entry: CatalogEntry) -> tuple[str, ...]:
 
 def _fill_template(template: str, parameters: Parameters, quote: Callable[[str], str] = str) -> str:
     try:
-        # Parameters are texts and integers of records: a format string is never taken from them.
+        # Parameters are strings and integers from records, and are never used as the format string.
         return template.format_map({n: quote(escape_inline(str(value))) for n, value in parameters.items()})
     except (KeyError, IndexError, ValueError):
         return ""

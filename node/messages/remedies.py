@@ -1,6 +1,7 @@
-"""Fills placeholders such as ASSET and INTENT in the commands suggested for a cause or need, so that they run.
+"""Fills in placeholders, such as ASSET and INTENT, in the commands suggested for a cause or need.
 
-Values that only the reader knows (a key, a file, a credential) stay words in capitals.
+The resulting commands are ready to run, except that values that only the user knows (a key, a file, or a credential)
+remain uppercase placeholders.
 """
 
 from __future__ import annotations
@@ -13,19 +14,19 @@ from comity.node.messages.escaping import quote_for_shell
 _NODE_PLACEHOLDERS: Final = frozenset(
     {"ASSET", "ASSET@PARTITION", "DECISION", "INTENT", "JOB", "PARTITION", "RUN", "TIER"}
 )
-"""Placeholders for values that a node knows. If the value of one is unknown, the command is left out."""
+"""Placeholders whose values the node is expected to supply. If such a value is unknown, the command is omitted."""
 _OUTPUT_ASSET_OPTION: Final = "--asset"
-"""The option that names the asset to be made. Elsewhere, `ASSET` is the asset that the cause is about."""
+"""The option that specifies the output asset. Anywhere else, `ASSET` means the asset that the cause is about."""
 
 
 def fill_command_placeholders(
     commands: Iterable[str], parameters: Mapping[str, Any], intent_view: Mapping[str, Any] | None = None
 ) -> list[str]:
-    """Return the commands that can be filled in, each once.
+    """Fill in the placeholders of suggested commands, dropping duplicates and commands with unknown values.
 
     Args:
-        commands: commands with placeholders in capitals, as on a code's page.
-        asked: the view of the intent that has the cause or the need; None if there is none.
+        commands: Commands with uppercase placeholders, as in the catalog of reason codes.
+        intent_view: The API view of the intent that has the cause or need, or `None` if there is no intent.
     """
     placeholder_values = _collect_placeholder_values(parameters, intent_view or {})
     filled = (_substitute_placeholders(command.split(" "), placeholder_values) for command in commands)
@@ -35,7 +36,7 @@ def fill_command_placeholders(
 def _collect_placeholder_values(
     parameters: Mapping[str, Any], intent_view: Mapping[str, Any]
 ) -> dict[str, str]:
-    """Return the values of the placeholders. The value of `--asset` is the asset to be made."""
+    """Return the shell-quoted value of each known placeholder. The entry for `--asset` is the output asset."""
     asset, partition = str(parameters.get("asset", "")), str(parameters.get("partition", ""))
     outputs = [str(output["asset"]) for output in intent_view.get("assets", ())]
     values = {

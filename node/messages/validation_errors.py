@@ -1,4 +1,4 @@
-"""Rewrites msgspec's validation errors, with their JSON types and paths, to say which field is wrong and why."""
+"""Rewrites msgspec's validation errors, which use JSON types and paths, to say which field is wrong and why."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _ERROR_PATTERN: Final = re.compile(
     r"(?P<said>.*?)(?: - at (?P<key>`key` in )?`\$(?P<path>[^`]*)`)?", re.DOTALL
 )
 _TYPE_NAME_PREFIX: Final = re.compile(r"not an? [A-Z]\w*: ")
-"""Begins the error of a record: the form is a word of the code."""
+"""Matches the prefix of a record's validation error, which is removed because it contains an internal class name."""
 _PATH_SEGMENT: Final = re.compile(r"\.([^.\[]+)|\[(\d+|\.\.\.)\]")
 _TYPE_DESCRIPTIONS: Final[Mapping[str, str]] = {
     "array": "a list",
@@ -25,7 +25,7 @@ _TYPE_DESCRIPTIONS: Final[Mapping[str, str]] = {
     "str": "a string",
 }
 _LABEL_FIELDS: Final = ("asset", "step", "name", "code", "run")
-"""Fields by which people know an entry of a list, the best first."""
+"""The fields that users would recognize a list entry by, in order of preference."""
 
 
 def _describe_types(union: str) -> str:
@@ -67,11 +67,11 @@ def _describe_limit(operator: str) -> str:
 
 
 def describe_validation_error(problem: Exception, value: object = None) -> str:
-    """Say which part of a value does not fit, and why.
+    """Describe in plain language which part of a value is invalid, and why.
 
     Args:
-        problem: the error of msgspec, or one that repeats its text. Any other text stays as it is.
-        value: the whole value, if it is known. Entries of lists are then named by what people call them.
+        problem: The msgspec error, or an exception that repeats its text. Any other text is returned unchanged.
+        value: The complete value, if known. It is used to label list entries with their names.
     """
     parts = _ERROR_PATTERN.fullmatch(_TYPE_NAME_PREFIX.sub("", str(problem), count=1))
     error = parts["said"] if parts is not None else str(problem)
@@ -86,7 +86,7 @@ def describe_validation_error(problem: Exception, value: object = None) -> str:
 
 
 def _describe_path(path: str, value: object) -> str:
-    """A path in words, the innermost part first: `entry 2 of columns in entry 1 of outputs (released)`."""
+    """Describe a JSON path from the inside out, as in `entry 2 of columns in entry 1 of outputs (released)`."""
     parts: list[str] = []
     field = ""
     for segment in _PATH_SEGMENT.finditer(path):

@@ -1,4 +1,4 @@
-"""The states of a version, in the words of the manual. Records and `--json` keep their own names."""
+"""Maps version states to the terms used in the manual. Records and `--json` output keep the original names."""
 
 from __future__ import annotations
 

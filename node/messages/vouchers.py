@@ -1,4 +1,4 @@
-"""Says which quorum has vouched for what, in the same words for `why`, `lineage`, `verify` and reports."""
+"""Describes which quorum vouched for which data, consistently for `why`, `lineage`, `verify`, and reports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The files of one node: settings, keys, tokens. `oidc_client` asks the provider that the settings name.
+"""The files in a node directory: settings, keys, and tokens.
 
-Begin with `home`, which names every file.
+Start with `node/node_dir/node_directory.py`, which defines the path of every file. `node/node_dir/oidc_client.py`
+communicates with the OpenID Connect provider that the settings specify.
 """

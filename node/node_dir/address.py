@@ -1,6 +1,6 @@
-"""Checks the addresses and URLs of settings and options (peers, page, webhook), and whether a port is free.
+"""Validates the addresses and URLs in settings and options (peers, web UI, webhook), and checks for free ports.
 
-People write an address as `host:port`. The network names it as `/ip4/192.0.2.7/tcp/4001`.
+Users write an address as `host:port`. The network layer uses multiaddresses, such as `/ip4/192.0.2.7/tcp/4001`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ URL_BYTES_MAX: Final = 2_048
 PORT_MAX: Final = 65_535
 _HTTPS_PORT: Final = 443
 ADDRESSES_MAX: Final = 8
-"""Addresses of one node. Each address that does not answer costs a timeout."""
+"""Maximum number of addresses for one node. Each unreachable address costs a timeout."""
 ADDRESS_LIST_FORMAT: Final = f"a list of at most {ADDRESSES_MAX} addresses in the form {ADDRESS_FORMAT}"
 _HOST_PORT_PATTERN: Final = re.compile(
     r"(?:\[([0-9A-Fa-f:.]{2,45})\]|([^:/\[\]]{1,253})):(0|[1-9][0-9]{0,4})"
@@ -37,10 +37,10 @@ _HOST_LABEL: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
 
 
 def parse_listen_address(text: str) -> str:
-    """The multiaddress to listen at. Port 0 lets the system choose one.
+    """Parse an address to listen on, and return it as a multiaddress. Port 0 lets the system choose a port.
 
     Raises:
-        ValueError: not an address; the message says what is allowed.
+        ValueError: if the text is not a valid address. The message describes the accepted formats.
     """
     host_port_match = _HOST_PORT_PATTERN.fullmatch(text)
     if host_port_match is not None:
@@ -64,10 +64,10 @@ def parse_listen_address(text: str) -> str:
 
 
 def parse_dial_address(text: str) -> str:
-    """The multiaddress to dial.
+    """Parse an address to connect to, and return it as a multiaddress.
 
     Raises:
-        ValueError: not an address, or one without a port.
+        ValueError: if the text is not a valid address, or its port is 0.
     """
     address = parse_listen_address(text)
     if address.endswith("/tcp/0"):
@@ -76,10 +76,10 @@ def parse_dial_address(text: str) -> str:
 
 
 def parse_dial_addresses(value: object) -> tuple[str, ...]:
-    """The multiaddresses of one node, from a list in a file.
+    """Parse a node's list of addresses from a configuration file, and return them as multiaddresses.
 
     Raises:
-        ValueError: the value is not a list, is too long, or has a part that is not an address to dial.
+        ValueError: if the value is not a list, is too long, or contains an address that cannot be connected to.
     """
     addresses = msgspec.convert(value, tuple[str, ...])
     if len(addresses) > ADDRESSES_MAX:
@@ -88,31 +88,31 @@ def parse_dial_addresses(value: object) -> tuple[str, ...]:
 
 
 def is_local(address: str) -> bool:
-    """Whether only programs on the same machine reach a multiaddress."""
+    """Check whether a multiaddress is reachable only from the same machine."""
     host = address.split("/")[2]
     return host.lower() == "localhost" or _is_loopback(host)
 
 
 def validate_loopback_address(text: str) -> str:
-    """Return the same `host:port` if only this machine reaches the address.
+    """Check that a `host:port` is reachable only from this machine, and return it unchanged.
 
     Raises:
-        ValueError: it is not an address, or other machines may reach it.
+        ValueError: if the text is not a valid address, or other machines may be able to reach it.
     """
     host, port = split_host_port(text)
     if port > PORT_MAX:
         raise ValueError(f"{text!r} is not a valid address")
-    # A host name raises ValueError, too, because it may stand for any machine.
+    # A hostname also raises `ValueError`, because it could resolve to any machine.
     if not ipaddress.ip_address(host).is_loopback:
         raise ValueError(f"{text!r} is not a loopback address")
     return text
 
 
 def validate_bind_address(text: str) -> str:
-    """Return the same `host:port` if a server can listen there: an IP address, and a port that others can know.
+    """Check that a `host:port` for a server has an IP address and a fixed (nonzero) port, and return it unchanged.
 
     Raises:
-        ValueError: it is something else.
+        ValueError: if the host is not an IP address, or the port is out of range.
     """
     host, port = split_host_port(text)
     ipaddress.ip_address(host)
@@ -122,10 +122,10 @@ def validate_bind_address(text: str) -> str:
 
 
 def normalize_hostname(text: str) -> str:
-    """A host name in lower case, or an IP address in its usual form.
+    """Return a hostname in lowercase, or an IP address in its canonical notation.
 
     Raises:
-        ValueError: it is neither.
+        ValueError: if the text is neither a hostname nor an IP address.
     """
     if not _is_valid_host(_get_host_kind(text), text):
         raise ValueError(f"{text!r:.80} is not a valid hostname or IP address")
@@ -133,10 +133,10 @@ def normalize_hostname(text: str) -> str:
 
 
 def parse_web_ui_origin(text: str) -> str:
-    """The address at which people open the web page through a proxy, as browsers name its origin.
+    """Parse the public URL of the web UI behind a reverse proxy, and return its origin as a browser would send it.
 
     Raises:
-        ValueError: it is something else, or not encrypted.
+        ValueError: if the URL is not a plain origin, or does not use HTTPS.
     """
     parts = urlsplit(text)
     host = parts.hostname or ""
@@ -156,10 +156,12 @@ def parse_web_ui_origin(text: str) -> str:
 
 
 def validate_webhook_url(text: str) -> str:
-    """Return the same URL if the node may send messages to it. It may hold a secret, so no error quotes it.
+    """Check that the node may send messages to a URL, and return the URL unchanged.
+
+    The URL may contain a secret, so error messages never include it.
 
     Raises:
-        ValueError: it is not a URL, or the messages would travel unencrypted to another machine.
+        ValueError: if the URL is invalid, or messages would be sent unencrypted to another machine.
     """
     if (
         len(text.encode(errors="surrogatepass")) > URL_BYTES_MAX
@@ -186,10 +188,10 @@ def _is_loopback(host: str) -> bool:
 
 
 def split_host_port(text: str) -> tuple[str, int]:
-    """Split a `host:port` that was checked before.
+    """Split a previously validated `host:port` into its host and port.
 
     Raises:
-        ValueError: it is not a `host:port`.
+        ValueError: if the text is not in `host:port` format.
     """
     host_port_match = _HOST_PORT_PATTERN.fullmatch(text)
     if host_port_match is None:
@@ -198,13 +200,16 @@ def split_host_port(text: str) -> tuple[str, int]:
 
 
 def find_bind_problem(host: str, port: int) -> str | None:
-    """Return why nothing can listen at this address, or None. The port is taken to find out, and released at once."""
+    """Return the reason why a server cannot listen on an address, or `None` if it can.
+
+    The check binds the port and releases it immediately.
+    """
     try:
         family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     except OSError as exc:
         return f"{host} is not an address of this machine ({exc.strerror or exc})"
     with socket.socket(family, socket.SOCK_STREAM) as probe:
-        # Servers set this option, too: a connection that closed a moment ago does not occupy the port.
+        # Servers set this option too, so that a recently closed connection does not block the port.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind(address)
@@ -224,5 +229,5 @@ def _is_valid_host(kind: str, host: str) -> bool:
     if not kind.startswith("dns"):
         return _get_host_kind(host) == kind
     labels = host.split(".")
-    # A last label of digits is an IPv4 address that somebody mistyped.
+    # If the last label is all digits, the host is a mistyped IPv4 address.
     return all(_HOST_LABEL.fullmatch(label) for label in labels) and not labels[-1].isdigit()

@@ -1,8 +1,8 @@
-"""Defines, reads, checks and writes the settings of `node.toml`, with their defaults and limits.
+"""Defines, reads, validates, and writes the settings in `node.toml`, including their defaults and limits.
 
-The node reads and checks the whole file before anything starts.
-An unknown key is an error, because it was meant to do something. Every error names the file, the line, the key, and the
-allowed values. To add a setting, add a field to `Config`.
+The node reads and validates the entire file before it starts anything. An unknown key is an error, because its author
+expected it to have an effect. Every error reports the file, the line, the key, and the allowed values. To add a
+setting, add a field to `Config`.
 """
 
 from __future__ import annotations
@@ -56,23 +56,28 @@ from comity.protocol.serialization.toml_values import (
 )
 
 CONFIG_BYTES_MAX: Final = 65_536
-"""Settings written by hand, with addresses of every peer."""
+"""Maximum size of `node.toml`, which is enough for handwritten settings with the addresses of every peer."""
 WAIT_S_MAX: Final = 600
-"""The longest that one call of the local API may wait."""
+"""Maximum time, in seconds, that one local API call may wait."""
 PEERS_MAX: Final = 256
-"""Peers whose addresses may be overridden. A node connects to as many."""
+"""Maximum number of peers whose addresses can be overridden. This matches the number of peers that a node connects to.
+"""
 SHARES_BYTES_MAX: Final = 10**15
-"""A petabyte: more than a node's disk, and exact as a number in JSON."""
+"""One petabyte, which exceeds any node's disk and can still be represented exactly as a JSON number."""
 WITHHELD_DAYS_MAX: Final = 3_650
 SESSION_HOURS_MAX: Final = 30 * 24
 PATH_BYTES_MAX: Final = 1_024
 NAMES_MAX: Final = 32
-"""Names in one certificate: a node has a few names and addresses."""
+"""Maximum length of a list setting, such as the names in a certificate. A node has only a few names and addresses."""
 WITNESSES_MAX: Final = 16
-"""Outside witnesses. Their lines have to fit a note beside those of the members."""
+"""Maximum number of external witnesses. Their signatures must fit in a signed checkpoint along with those of the
+members.
+"""
 GOOGLE_ISSUER: Final = "https://accounts.google.com"
 _UNSAFE_GROUP_CLAIMS: Final = ("email", "emails", "mail", "name", "preferred_username", "unique_name", "upn")
-"""Claims that people can change, or that pass to another person."""
+"""OpenID Connect claims that can't be used for access control, because they can be changed or reassigned to another
+person.
+"""
 
 Security: TypeAlias = Literal["noise", "tls"]
 LogLevel: TypeAlias = Literal["debug", "info", "warning", "error"]
@@ -87,7 +92,7 @@ def _parse_path(value: Any) -> Path:
 
 
 def _allow_empty(parse: Callable[[str], object]) -> Callable[[Any], str]:
-    """Read text that may be empty, which turns something off."""
+    """Wrap a string parser so that it also accepts the empty string, which disables a setting."""
     return lambda value: "" if value == "" else str(parse(msgspec.convert(value, str)))
 
 
@@ -97,7 +102,7 @@ def _parse_code_name(text: str) -> str:
 
 
 def _build_list_parser(parse: Callable[[str], object], item_label: str) -> Callable[[Any], tuple[str, ...]]:
-    """Read a list of at most `NAMES_MAX` strings."""
+    """Build a parser for a list of at most `NAMES_MAX` strings that applies `parse` to each string."""
 
     def parse_list(value: Any) -> tuple[str, ...]:
         items = msgspec.convert(value, tuple[str, ...])
@@ -134,7 +139,7 @@ def _validate_proxy_url(text: str) -> str:
         with suppress(ValueError):
             if urlsplit(text).port:
                 return text
-    # The text may hold a password, so it is not quoted.
+    # The URL may contain a password, so the message does not include it.
     raise ValueError("invalid proxy URL (put any password in `proxy_password_file`, not in the URL)")
 
 
@@ -145,7 +150,7 @@ def _validate_printable_text(text: str) -> str:
 
 
 def _parse_verifier_key(value: Any) -> str:
-    # Most commands need no cryptography, which is slow to import.
+    # Imported lazily, because the cryptography package is slow to import and most commands don't need it.
     from comity.attestation.logs.notes import parse_verifier
 
     return str(parse_verifier(msgspec.convert(value, str)))
@@ -157,7 +162,7 @@ _Url: TypeAlias = Annotated[str, TomlFormat(WEBHOOK_URL_FORMAT, _allow_empty(val
 
 @dataclass(frozen=True, slots=True)
 class ExternalWitness:
-    """An outside witness: its verifier key, its submission prefix, and its monitoring prefix if that is another URL."""
+    """An external witness's verifier key, submission URL prefix, and monitoring URL prefix (if different)."""
 
     key: Annotated[str, TomlFormat("the witness's verifier key", _parse_verifier_key)]
     url: Annotated[str, TomlFormat(WEBHOOK_URL_FORMAT, _parse_url)]
@@ -166,7 +171,10 @@ class ExternalWitness:
 
 @dataclass(frozen=True, slots=True)
 class _ExampleValue:
-    """A value that a new file shows in a comment while the key has its default. Earlier releases then read the file."""
+    """An example value that a generated `node.toml` shows in a comment while a setting has its default.
+
+    Because the key is commented out, earlier releases that don't recognize it can still read the file.
+    """
 
     value: str | int | tuple[str | ExternalWitness, ...]
 
@@ -199,13 +207,14 @@ _PeerAddresses: TypeAlias = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """The settings of one node, in the order of the file. The text in each annotation is the comment in the file.
+    """A node's settings, in the order in which they appear in `node.toml`.
 
-    The file has the settings whose names begin with `wait_`, `page_`, `login_`, `notify_`, `openlineage_`,
-    `workers_`, `agents_`, `results_` or `witness_` in tables of these names. An empty string turns something off.
+    The strings in each field's annotation become the setting's comment in the file. Fields whose names start with
+    `wait_`, `page_`, `login_`, `notify_`, `openlineage_`, `workers_`, `agents_`, `results_`, or `witness_` are stored
+    in TOML tables with those names. An empty string disables a feature.
 
     Raises:
-        ConfigError: a value is not what it has to be.
+        `ConfigError`: if a value is invalid.
     """
 
     member: Annotated[
@@ -636,11 +645,12 @@ class Config:
     peers: Mapping[_Peer, _PeerAddresses] = field(default_factory=lambda: MappingProxyType({}))
 
     def __post_init__(self) -> None:
-        """Check the values as if a file held them, because a program may have given them."""
+        """Validate the values as if they came from a file, because code may have passed them in directly."""
         defaults = {setting.name: setting.default for setting in fields(self)}
         overrides = {name: getattr(self, name) for name in defaults if getattr(self, name) != defaults[name]}
         text = "".join(f"{name} = {format_toml_value(value)}\n" for name, value in overrides.items())
-        # Addresses take more bytes than in the file. Without a text, errors name no line.
+        # Multiaddresses are longer than the addresses in a file, so allow more bytes. Clear the text so that errors
+        # report no line number.
         document = replace(parse_toml(text, 4 * CONFIG_BYTES_MAX, "settings"), text="")
         for name, value in document.read(get_toml_fields(Config)).items():
             if value != overrides[name]:
@@ -653,7 +663,10 @@ class Config:
         object.__setattr__(self, "peers", MappingProxyType(dict(self.peers)))
 
     def get_store_path(self, home: Path) -> Path:
-        """The store of the node's first coalition. `NodeDirectory.resolve_store_path` finds that of each."""
+        """Return the path of the record database for the node's first coalition.
+
+        Use `NodeDirectory.resolve_store_path` to get the path for any coalition.
+        """
         return home / self.store
 
 
@@ -669,14 +682,14 @@ _PEERS_EXAMPLE: Final = '"spiffe://clinic-south.example/node/n1" = ["node.clinic
 
 
 def _get_toml_key_path(name: str) -> tuple[str, ...]:
-    """The place of a field in the file."""
+    """Return the TOML key path for a `Config` field: either `(key,)` or `(table, key)`."""
     table, _, key = name.partition("_")
     return (table, key) if table in _TABLES else (name,)
 
 
 @lru_cache
 def _build_toml_schema() -> Mapping[str, Field]:
-    """The keys of the file, with the keys of its tables."""
+    """Build the schema of `node.toml`, which lists its top-level keys and the keys of each table."""
     schema = {
         name: spec for name, spec in get_toml_fields(Config).items() if _get_toml_key_path(name) == (name,)
     }
@@ -692,12 +705,13 @@ def _build_toml_schema() -> Mapping[str, Field]:
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One key of `node.toml`, as the manual lists it.
+    """A description of one key in `node.toml`, for the settings reference in the manual.
 
     Attributes:
-        table: empty for a key at the top of the file.
-        form: the allowed values, as errors name them.
-        default, example: in TOML; empty if there is none.
+        table: The TOML table, or an empty string for a top-level key.
+        allowed_values: The allowed values, as error messages describe them.
+        default: The default value in TOML syntax, or an empty string if there is none.
+        example: An example value in TOML syntax, or an empty string if there is none.
     """
 
     table: str
@@ -710,7 +724,7 @@ class Setting:
 
 
 def iter_settings() -> Iterator[Setting]:
-    """Yield every key, in the order of the file."""
+    """Yield a description of every key in `node.toml`, in file order."""
     for setting in fields(Config):
         if setting.name == "peers":
             yield Setting(
@@ -741,12 +755,20 @@ def iter_settings() -> Iterator[Setting]:
 
 
 def read_config(path: Path) -> Config:
-    """Raises: ConfigError: the file is missing or not TOML, a key is unknown or missing, or a value is invalid."""
+    """Read and validate a `node.toml` file.
+
+    Raises:
+        `ConfigError`: if the file is missing or is not valid TOML, a key is unknown or missing, or a value is invalid.
+    """
     return parse_config(read_toml(path, CONFIG_BYTES_MAX))
 
 
 def parse_config(document: TomlDocument) -> Config:
-    """Raises: ConfigError: as `read_config`."""
+    """Build a validated `Config` from the TOML document of a `node.toml` file.
+
+    Raises:
+        `ConfigError`: if a key is unknown or missing, or a value is invalid.
+    """
     document.require_kind(SETTINGS)
     values = document.read(_build_toml_schema())
     for table in _TABLES:
@@ -758,7 +780,7 @@ def parse_config(document: TomlDocument) -> Config:
 
 
 def _find_setting_conflict(config: Config) -> tuple[str, str] | None:
-    """A field whose value contradicts another field, and the reason."""
+    """Return the name of a setting that conflicts with another setting and the reason, or `None` if none does."""
     if get_member_id(config.node) != config.member:
         return "node", (
             f"the node ID must be in the domain {config.member}, in the form"
@@ -837,7 +859,10 @@ def _wrap_comment(text: str) -> list[str]:
 
 
 def format_config(config: Config) -> str:
-    """The text of a `node.toml` with a comment for every key, from which `read_config` reads the same."""
+    """Render settings as the text of a `node.toml` file, with a comment for every key.
+
+    `read_config` reads the same settings back from this text.
+    """
     lines: list[str] = [_HEADING]
     table = ""
     for setting in fields(config):
@@ -863,7 +888,8 @@ def format_config(config: Config) -> str:
                 for f in fields(config)
                 if _get_toml_key_path(f.name)[0] == table
             )
-            # An earlier release does not read a file with a table that it does not know.
+            # Comment out unused newer tables, because earlier releases reject a file with a table that they don't
+            # recognize.
             lines.append(f"[{table}]" if is_set or table not in _NEWER_TABLES else f"# [{table}]")
         lines += _wrap_comment(
             " ".join(annotation for annotation in annotations if isinstance(annotation, str))
@@ -881,9 +907,9 @@ def format_config(config: Config) -> str:
 
 
 def write_config(path: Path, config: Config, *, replace: bool = False) -> None:
-    """Write a `node.toml` for people to read and change.
+    """Write settings to a commented `node.toml` file that users can read and edit.
 
     Raises:
-        ConfigError: it cannot be written, or is there already and `replace` is false.
+        `ConfigError`: if the file cannot be written, or if it already exists and `replace` is false.
     """
     write_file(path, format_config(config).encode(), replace=replace)

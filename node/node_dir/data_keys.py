@@ -1,4 +1,4 @@
-"""Derives keys for pseudonyms and indexes from a home's data secret, and reads the keys of `comity key share`."""
+"""Derives pseudonym and index keys from the node's data secret, and reads keys shared with `comity key share`."""
 
 from __future__ import annotations
 
@@ -21,27 +21,32 @@ _SHARED_KEY_FILE_PATTERN: Final = re.compile(r"comity-shared-key (\w+) ([0-9a-f]
 
 
 def ensure_data_secret(home: NodeDirectory) -> None:
-    """Make the secret of a home that has none yet.
+    """Generate the data secret in a node directory if it does not exist yet.
 
     Raises:
-        ConfigError: it cannot be written.
+        `ConfigError`: if the secret cannot be written.
     """
     if not home.data_secret.exists():
         write_file(home.data_secret, secrets.token_bytes(SECRET_BYTES), replace=False)
 
 
 def derive_data_key(home: NodeDirectory, usage: str) -> bytes:
-    """The key for one use: the salt of an index, or `pseudonym` and a purpose.
+    """Derive a key for one specific use from the node's data secret.
+
+    `usage` is either the salt of an index, or `pseudonym` followed by a purpose.
 
     Raises:
-        ConfigError: the secret is missing or damaged.
+        `ConfigError`: if the secret is missing or corrupted.
     """
     return hmac.digest(_read_secret(home.data_secret), usage.encode(), "sha256")
 
 
 def derive_environment_key(key: bytes, realm: str) -> bytes:
-    """The key for the pseudonyms of a realm, from that of production. A preview cannot find the key of production."""
-    # No text in UTF-8 has this byte, so no pseudonym is a part of the result.
+    """Derive an environment's pseudonymization key from the production key.
+
+    The derivation is one-way, so a preview cannot recover the production key.
+    """
+    # The byte 0xFF never occurs in UTF-8, so no pseudonym of a string can be part of the derived key.
     return key if realm == PRODUCTION else hmac.digest(key, b"\xff" + realm.encode(), "sha256")
 
 
@@ -53,7 +58,11 @@ def _read_secret(path: Path) -> bytes:
 
 
 def get_shared_key_path(home: NodeDirectory, purpose: str, coalition: bytes | None = None) -> Path:
-    """Raises: ConfigError: the text is not the name of a purpose."""
+    """Return the path of the file that stores the shared pseudonymization key for a purpose and optional coalition.
+
+    Raises:
+        `ConfigError`: if `purpose` is not a valid purpose name.
+    """
     name = f"shared-{purpose}.secret"
     if not re.fullmatch(SHARED_KEY, name):
         raise ConfigError(
@@ -65,13 +74,16 @@ def get_shared_key_path(home: NodeDirectory, purpose: str, coalition: bytes | No
 def load_shared_key(
     home: NodeDirectory, purpose: str, coalitions: Iterable[bytes] | None = None
 ) -> bytes | None:
-    """The key that the home shares for a purpose, if it has one. A key without a coalition serves where no other does.
+    """Load the pseudonymization key that this node shares with partners for a purpose, or return `None`.
+
+    A key that is not scoped to a coalition is used as the fallback if no scoped key applies.
 
     Args:
-        coalitions: a coalition, and those whose place it has taken. Without them, the purpose has to have one key.
+        coalitions: The IDs of a coalition and of the coalitions that it replaced. If omitted, a scoped key is used only
+            if the purpose has exactly one.
 
     Raises:
-        ConfigError: it is damaged.
+        `ConfigError`: if the key file is corrupted.
     """
     unscoped_path = get_shared_key_path(home, purpose)
     if coalitions is None:
@@ -83,22 +95,22 @@ def load_shared_key(
 
 
 def has_only_unscoped_key(home: NodeDirectory, purpose: str) -> bool:
-    """Whether the home's only key for a purpose is one without a coalition."""
+    """Check whether the node's only shared key for a purpose is a key that is not scoped to any coalition."""
     return get_shared_key_path(home, purpose).exists() and not any(
         home.keys.glob(f"shared-{purpose}.*.secret")
     )
 
 
 def encode_shared_key_file(purpose: str, key: bytes) -> bytes:
-    """The file in which one owner gives a key to another."""
+    """Return the contents of the file that one data owner uses to send a pseudonymization key to another."""
     return f"comity-shared-key {purpose} {key.hex()} {compute_pseudonym_key_id(key).hex()}\n".encode()
 
 
 def read_shared_key_file(path: Path) -> tuple[str, bytes]:
-    """The purpose and the key in a file of `comity key share`.
+    """Read a file created by `comity key share`, and return its purpose and key.
 
     Raises:
-        ConfigError: it is no such file, or it was changed.
+        `ConfigError`: if the file was not created by that command, or has been modified.
     """
     data, _ = read_file(path, 4_096)
     text = data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", "replace")

@@ -13,11 +13,14 @@ from comity.node.node_dir.private_files import read_file, write_file
 from comity.protocol.errors import ConfigError
 
 FILE_BYTES_MAX: Final = 4 * 1_048_576
-"""Some 60,000 ids."""
+"""Maximum file size, which is enough for about 60,000 IDs."""
 
 
 def read_expiry_dismissals(home: NodeDirectory) -> frozenset[str]:
-    """The ids. A damaged file has none, so the node names these things again."""
+    """Return the IDs of the items that the operator has chosen to let expire.
+
+    A corrupted file is treated as empty, so the node warns about those items again.
+    """
     if not home.expiry_dismissals.exists():
         return frozenset()
     with suppress(ConfigError, msgspec.DecodeError, UnicodeDecodeError):
@@ -26,5 +29,9 @@ def read_expiry_dismissals(home: NodeDirectory) -> frozenset[str]:
 
 
 def add_expiry_dismissals(home: NodeDirectory, ids: Iterable[str]) -> None:
-    """Raises: ConfigError: the file cannot be written."""
+    """Add IDs to the stored set of items that the operator has chosen to let expire.
+
+    Raises:
+        `ConfigError`: if the file cannot be written.
+    """
     write_file(home.expiry_dismissals, msgspec.json.encode(sorted(read_expiry_dismissals(home).union(ids))))

@@ -1,8 +1,8 @@
-"""Creates and loads private key files with their passphrases, reads public key files, and makes signing authors.
+"""Creates and loads private key files, reads public key files, and builds signing identities from keys.
 
-A file holds one Ed25519 key as PKCS#8 in PEM (RFC 5958, RFC 8410): encrypted under a passphrase, or in plain
-text for the owner alone. Beside it lies a public companion in JSON with suite, public key and key id, which
-everyone may read. Messages, logs and reprs have no secret.
+A private key file contains one Ed25519 key as PKCS#8 in PEM format (RFC 5958, RFC 8410). It is either encrypted with a
+passphrase, or unencrypted and readable only by its owner. A world-readable JSON file next to it contains the signature
+suite, the public key, and the key ID. Messages, logs, and reprs never contain a secret.
 """
 
 from __future__ import annotations
@@ -42,28 +42,31 @@ from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 
 KEY_FILE_BYTES_MAX: Final = 16_384
-"""An encrypted Ed25519 key takes some 400 bytes; the largest suite foreseen (ML-DSA-65), some 6,000."""
+"""Maximum size of a key file.
+
+An encrypted Ed25519 key takes about 400 bytes, and a key of the largest anticipated suite (ML-DSA-65) about 6,000.
+"""
 PASSPHRASE_BYTES_MAX: Final = 1_023
-"""The longest passphrase that OpenSSL takes."""
+"""The length of the longest passphrase that OpenSSL accepts."""
 SEED_BYTES: Final = 32
 _ENCRYPTED_PEM_PATTERN: Final = re.compile(rb"^-----BEGIN ENCRYPTED PRIVATE KEY-----\s*$", re.MULTILINE)
 PassphraseCallback = Callable[[Path], bytes]
-"""Asks for the passphrase of a key file. It is called only if the file is encrypted."""
+"""A function that returns the passphrase for a key file. It is called only if the file is encrypted."""
 
 _PUBLIC_PEM: Final = b"-----BEGIN PUBLIC KEY-----"
 _SALT_KEY_DOMAIN: Final = b"comity salt key v1"
 
 
 def get_public_key_path(path: Path) -> Path:
-    """The public file beside a private one: `node.pem` has `node.pub.json`."""
+    """Return the path of the public key file for a private key file, such as `node.pub.json` for `node.pem`."""
     return path.with_name(f"{path.name.removesuffix('.pem')}.pub.json")
 
 
 def create_key(path: Path, *, passphrase: bytes | None = None, seed: bytes | None = None) -> SigningKey:
-    """Make a key, or take the one of `seed`, and write it to a new file with its companion beside it.
+    """Generate a key, or derive it from `seed`, and write it to a new file along with its public key file.
 
     Raises:
-        ConfigError: there is a file already, the passphrase is empty or too long, or it cannot be written.
+        `ConfigError`: if the file already exists or cannot be written, or the passphrase is empty or too long.
     """
     if passphrase is not None and not 1 <= len(passphrase) <= PASSPHRASE_BYTES_MAX:
         raise ConfigError(f"{path}: the passphrase must be 1 to {PASSPHRASE_BYTES_MAX} bytes long")
@@ -83,10 +86,10 @@ def create_key(path: Path, *, passphrase: bytes | None = None, seed: bytes | Non
 
 
 def write_public_key_file(path: Path, key: PublicKey) -> None:
-    """Write the public file beside a private one, e.g. if it was lost.
+    """Write the public key file next to the private key file at `path`, for example to replace a lost one.
 
     Raises:
-        ConfigError: it cannot be written.
+        `ConfigError`: if the file cannot be written.
     """
     write_file(
         get_public_key_path(path),
@@ -96,25 +99,27 @@ def write_public_key_file(path: Path, key: PublicKey) -> None:
 
 
 def convert_public_key_to_dict(key: PublicKey) -> dict[str, str]:
-    """The content of a public companion."""
+    """Return the JSON object that a public key file contains: the suite, the hex-encoded key, and the key ID."""
     return {"suite": key.suite, "public": key.value.hex(), "key_id": compute_key_id(key).hex()}
 
 
 def load_key(path: Path, *, passphrase: bytes | None = None) -> SigningKey:
-    """Read a private key.
+    """Load a private key from a PEM file.
 
     Raises:
-        ConfigError: the file is missing, damaged, of another kind, readable by others though not encrypted,
-            or does not fit its companion; or the passphrase is missing or wrong.
+        `ConfigError`: if the file is missing, corrupted, not an Ed25519 key, unencrypted yet accessible to other users,
+            or inconsistent with its public key file, or if the passphrase is missing or incorrect.
     """
     return SigningKey.from_seed(load_seed(path, passphrase=passphrase))
 
 
 def load_seed(path: Path, *, passphrase: bytes | None = None) -> bytes:
-    """Read the 32 bytes of a private key, for code that needs them as such (the transport). Keep them secret.
+    """Load the raw 32-byte seed of a private key, for code that needs it directly, such as the network transport.
+
+    The caller must keep the seed secret.
 
     Raises:
-        ConfigError: as `load_key`.
+        `ConfigError`: for the same reasons as `load_key`.
     """
     data, is_exposed = read_file(path, KEY_FILE_BYTES_MAX)
     encrypted = _ENCRYPTED_PEM_PATTERN.search(data) is not None
@@ -130,7 +135,7 @@ def load_seed(path: Path, *, passphrase: bytes | None = None) -> bytes:
     try:
         private = load_pem_private_key(data, password=passphrase if encrypted else None)
     except (ValueError, TypeError, UnsupportedAlgorithm):
-        # The error has no cause, because a parser's message about a private key must not be shown.
+        # Suppress the exception chain, because a parser's message about a private key must not be displayed.
         if encrypted:
             raise ConfigError(
                 f"Can't decrypt {path}. The passphrase is incorrect, or the file is corrupted."
@@ -146,20 +151,20 @@ def load_seed(path: Path, *, passphrase: bytes | None = None) -> bytes:
 
 
 def is_encrypted(path: Path) -> bool:
-    """Whether a passphrase is needed to read the key.
+    """Check whether a private key file is protected by a passphrase.
 
     Raises:
-        ConfigError: the file cannot be read.
+        `ConfigError`: if the file cannot be read.
     """
     return _ENCRYPTED_PEM_PATTERN.search(read_file(path, KEY_FILE_BYTES_MAX)[0]) is not None
 
 
 def load_public_key(path: Path) -> PublicKey:
-    """Read a public companion, or a public key in PEM, as key services give it.
+    """Load a public key from Comity's JSON format, or from PEM as exported by key management services.
 
     Raises:
-        ConfigError: the file is missing or malformed, its key may not be admitted, or its id is not the
-            key's.
+        `ConfigError`: if the file is missing or malformed, the key is not acceptable, or the key ID does not match the
+            key.
     """
     data, _ = read_file(path, KEY_FILE_BYTES_MAX)
     try:
@@ -189,10 +194,11 @@ def load_public_key(path: Path) -> PublicKey:
 
 
 def load_holder_key(path: Path) -> PublicKey:
-    """Read the public key of a person, an agent or a code location.
+    """Load the public key of a credential holder: a person, an agent, or a code location.
 
     Raises:
-        ConfigError: as `load_public_key`, or only organizations can have keys of its suite.
+        `ConfigError`: for the same reasons as `load_public_key`, or if the key's signature suite is reserved for
+            organizations.
     """
     key = load_public_key(path)
     if (problem := find_holder_key_problem(key)) is not None:
@@ -211,15 +217,15 @@ def _parse_public_pem(path: Path, data: bytes) -> dict[str, str]:
 
 
 def is_public_key_file(path: Path) -> bool:
-    """Whether a file is meant as a public key."""
+    """Check whether a file looks like a public key file, based on a `.json` suffix or a PEM public key header."""
     return path.suffix == ".json" or _PUBLIC_PEM in read_file(path, KEY_FILE_BYTES_MAX)[0]
 
 
 def derive_salt_key(seed: bytes) -> bytes:
-    """The secret from which an author's salts are derived: nobody gets from it to the key, or to other salts.
+    """Derive the secret that generates a signer's record salts from the seed of its private key.
 
-    It follows from the private key. So it needs no file of its own, and an author who says the same again writes the
-    same record.
+    The derivation is one-way, so neither the private key nor other salts can be recovered. Because it is deterministic,
+    the secret needs no file of its own, and signing the same content again produces the same record.
     """
     return hmac.digest(seed, _SALT_KEY_DOMAIN, "sha256")
 
@@ -232,14 +238,15 @@ def load_signing_identity(
     coalition: bytes | None = None,
     passphrase: PassphraseCallback | None = None,
 ) -> SigningIdentity:
-    """Return an author who signs with the key in a file.
+    """Load a private key file, and return an identity that signs records with that key.
 
     Args:
-        authority: the node certificate or credential that vouches for the key; None for an organization's own.
-        coalition: the id of the genesis; None only to write a genesis.
+        authority: The ID of the node certificate or credential that authorizes the key, or `None` for an organization
+            key.
+        coalition: The ID of the coalition's genesis record. Pass `None` only to write a genesis record.
 
     Raises:
-        ConfigError: the key cannot be read.
+        `ConfigError`: if the key cannot be read.
     """
     secret = passphrase(path) if passphrase is not None and is_encrypted(path) else None
     seed = load_seed(path, passphrase=secret)

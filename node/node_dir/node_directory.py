@@ -1,6 +1,6 @@
-"""Finds the node directory (`--home`, `COMITY_HOME`), names its files, creates it, and checks that it is private.
+"""Locates, creates, and checks the node directory (`--home`, `COMITY_HOME`), and defines the paths of its files.
 
-`comity.node.retention_rules` says what backups, restores, prunings, new keys and withdrawals do to each of them.
+`comity.node.retention_rules` describes how backups, restores, pruning, key renewal, and withdrawals affect each file.
 """
 
 from __future__ import annotations
@@ -25,19 +25,22 @@ COALITION_FILE: Final = "coalition.toml"
 NODE_KEY: Final = "node"
 TRANSPORT_KEY: Final = "transport"
 BALLOT_KEY: Final = "ballot"
-"""The names of earlier keys of the node begin with it. An epoch may name one of them for ballots."""
+"""The file name prefix of the node's previous keys. An epoch may still specify one of these keys for ballots."""
 ORGANIZATION_KEY: Final = "organization"
 ROLES: Final = ("bridge", "operator", "reader")
-"""The roles that have a token."""
+"""The local API roles, each of which has its own token."""
 SOCKET_BYTES_MAX: Final = 103
-"""Bytes in the path of a Unix socket. With the zero at its end, macOS and the BSDs allow 104, and Linux 108."""
+"""Maximum length of a Unix socket path, in bytes.
+
+Including the terminating null byte, macOS and the BSDs allow 104 bytes, and Linux allows 108.
+"""
 _GROUP_OTHER_PERMISSIONS: Final = stat.S_IRWXG | stat.S_IRWXO
 _GITIGNORE_ALL: Final = b"*\n"
-"""With it, a `.gitignore` leaves out everything in its folder, and itself."""
+"""The contents of a `.gitignore` that ignores everything in its directory, including itself."""
 
 
 class SubPath:
-    """An attribute that is a file or a folder below the `path` of its object."""
+    """A descriptor that returns the path of a file or directory below its owner's `path`."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -48,7 +51,7 @@ class SubPath:
 
 
 class _CoalitionSubPath(SubPath):
-    """An attribute that is a file or a folder in the `folder` of a home's coalition."""
+    """A descriptor that returns the path of a file or directory in the selected coalition's `folder`."""
 
     def __get__(self, owner: NodeDirectory, _kind: object = None) -> Path:
         return owner.folder / self.name
@@ -56,13 +59,15 @@ class _CoalitionSubPath(SubPath):
 
 @dataclass(frozen=True, slots=True)
 class NodeDirectory:
-    """The folder of one node, and the coalition that is meant in it.
+    """The paths in one node directory, together with the coalition that is currently selected.
 
-    The files of the first coalition lie in the home itself. Each further coalition has a folder in `coalitions`.
+    The first coalition's files are stored directly in the node directory. Each additional coalition has a subdirectory
+    under `coalitions`.
 
     Attributes:
-        within: the name of that folder; empty for the first coalition.
-        undecided: if nobody has said which of several coalitions is meant, the error for all that need one.
+        coalition_dir_name: The name of the selected coalition's subdirectory, or an empty string for the first
+            coalition.
+        selection_error: The error to raise when a coalition is needed but the user has not chosen among several.
     """
 
     path: Path
@@ -75,66 +80,72 @@ class NodeDirectory:
     tokens = SubPath("tokens")
     socket = SubPath("node.sock")
     process_lock = SubPath(LOCK_FILE)
-    """Locked as long as the node's process runs, also before it answers."""
+    """The file that the node's process keeps locked while it runs, even before it accepts requests."""
     partner_assets = SubPath("assets-of-partners.json")
-    """In a home with several coalitions: the assets of partners, in case a coalition cannot be opened."""
+    """A list of partners' assets, for use when one of a node's several coalitions cannot be opened."""
     card = SubPath("card.toml")
-    """The file that others need to take this node into a coalition: names, public keys and addresses."""
+    """The file that others need to add this node to a coalition. It lists names, public keys, and addresses."""
     signed_successors = SubPath("signed-successors.json")
-    """Says which successor of each epoch this organization has signed here, so that it never signs two."""
+    """Records which successor of each epoch this organization has signed here, so that it never signs two different
+    ones.
+    """
     invitations = SubPath("invitations")
-    """A folder for each invitation that this node has made or accepted. It holds no secret, and is in no backup."""
+    """Contains a directory for each invitation that this node has created or accepted. It has no secrets and is not
+    backed up.
+    """
     governed = SubPath("governed.json")
-    """The patterns of assets that signed policy governs, for programs that run while the node does not."""
+    """The patterns of the assets that signed policies govern, for programs that run while the node is down."""
     audit_mode_file = SubPath(AUDIT_MODE_FILE)
-    """The patterns of the assets under observation."""
+    """The patterns of the assets that are in audit mode."""
     expiry_dismissals = SubPath("let-end.json")
-    """The ids of credentials and other things that the operator lets end."""
+    """The IDs of the credentials and other items that the operator has chosen to let expire."""
     wildcard_copies = SubPath("given-away")
-    """Notes: a file for each asset that a wildcard in `publish` has copied to partners."""
+    """Contains a file for each asset that was copied to partners because it matched a wildcard in `publish`."""
     workers = SubPath("workers")
-    """A file for each worker's token, with its digest and its bounds, and the certificates of their port."""
+    """Contains the worker port's certificates, and a file with the digest and scope of each worker token."""
     worker_authority = SubPath("workers/authority.cert")
-    """The node's own certificate authority for workers: its private key and its certificate."""
+    """The private key and certificate of the node's own certificate authority for workers."""
     worker_server = SubPath("workers/server.cert")
-    """The certificate that the node shows to workers, and its private key."""
+    """The TLS certificate that the node presents to workers, and its private key."""
     agent_requests = SubPath("agents.sqlite3")
-    """Everything that agents have asked."""
+    """The database of all requests that AI agents have made."""
     extracts = SubPath("extracts")
-    """The extracts that agents are querying."""
+    """The directory of the extracts that AI agents are querying."""
     pooling = SubPath("pooling")
-    """The offers, the answers and the pooled figures, and the memory of earlier answers."""
+    """The directory for pooled queries: offers, site responses, pooled statistics, and the history of earlier
+    responses.
+    """
     shared_files = SubPath("shared")
-    """The files of shared assets, which partners fetch. They hold rows."""
+    """The directory of shared assets' files, which partners download. These files contain row data."""
     shared_by_partners = SubPath("shared-by-partners.json")
-    """The assets that partners share with this organization, or have shared."""
+    """The list of assets that partners share, or have ever shared, with this organization."""
     data_secret = SubPath("keys/data.secret")
-    """The secret from which the key of each index of subjects is derived. The first index makes it."""
+    """The secret from which the key of each data subject index is derived. It is created along with the first index."""
     devices = SubPath("keys/devices.json")
-    """The addresses of the organization's keys that are in no file."""
+    """The addresses of the organization's keys that are stored in a hardware token or key service instead of a file."""
     salt_secret = SubPath("keys/salt.secret")
-    """The secret from which salts are derived, if the key that signs is in no file."""
+    """The secret from which salts are derived when the signing key is not stored in a file."""
     logs = SubPath("logs")
 
     coalition = _CoalitionSubPath(COALITION_FILE)
     left_marker = _CoalitionSubPath("left")
-    """Exists if the organization has left the coalition without waiting for an epoch."""
+    """A marker file that exists if the organization has left the coalition without waiting for a new epoch."""
     governed_assets_file = _CoalitionSubPath("reach.json")
-    """In a home with several coalitions: the assets that this one has a say on, in case it cannot be opened."""
+    """A list of the assets that this coalition governs, for use when it is one of several and cannot be opened."""
     shares = _CoalitionSubPath("shares.json")
     """The assets that the operator shares in the coalition, with their recipients."""
     partner_shares = _CoalitionSubPath("partner-shares.json")
-    """The terms of partners' shares: recipient lists and partitionings."""
+    """The terms under which partners share their assets: recipient lists and partitioning schemes."""
     roots = _CoalitionSubPath("roots.toml")
     proposals = _CoalitionSubPath("proposals")
-    """A coalition file for each proposal of the next epoch, to look at and to sign."""
+    """Contains a coalition file for each proposed next epoch, for the operator to review and sign."""
 
     @property
     def folder(self) -> Path:
-        """The folder with the files of the coalition.
+        """The directory that contains the selected coalition's files.
 
         Raises:
-            ComityError: it is not known which coalition is meant.
+            `ComityError`: if the node has several coalitions and none has been selected.
         """
         if self.selection_error is not None:
             raise self.selection_error
@@ -142,17 +153,17 @@ class NodeDirectory:
 
     @property
     def has_multiple_coalitions(self) -> bool:
-        """Whether the home may have further coalitions. False if this user cannot look into it."""
-        return os.path.isdir(self.coalitions_dir)  # noqa: PTH112  it raises no error
+        """Whether the node may be in more than one coalition. False if the current user can't read its directory."""
+        return os.path.isdir(self.coalitions_dir)  # noqa: PTH112  it never raises
 
     def list_coalitions(self) -> list[NodeDirectory]:
-        """This home once for each of its coalitions, beginning with the first."""
+        """Return a `NodeDirectory` for each of the node's coalitions, starting with the first coalition."""
         additional = sorted(path.parent.name for path in self.coalitions_dir.glob(f"*/{COALITION_FILE}"))
         homes = (NodeDirectory(self.path, dir_name) for dir_name in ("", *additional))
         return [home for home in homes if home.coalition.exists()]
 
     def list_coalitions_including_damaged(self) -> list[NodeDirectory]:
-        """The same as `coalitions`, with those whose coalition file is lost."""
+        """Return a `NodeDirectory` for each of the node's coalitions, even if its coalition file is missing."""
         additional = [NodeDirectory(self.path, path.name) for path in sorted(self.coalitions_dir.glob("*/"))]
         known = [
             e
@@ -162,7 +173,10 @@ class NodeDirectory:
         return [NodeDirectory(self.path), *known] if known else self.list_coalitions()
 
     def resolve_store_path(self, configured: Path) -> Path:
-        """The store of the coalition. Those of further coalitions lie beside the one that the settings name."""
+        """Return the path of the selected coalition's record database, given the `store` path from the settings.
+
+        The databases of additional coalitions are stored next to the configured file.
+        """
         first = self.path / configured
         return (
             first if self.folder == self.path else first.with_stem(f"{first.stem}-{self.coalition_dir_name}")
@@ -170,15 +184,15 @@ class NodeDirectory:
 
     @property
     def quoted_path(self) -> str:
-        """The folder as one word of a command that is shown to people, whatever characters its name has."""
+        """The directory's path, quoted as a single shell argument for use in commands that are shown to users."""
         return quote_for_shell(self.path)
 
     def get_key_path(self, name: str) -> Path:
-        """The file of a private key, e.g. of `NODE_KEY`. Its public companion lies beside it."""
+        """Return the path of a private key file, such as `NODE_KEY`. Its public key file is stored next to it."""
         return self.keys / f"{name}.pem"
 
     def list_ballot_key_paths(self) -> list[Path]:
-        """The files of the node's earlier private keys."""
+        """Return the paths of the node's previous private keys, which an epoch may still specify for ballots."""
         return sorted(self.keys.glob(f"{BALLOT_KEY}*.pem"))
 
     def get_token_path(self, role: str) -> Path:
@@ -190,26 +204,26 @@ class NodeDirectory:
 
     @property
     def run_marker(self) -> Path:
-        """Exists if a node has run in the coalition, so that it may have written records."""
+        """The path of a file that exists if a node has ever run in this coalition and so may have written records."""
         return self.folder / "has-run" if self.coalition_dir_name else self.governed
 
     def get_epoch_roots_path(self, epoch: int) -> Path:
-        """The roots file of an epoch, the newest one or an earlier one."""
+        """Return the path of the roots file for the given epoch, which may be the current epoch or an earlier one."""
         return self.folder / "roots" / f"epoch-{epoch}.toml"
 
     def get_worker_token_path(self, name: str) -> Path:
         return self.workers / f"{name}.json"
 
     def get_subject_index_path(self, digest: bytes) -> Path:
-        """The index of the people about whom a version holds decisions."""
+        """Return the path of the index, identified by its digest, of the people whom an asset version is about."""
         return self.path / "subjects" / f"{digest.hex()}.index"
 
     def create(self) -> None:
-        """Make the folders that are missing, for the owner alone.
+        """Create the node directory and any missing subdirectories, accessible only to the owner.
 
         Raises:
-            ConfigError: others may look into the home, its path is too long for a socket, or it cannot be
-                made.
+            `ConfigError`: if other users can access the directory, its path is too long for a socket, or it cannot be
+                created.
         """
         self.require_short_socket_path()
         try:
@@ -220,9 +234,9 @@ class NodeDirectory:
         self.require_private()
 
     def create_subdirectories(self) -> None:
-        """Make the folders in the home, and keep them out of git: the home may lie in a repository.
+        """Create the node directory's subdirectories, and hide them from Git in case they are inside a repository.
 
-        If the home has files of others, such as a project, git still sees those.
+        If the node directory also contains other files, such as a project, Git still sees those files.
         """
         is_unused, folders = self.is_unused(), (self.keys, self.tokens, self.logs)
         for folder in folders:
@@ -231,14 +245,14 @@ class NodeDirectory:
             (folder / ".gitignore").write_bytes(_GITIGNORE_ALL)
 
     def is_unused(self) -> bool:
-        """Whether the folder is missing or empty. The `.gitignore` of an earlier home does not count."""
+        """Check whether the directory is missing or empty, ignoring a `.gitignore` left by an earlier node."""
         return not self.path.exists() or all(
             path.name == ".gitignore" and path.is_file() and path.read_bytes() == _GITIGNORE_ALL
             for path in self.path.iterdir()
         )
 
     def require_short_socket_path(self) -> None:
-        """Raise a `ConfigError` if the path of the home is too long for its socket."""
+        """Raise `ConfigError` if the node directory's path is too long for its Unix socket."""
         if len(os.fsencode(self.socket.absolute())) > SOCKET_BYTES_MAX:
             raise ConfigError(
                 f"The path of the node directory {self.path} is too long. The full path to its socket,"
@@ -246,7 +260,7 @@ class NodeDirectory:
             )
 
     def require_private(self) -> None:
-        """Raise a `ConfigError` if the home or its folder of keys or tokens is missing, or open to other users."""
+        """Raise `ConfigError` unless the node directory and its key and token directories exist and are private."""
         if not self.config.exists() and not self.keys.exists():
             raise ConfigError(f"{self.path} is not a node directory. To create one, run `comity node init`.")
         for folder in (self.path, self.keys, self.tokens):
@@ -265,10 +279,10 @@ class NodeDirectory:
 
 
 def find_node_directory(explicit_path: Path | None, environment: Mapping[str, str]) -> NodeDirectory:
-    """Return the home that was named, else the one that `COMITY_HOME` names, else `~/.comity`.
+    """Return the node directory at `explicit_path`, falling back to `COMITY_HOME` and then to `~/.comity`.
 
     Raises:
-        ConfigError: `COMITY_HOME` is empty. Another node's home could be meant.
+        `ConfigError`: if `COMITY_HOME` is set but empty, because the default could be a different node's directory.
     """
     env_path = environment.get(HOME_VARIABLE)
     if explicit_path is None and env_path == "":
@@ -279,16 +293,18 @@ def find_node_directory(explicit_path: Path | None, environment: Mapping[str, st
 
 
 def write_audit_mode_file(home: NodeDirectory, audit_mode: AuditModePatterns) -> None:
-    """Write which assets are under observation. The node and the bridge read it (`comity.node.client.audit_mode_file`).
+    """Write the file that lists the patterns of the assets in audit mode.
+
+    The node and the pipeline integration read it through `comity.node.client.audit_mode_file`.
 
     Raises:
-        ConfigError: the file cannot be written.
+        `ConfigError`: if the file cannot be written.
     """
     write_file(home.audit_mode_file, msgspec.json.encode(audit_mode.patterns))
 
 
 def read_governed_file(home: NodeDirectory) -> dict[str, Any]:
-    """The content of `governed.json`; empty if the file is missing or damaged."""
+    """Return the contents of `governed.json`, or an empty dictionary if the file is missing or corrupted."""
     try:
         content = msgspec.json.decode(home.governed.read_bytes(), type=dict[str, Any])
         msgspec.convert(content.get("signed", []), list[str])

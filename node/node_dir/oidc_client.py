@@ -1,7 +1,7 @@
-"""Calls the OpenID Connect provider of `[login]`, checks ID tokens, and admits people by subject or group.
+"""An OpenID Connect client for the `[login]` settings that verifies ID tokens and admits users by subject or group.
 
-The page and the doctor use it. `joserfc` checks the ID tokens.
-Every call waits for the network, so a running node makes it in a thread. No message quotes a token or a secret.
+The web UI and `comity node doctor` use this module. `joserfc` verifies the ID tokens. Every call blocks on the network,
+so a running node makes the calls in a thread. Messages never include a token or a secret.
 """
 
 from __future__ import annotations
@@ -29,18 +29,22 @@ from comity.protocol.errors import ComityError, ConfigError
 T = TypeVar("T")
 
 REDIRECT_PATH: Final = "/login"
-"""The path of the page to which the provider sends a browser back."""
+"""The web UI path to which the provider redirects the browser after login."""
 TIMEOUT_S: Final = 10.0
-"""Seconds for one request with its whole answer. A person waits for it."""
+"""Timeout in seconds for one request, including reading the whole response. A user is waiting for it."""
 RESPONSE_BYTES_MAX: Final = 262_144
-"""Bytes of one answer. A set of keys with certificates, or a token with 200 groups, has a tenth of that."""
+"""Maximum size of one response. A key set with certificates, or a token with 200 groups, takes about a tenth of this.
+"""
 LEEWAY_S: Final = 60
-"""Seconds by which the clocks of node and provider may differ."""
+"""Allowed clock skew between the node and the provider, in seconds."""
 ALGORITHMS: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512")
 
 
 class ProviderError(ComityError):
-    """The provider gives no usable answer. `error` is its code of OAuth, if it has sent one."""
+    """The OpenID Connect provider returned no usable response.
+
+    `error` is the OAuth error code, if the provider sent one.
+    """
 
     def __init__(self, message: str, error: str = "") -> None:
         super().__init__(message)
@@ -48,7 +52,7 @@ class ProviderError(ComityError):
 
 
 class LoginNotAllowedError(ComityError):
-    """The provider knows the person, but the settings do not let the person in."""
+    """The login provider authenticated the user, but the node's settings do not allow that user to log in."""
 
 
 class _Endpoints(msgspec.Struct, frozen=True):
@@ -73,7 +77,7 @@ class _OAuthErrorBody(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class OidcUser:
-    """Somebody at the provider. `name` is only for the log."""
+    """A user authenticated by the OpenID Connect provider. `name` is used only for logging."""
 
     subject: str = ""
     name: str = ""
@@ -81,7 +85,10 @@ class OidcUser:
 
 
 class OidcProvider:
-    """The provider that the settings name. Its methods raise `ProviderError`, and `ConfigError` as `secret` does."""
+    """A client for the OpenID Connect provider that the node's settings specify.
+
+    Its methods raise `ProviderError` if a request fails, and `ConfigError` if the client secret cannot be read.
+    """
 
     def __init__(self, home: Path, config: Config) -> None:
         self._home = home
@@ -89,10 +96,10 @@ class OidcProvider:
         self._endpoints: _Endpoints | None = None
 
     def read_client_secret(self) -> str:
-        """Read the client secret, anew for each request. So a new secret needs no restart.
+        """Read the client secret from its file on every request, so that changing it requires no restart.
 
         Raises:
-            ConfigError: the file is missing or readable by others, or `joserfc` is not installed.
+            `ConfigError`: if the file is missing or readable by other users, or `joserfc` is not installed.
         """
         if find_spec("joserfc") is None:
             raise ConfigError(
@@ -101,7 +108,7 @@ class OidcProvider:
         return read_bearer_token(self._home, self.config.login_secret_file).decode()
 
     def discover_endpoints(self) -> _Endpoints:
-        """Ask the provider for its endpoints."""
+        """Fetch the provider's endpoints from its OpenID Connect discovery document."""
         issuer = self.config.login_issuer
         endpoints = _request_json(f"{issuer.rstrip('/')}/.well-known/openid-configuration", _Endpoints)
         if endpoints.issuer != issuer:
@@ -113,7 +120,10 @@ class OidcProvider:
         return endpoints
 
     def build_login_url(self, extra_params: dict[str, str]) -> str:
-        """Return the URL at which a browser logs in. The provider is asked first, so no browser gets a dead address."""
+        """Return the provider's URL to which a browser is sent to log in.
+
+        Endpoint discovery runs first, so that a browser is never sent to an unreachable address.
+        """
         self.read_client_secret()
         endpoints, config = self.discover_endpoints(), self.config
         scopes = dict.fromkeys(("openid", *config.login_scopes))
@@ -121,13 +131,16 @@ class OidcProvider:
             scopes.pop("offline_access", None)
         query = {"response_type": "code", "client_id": config.login_client_id, "scope": " ".join(scopes)}
         if endpoints.issuer == GOOGLE_ISSUER and "offline_access" in config.login_scopes:
-            # Google has its own words for that scope.
+            # Google uses its own parameters instead of the `offline_access` scope.
             query |= {"access_type": "offline", "prompt": "consent"}
         url = _validate_endpoint_url(endpoints.authorization_endpoint)
         return f"{url}{'&' if '?' in url else '?'}{urlencode(query | extra_params)}"
 
     def check_client_config(self) -> None:
-        """Check endpoints, keys and client. A provider that knows the client refuses only the made-up code."""
+        """Check the provider's endpoints, its keys, and the client credentials by attempting a dummy login.
+
+        If the provider recognizes the client, it rejects only the made-up authorization code.
+        """
         self.read_client_secret()
         _request_json(self.discover_endpoints().jwks_uri, dict[str, Any])
         redirect_uri = (self.config.page_address or f"http://{self.config.page_listen}") + REDIRECT_PATH
@@ -143,14 +156,22 @@ class OidcProvider:
                 raise
 
     def log_in(self, code: str, verifier: str, redirect_uri: str, nonce: str) -> OidcUser:
-        """Exchange the code that a browser has brought. Raises: NotAllowedError: as `confirm`."""
+        """Exchange the authorization code from a browser for tokens, and return the authenticated user.
+
+        Raises:
+            `LoginNotAllowedError`: if the settings list neither the user nor any of the user's groups.
+        """
         user = OidcUser()
         grant = {"grant_type": "authorization_code", "code": code, "code_verifier": verifier}
         self._exchange_grant(user, grant | {"redirect_uri": redirect_uri}, {"nonce": nonce})
         return user
 
     def recheck_access(self, user: OidcUser) -> None:
-        """Ask again about a person. Raises: NotAllowedError: the person is not listed, and in no listed group."""
+        """Use a user's refresh token to check with the provider that the user still has access.
+
+        Raises:
+            `LoginNotAllowedError`: if the settings list neither the user nor any of the user's groups.
+        """
         grant = {"grant_type": "refresh_token", "refresh_token": user.refresh_token}
         self._exchange_grant(user, grant, {"sub": user.subject})
 
@@ -167,7 +188,8 @@ class OidcProvider:
         else:
             grant |= {"client_id": config.login_client_id} | ({"client_secret": secret} if secret else {})
         tokens = _request_json(endpoints.token_endpoint, _Tokens, headers, urlencode(grant).encode())
-        # The old token may be void now, even if a later request fails.
+        # Save the new refresh token right away, because the old one may already be invalid even if a later request
+        # fails.
         user.refresh_token = tokens.refresh_token or user.refresh_token
         claims: dict[str, Any] = {}
         if tokens.id_token:
@@ -177,7 +199,7 @@ class OidcProvider:
             user.subject = claims["sub"]
             user.name = str(claims.get("preferred_username") or claims.get("name") or "")[:200]
         elif not (user.subject and tokens.access_token):
-            # Only a refresh may come without an ID token.
+            # Only the response to a refresh request may omit the ID token.
             raise ProviderError("The login provider did not return an ID token.")
         if config.login_everybody or user.subject in config.login_subjects:
             return
@@ -209,7 +231,10 @@ class OidcProvider:
             )
 
     def _verify_id_token(self, token: str, keys: Any, expected: dict[str, str]) -> dict[str, Any]:
-        """Check an ID token. The keys are fetched for each token, so new and withdrawn keys count at once."""
+        """Verify an ID token against the provider's keys, and return its claims.
+
+        The caller fetches the keys for each token, so that added and revoked keys take effect immediately.
+        """
         from joserfc import errors, jwk, jws, jwt
 
         client = self.config.login_client_id
@@ -223,7 +248,7 @@ class OidcProvider:
             required_claims["azp"] = {"essential": has_multiple_audiences, "value": client}
             jwt.JWTClaimsRegistry(leeway=LEEWAY_S, **required_claims).validate(claims)
         except Exception as exc:
-            # Malformed keys and headers raise Python's own errors.
+            # Catch everything, because malformed keys and headers raise built-in exceptions.
             reason = f"{exc!s:.200}" if isinstance(exc, errors.ClaimError) else type(exc).__name__
             raise ProviderError(f"The login provider's ID token is invalid: {reason}") from exc
         return claims
@@ -239,7 +264,7 @@ def _validate_endpoint_url(url: str) -> str:
 def _request_json(
     url: str, response_type: type[T], headers: dict[str, str] | None = None, body: bytes | None = None
 ) -> T:
-    """Send one request, and read its answer as JSON. Redirects are not followed."""
+    """Send one HTTP request, and decode the JSON response as `response_type`. Redirects are not followed."""
     route, sockets = (
         build_http_route(urlsplit(_validate_endpoint_url(url)), TIMEOUT_S),
         list[socket.socket | None](),
@@ -251,7 +276,8 @@ def _request_json(
         route.connection.request(
             "POST" if body else "GET", route.target, body, {**request_headers, **route.headers}
         )
-        # A connection forgets its socket while the last answer is read.
+        # Save the socket for the timer, because the connection drops its reference while the final response is being
+        # read.
         sockets.append(route.connection.sock)
         with route.connection.getresponse() as response:
             status, data = response.status, response.read(RESPONSE_BYTES_MAX)

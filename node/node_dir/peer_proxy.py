@@ -1,7 +1,7 @@
-"""Chooses the way to another node: directly, or through the proxy of `node.toml` or of the environment.
+"""Chooses whether to connect to another node directly or through a proxy from `node.toml` or the environment.
 
-The proxy of `node.toml` is the only way, except to hosts in NO_PROXY. The proxy of HTTPS_PROXY may be meant for the
-webhook alone, so it is tried only if a direct connection fails or is slow.
+A proxy set in `node.toml` is always used, except for hosts in NO_PROXY. A proxy in HTTPS_PROXY may be intended only for
+the webhook, so it is tried only if a direct connection fails or is slow.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ from comity.protocol.errors import ConfigError
 
 
 def build_peer_connector(home: Path, config: Config) -> TcpConnector:
-    """The function that opens connections to nodes. It reads the password each time, so a new one needs no restart."""
+    """Return a function that opens TCP connections to other nodes, through a proxy where one applies.
+
+    The function reads the proxy password on every connection, so changing the password requires no restart.
+    """
 
     async def connect_via_proxy(host: str, port: int) -> trio.SocketStream:
         proxy: Proxy | None
@@ -49,7 +52,8 @@ def build_peer_connector(home: Path, config: Config) -> TcpConnector:
 
     async def connect(host: str, port: int) -> trio.SocketStream:
         if config.proxy:
-            # A node that only dials out may still name a loopback address. A proxy elsewhere would take it for its own.
+            # A node that only makes outbound connections may still list a loopback address. A remote proxy would treat
+            # that address as its own.
             is_local = is_loopback(host.lower()) and not is_loopback(parse_proxy_url(config.proxy).host)
             open_stream = (
                 trio.open_tcp_stream

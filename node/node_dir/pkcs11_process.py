@@ -1,8 +1,9 @@
-"""Finds a key in a PKCS#11 token, logs in with the PIN and signs, in a process of its own for each request.
+"""A helper script that finds a key in a PKCS#11 token, logs in with the PIN, and signs a message.
 
-A call of a vendor's library may hang or crash.
-`signing_devices` runs this file. The request is JSON on the standard input. The answer is the last line of the output:
-a public key, a signature, `needs_pin`, or a sentence under `wrong` or `gone`.
+`node/node_dir/signing_devices.py` runs this file in a separate process for each request, because a call into a vendor's
+library may hang or crash. The request is JSON on standard input. The response is the last line of output, and contains
+a public key, a signature, `needs_pin`, or an error message under `wrong` (a configuration error) or `gone` (a device
+error).
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from contextlib import suppress
 from typing import Any, Final
 
 P256_PARAMETERS: Final = bytes.fromhex("06082a8648ce3d030107")
-"""The object identifier of the curve P-256, in DER."""
+"""The DER-encoded object identifier of the P-256 curve."""
 
 
 class _KeyConfigError(Exception):
-    """The address or the PIN is wrong."""
+    """The key address or the PIN is incorrect."""
 
 
 def _execute_request(p11: Any, request: dict[str, Any]) -> dict[str, Any]:
@@ -40,7 +41,7 @@ def _execute_request(p11: Any, request: dict[str, Any]) -> dict[str, Any]:
     key_attributes = {p11.Attribute.LABEL: path.get("object", b"").decode(), p11.Attribute.ID: path.get("id")}
     key_attributes = {name: value for name, value in key_attributes.items() if value}
     if request["message"] is None:
-        # Most tokens show a public key without a login.
+        # Most tokens expose public keys without a login.
         with token.open() as session, suppress(_KeyConfigError):
             return _export_public_key(p11, _find_single_key(p11, session, kind.PUBLIC_KEY, key_attributes))
     flags = p11.TokenFlag
@@ -86,7 +87,7 @@ def _find_single_key(p11: Any, session: Any, kind: Any, key_attributes: dict[Any
 
 
 def _export_public_key(p11: Any, key: Any) -> dict[str, Any]:
-    # Tokens give the point with two bytes of DER in front, or without them.
+    # Some tokens prefix the point with a two-byte DER header, and others don't.
     if key.key_type == p11.KeyType.EC and key[p11.Attribute.EC_PARAMS] == P256_PARAMETERS:
         point = key[p11.Attribute.EC_POINT][-64:]
         return {"suite": "p256", "public": (bytes([2 + point[-1] % 2]) + point[:32]).hex()}
@@ -98,7 +99,7 @@ def _export_public_key(p11: Any, key: Any) -> dict[str, Any]:
 def _sign(p11: Any, key: Any, message: bytes, pin: str | None) -> bytes:
     pin_argument: dict[str, str] = {}
     with suppress(p11.AttributeTypeInvalid):
-        # Some smart cards want the PIN for each signature.
+        # Some smart cards require the PIN for every signature.
         pin_argument = {"pin": pin} if pin and key[p11.Attribute.ALWAYS_AUTHENTICATE] else {}
     if key.key_type == p11.KeyType.EC:
         return bytes(
@@ -108,7 +109,7 @@ def _sign(p11: Any, key: Any, message: bytes, pin: str | None) -> bytes:
 
 
 def handle_request(request: dict[str, Any]) -> dict[str, Any]:
-    """Do what a request asks for. An error of the token becomes a sentence."""
+    """Execute a PKCS#11 request to sign or to read a public key, returning any token error as a message."""
     try:
         p11: Any = importlib.import_module("pkcs11")
     except ImportError:

@@ -1,4 +1,7 @@
-"""The files of pooled queries in a home: the table behind each offer, the figures of versions, and the memories."""
+"""Stores the files for pooled queries in the node directory.
+
+These are the table details behind each offer, the statistics of each version, and the history of earlier responses.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,10 @@ T = TypeVar("T")
 
 
 class StoredStatistics(msgspec.Struct, frozen=True):
-    """The file of a version. For an answer, `stamp` stands for the data that it was made from."""
+    """The statistics stored on disk for one version of a pooled query's output.
+
+    For a site response, `stamp` identifies the data from which the statistics were computed.
+    """
 
     file: AggregatesFile
     stamp: str = ""
@@ -33,7 +39,10 @@ def save_offer_details(home: NodeDirectory, offer: bytes, details: OfferRequest)
 
 
 def load_offer_details(home: NodeDirectory, offer: bytes) -> OfferRequest | None:
-    """None if another node of the organization has made the offer, or a restore has lost the file."""
+    """Load the details of the table behind an offer, or return `None` if this node does not have them.
+
+    The details are missing if another of the organization's nodes made the offer, or if a restore lost the file.
+    """
     return _read_msgpack(home.pooling / f"{offer.hex()}.offer", OfferRequest)
 
 
@@ -50,7 +59,11 @@ def list_statistics_files(home: NodeDirectory) -> dict[bytes, Path]:
 
 
 def prepare_response_history_path(home: NodeDirectory, memory: bytes, restored_at: int) -> Path:
-    """A disk that was set back has an older memory. The time of the last restore in the name keeps that out of use."""
+    """Return the path of a file with the history of earlier pooled-query responses, creating its directory if needed.
+
+    The file name includes the time of the last restore, so that the stale history on a disk that was reverted to an
+    earlier state is never used.
+    """
     _make_folder(home.pooling)
     return home.pooling.absolute() / f"{memory.hex()}-{restored_at}.memory"
 

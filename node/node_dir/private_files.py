@@ -18,7 +18,10 @@ OWNER_ONLY: Final = 0o600
 WORLD_READABLE: Final = 0o644
 _GROUP_OTHER_PERMISSIONS: Final = stat.S_IRWXG | stat.S_IRWXO
 _READ_FLAGS: Final = os.O_RDONLY | getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_BINARY", 0)
-"""Non-blocking, or opening a pipe would wait for its writer. Windows has only the last flag, and POSIX lacks it."""
+"""Flags for opening a file to read. Without `O_NONBLOCK`, opening a pipe would wait for a writer.
+
+`O_NONBLOCK` exists only on POSIX, and `O_BINARY` only on Windows.
+"""
 
 
 class InsecurePermissionsError(ConfigError):
@@ -27,7 +30,10 @@ class InsecurePermissionsError(ConfigError):
 
 @contextmanager
 def translate_os_errors(path: Path, action: str) -> Generator[None, None, None]:
-    """Turn errors of the file system into `ConfigError`. `doing` is a word such as `read`, `written` or `made`."""
+    """Convert an `OSError` raised in the `with` block to a `ConfigError` that mentions `path`.
+
+    `action` is the verb for the message, such as `read`, `written`, or `made`.
+    """
     try:
         yield
     except OSError as exc:
@@ -43,12 +49,12 @@ def translate_os_errors(path: Path, action: str) -> Generator[None, None, None]:
 
 
 def read_file(path: Path, bytes_max: int) -> tuple[bytes, bool]:
-    """Return the file's bytes, and whether others may read or write it, or another user owns it.
+    """Return a file's contents, and whether other users can access the file or another user owns it.
 
-    Both are read from one open file, so that nobody can exchange it in between.
+    Both come from the same open file descriptor, so the file cannot be swapped in between.
 
     Raises:
-        ConfigError: it is missing, unreadable, longer than `bytes_max`, or not a regular file.
+        `ConfigError`: if the file is missing, unreadable, larger than `bytes_max`, or not a regular file.
     """
     with translate_os_errors(path, "read"):
         descriptor = os.open(path, _READ_FLAGS)
@@ -65,10 +71,10 @@ def read_file(path: Path, bytes_max: int) -> tuple[bytes, bool]:
 
 
 def read_private_file(path: Path, bytes_max: int, description: str) -> bytes:
-    """Read a file that is for its owner alone. `what` names it in the error.
+    """Read a file that must be accessible only to its owner. Error messages call the file `description`.
 
     Raises:
-        ConfigError: as `read_file`, or others may read or write it.
+        `ConfigError`: for the same reasons as `read_file`, or if other users can read or write the file.
     """
     data, is_exposed = read_file(path, bytes_max)
     if is_exposed:
@@ -80,20 +86,24 @@ def read_private_file(path: Path, bytes_max: int, description: str) -> bytes:
 
 
 def read_toml(path: Path, bytes_max: int) -> TomlDocument:
-    """Raises: ConfigError: the file is missing, unreadable, longer than `bytes_max`, or not TOML."""
+    """Read and parse a TOML file.
+
+    Raises:
+        `ConfigError`: if the file is missing, unreadable, larger than `bytes_max`, or not valid TOML.
+    """
     return parse_toml(read_file(path, bytes_max)[0], bytes_max, str(path))
 
 
 def write_file(
     path: Path, data: bytes, *, mode: int = OWNER_ONLY, replace: bool = True, owner: Path | None = None
 ) -> None:
-    """Write a file whole. Readers see either the old bytes or the new ones, at any time and after any crash.
+    """Write a file atomically, so that readers see either the old or the new contents, even after a crash.
 
     Args:
-        owner: a folder whose owner gets the file, if root writes it.
+        owner: A directory whose owner becomes the file's owner when this process runs as root.
 
     Raises:
-        ConfigError: it cannot be written, is there already and `replace` is false, or is a device or a pipe.
+        `ConfigError`: if the file cannot be written, already exists while `replace` is false, or is a device or a pipe.
     """
     temp_path = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     with translate_os_errors(path, "written"):
@@ -110,7 +120,7 @@ def write_file(
             if replace:
                 temp_path.replace(path)
             else:
-                # A hard link, unlike a rename, fails if the name is taken.
+                # Unlike a rename, a hard link fails if the target already exists.
                 path.hardlink_to(temp_path)
         finally:
             temp_path.unlink(missing_ok=True)
@@ -118,16 +128,16 @@ def write_file(
 
 
 def require_no_device(path: Path) -> None:
-    """Raise a `ConfigError` if a device, a pipe or a socket is at a path.
+    """Raise `ConfigError` if `path` is a device, a pipe, or a socket.
 
-    A written file is renamed to its path at the end. For root, that would replace a device such as `/dev/null`.
+    Files are written by renaming a temporary file, which as root would replace a device such as `/dev/null`.
     """
     if is_special_file(path):
         raise ConfigError(f"{path} is a device, pipe, or socket, not a regular file.")
 
 
 def sync_folder(folder: Path) -> None:
-    """Make the folder's list of names durable."""
+    """Flush a directory's entries to disk with `fsync`, so that file creations and renames survive a crash."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -136,7 +146,10 @@ def sync_folder(folder: Path) -> None:
 
 
 def _change_owner(descriptor: int, target_stat: os.stat_result) -> None:
-    """Change a file's owner, if it has another. The systemd unit forbids that call, also to root."""
+    """Change a file's owner and group to those in `target_stat`, but only if they differ.
+
+    The call is skipped when possible because the systemd unit forbids it, even for root.
+    """
     current_stat = os.fstat(descriptor)
     if (current_stat.st_uid, current_stat.st_gid) != (target_stat.st_uid, target_stat.st_gid):
         os.fchown(descriptor, target_stat.st_uid, target_stat.st_gid)

@@ -1,8 +1,10 @@
-"""Keeps the addresses of organization keys for `comity key show --remember`, and asks the user to confirm them.
+"""Stores the addresses of organization keys for `comity key show --remember`, and has the user confirm them.
 
-It also keeps the secret for the salts of these keys.
-An address names code that runs as the operator, and a node can write its own directory. So an address counts only if
-the user has confirmed it, which a file outside the node directory notes. Backups hold no address.
+It also stores the secret from which the salts for these keys are derived.
+
+A key address specifies code that runs as the operator, and a node can write to its own directory. An address is
+therefore used only after the user has confirmed it, and the confirmation is recorded in a file outside the node
+directory. Backups contain no key addresses.
 """
 
 from __future__ import annotations
@@ -26,12 +28,12 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
 
 DEVICES_BYTES_MAX: Final = 262_144
-"""An entry takes some 300 bytes, and an organization has at most 8 keys at a time."""
+"""Maximum file size. An entry takes about 300 bytes, and an organization has at most 8 keys at a time."""
 SALT_SECRET_BYTES: Final = 32
 
 
 class RememberedDevice(msgspec.Struct, frozen=True):
-    """The address of a key, and the folder in which it was given."""
+    """A saved `pkcs11:` or `command:` key address, with its public key and the working directory it was entered in."""
 
     key: PublicKey
     address: str
@@ -39,7 +41,11 @@ class RememberedDevice(msgspec.Struct, frozen=True):
 
 
 def load_remembered_devices(home: NodeDirectory) -> dict[PublicKey, RememberedDevice]:
-    """Raises: ConfigError: the file is damaged."""
+    """Return the saved addresses of the organization's keys, indexed by public key.
+
+    Raises:
+        `ConfigError`: if the file is corrupted.
+    """
     if not home.devices.exists():
         return {}
     try:
@@ -54,7 +60,10 @@ def load_remembered_devices(home: NodeDirectory) -> dict[PublicKey, RememberedDe
 
 
 def remember_device(home: NodeDirectory, device: SigningDevice, place: NodeDirectory | None = None) -> None:
-    """Keep an address that the user has given. `place` is the final place of a home that is being restored."""
+    """Save a key address that the user provided, and mark it as confirmed.
+
+    During a restore, `final_home` is the location to which the node directory will be moved.
+    """
     entry = RememberedDevice(device.public_key, device.address, str(device.folder))
     entries = load_remembered_devices(home) | {entry.key: entry}
     load_or_create_salt_secret(home)
@@ -64,14 +73,14 @@ def remember_device(home: NodeDirectory, device: SigningDevice, place: NodeDirec
 
 def is_confirmed(home: NodeDirectory, entry: RememberedDevice) -> bool:
     marker = _get_confirmation_path(home, entry)
-    return marker is not None and os.path.exists(marker)  # noqa: PTH110  it raises no error
+    return marker is not None and os.path.exists(marker)  # noqa: PTH110  it never raises
 
 
 def get_confirmed_device(home: NodeDirectory, entry: RememberedDevice) -> SigningDevice:
-    """The device at a remembered address. A person at a terminal is asked for an address that is not confirmed.
+    """Return the signing device for a saved key address, prompting in the terminal if the address is unconfirmed.
 
     Raises:
-        ConfigError: nobody has confirmed the address.
+        `ConfigError`: if the user has not confirmed the address.
     """
     device = SigningDevice(entry.address, Path(entry.folder), entry.key)
     if not is_confirmed(home, entry):
@@ -97,7 +106,7 @@ def get_confirmed_device(home: NodeDirectory, entry: RememberedDevice) -> Signin
 
 
 def _record_confirmation(home: NodeDirectory, entry: RememberedDevice) -> None:
-    # Without the note, the user is asked each time.
+    # Errors are ignored, because a missing marker file only means that the user is prompted again.
     if (marker := _get_confirmation_path(home, entry)) is not None:
         with suppress(OSError):
             marker.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -105,17 +114,23 @@ def _record_confirmation(home: NodeDirectory, entry: RememberedDevice) -> None:
 
 
 def _get_confirmation_path(home: NodeDirectory, entry: RememberedDevice) -> Path | None:
-    """The file whose existence confirms an entry. None if it would lie in the node directory, or nowhere."""
+    """Return the path of the marker file whose existence shows that the user confirmed a key address.
+
+    Return `None` if the file would be inside the node directory, or if no location is available.
+    """
     with suppress(ConfigError):
         folder, home_path = get_state_root().with_name("comity-keys"), home.path.resolve()
-        # The path as written counts, too: the node could turn a folder of its own into a link.
+        # Check the unresolved path too, because the node could replace one of its own directories with a symlink.
         if not any(parent.resolve() == home_path for parent in (*folder.parents, *folder.resolve().parents)):
             return folder / sha256(os.fsencode(home_path) + b"\0" + msgspec.json.encode(entry)).hex()
     return None
 
 
 def load_or_create_salt_secret(home: NodeDirectory) -> bytes:
-    """The secret for the salts of records that a device signs. A lost one is made anew: records hold their salts."""
+    """Return the secret used to derive salts for records that a signing device signs, creating it if necessary.
+
+    Replacing a lost secret is safe because each record contains its own salt.
+    """
     with suppress(ConfigError):
         if len(secret := read_file(home.salt_secret, SALT_SECRET_BYTES)[0]) == SALT_SECRET_BYTES:
             return secret

@@ -1,6 +1,6 @@
-"""Keeps `restored.json`: a home's restores and their confirmation. Words the changes that a restore has undone.
+"""Stores a node's restore history in `restored.json`, and describes the changes that a restore may have undone.
 
-The operator confirms the lists and credentials.
+The file also records when the operator confirmed that the restored filter lists and credentials are up to date.
 """
 
 from __future__ import annotations
@@ -22,14 +22,15 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 RESTORES_FILE: Final = "restored.json"
 FILE_BYTES_MAX: Final = 1_048_576
-"""Bytes of the note. They hold thousands of restores."""
+"""Maximum size of `restored.json`, which is enough for thousands of restores."""
 _RESTORES_SCHEMA: Final = Annotated[tuple[RestoreEntry, ...], msgspec.Meta(min_length=1)]
 
 
 def read_restores(home: NodeDirectory) -> Sequence[RestoreEntry]:
-    """The restores of a home and of the homes that it was made from, the oldest first.
+    """Return all restores from backup that led to this node directory, oldest first.
 
-    A damaged note counts as an unconfirmed restore at the time of the damage, from a backup of any age.
+    A corrupted history file is treated as one unconfirmed restore, at the time of the corruption, from a backup of
+    unknown age.
     """
     path = home.path / RESTORES_FILE
     try:
@@ -50,23 +51,30 @@ def _read_restores_cached(path: Path, written_ns: int, _inode: int) -> Sequence[
 
 
 def write_restores(home: NodeDirectory, restores: Sequence[RestoreEntry]) -> None:
-    """Raises: ConfigError: the note cannot be written."""
+    """Write the node's restore history to `restored.json`.
+
+    Raises:
+        `ConfigError`: if the file cannot be written.
+    """
     write_file(home.path / RESTORES_FILE, msgspec.json.encode(restores))
     _read_restores_cached.cache_clear()
 
 
 def format_confirm_command(home: NodeDirectory) -> str:
-    """The command that confirms the lists and credentials of a home, from any folder."""
+    """Return the command that confirms a restored node's filter lists and credentials, runnable from any directory."""
     return f"comity node restore --confirm --home {quote_for_shell(home.path.absolute())}"
 
 
 def format_renew_command(home: NodeDirectory) -> str:
-    """The command that gives the node of a home a new key, from any folder."""
+    """Return the command that generates a new key for the node, runnable from any directory."""
     return f"comity key renew --home {quote_for_shell(home.path.absolute())}"
 
 
 def attach_restore_history(restored: RestoreState, home: NodeDirectory) -> None:
-    """Let a core follow the note. A note comes with a new key, so a node that starts without one never needs it."""
+    """Make a coalition's restore state read from the node's `restored.json`, if that file exists.
+
+    The file is always created together with a new node key, so a node that starts without the file never needs it.
+    """
     if read_restores(home):
         restored.read_restores, restored.confirm_command = (
             partial(read_restores, home),
@@ -75,9 +83,9 @@ def attach_restore_history(restored: RestoreState, home: NodeDirectory) -> None:
 
 
 def describe_restores(home: NodeDirectory, since: int = 0) -> list[str]:
-    """Sentences about the changes that restores may have undone, for a period that begins at `since`.
+    """Return a message for each restore since the time `since`, describing the changes that it may have undone.
 
-    A restore from before the period is named, too, unless the operator had confirmed it by then.
+    An earlier restore is also included, unless the operator had confirmed it before `since`.
     """
     restores = read_restores(home)
     messages: list[str] = []
@@ -95,7 +103,7 @@ def describe_restores(home: NodeDirectory, since: int = 0) -> list[str]:
 
 
 def describe_restore(restore: RestoreEntry) -> str:
-    """Say when a home was restored, and which changes that may have undone."""
+    """Return a message that states when the node was restored and which changes the restore may have undone."""
     backup = f"a backup taken at {format_utc_timestamp(restore.backup)}" if restore.backup else "a backup"
     if restore.set_back:
         backup = (

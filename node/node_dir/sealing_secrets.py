@@ -1,10 +1,10 @@
-"""The secrets of a home from which the keys of sealed versions derive.
+"""Stores the node's secrets from which the encryption keys of sealed versions are derived.
 
-    keys/sealing-<id>.secret    a secret. A replaced one stays, because files name it
-    keys/sealing.ids            the ids of all secrets, a line each. The last one seals new versions
+    keys/sealing-<id>.secret    One secret. Replaced secrets are retained, because sealed files refer to them.
+    keys/sealing.ids            The IDs of all secrets, one per line. The last secret seals new versions.
 
-Only a backup makes a secret, and the home gets it when that backup is on disk. So nothing is sealed under a secret that
-no backup holds.
+A secret is generated only during a backup, and is added to the node directory once that backup is on disk. As a result,
+nothing is ever sealed with a secret that has no backup.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from comity.protocol.exchange.sealing import compute_secret_id
 
 SECRET_BYTES: Final = 32
 IDS_BYTES_MAX: Final = 65_536
-"""Thousands of secrets."""
+"""Maximum size of the ID file, which is enough for thousands of secrets."""
 _IDS_FILE: Final = "sealing.ids"
 
 
@@ -37,7 +37,11 @@ def _read_secret_ids(home: NodeDirectory) -> list[bytes]:
 
 
 def read_sealing_secret(home: NodeDirectory, name: bytes) -> bytes:
-    """Raises: ConfigError: the secret with this id is missing or damaged."""
+    """Read the sealing secret whose ID is `name`.
+
+    Raises:
+        `ConfigError`: if the secret is missing or corrupted.
+    """
     path = _get_secret_path(home, name)
     secret = read_file(path, SECRET_BYTES)[0] if path.exists() else b""
     if compute_secret_id(secret) != name:
@@ -48,16 +52,20 @@ def read_sealing_secret(home: NodeDirectory, name: bytes) -> bytes:
 
 
 def read_all_sealing_secrets(home: NodeDirectory) -> dict[bytes, bytes]:
-    """The secrets that a home has, by their ids. Raises: ConfigError: a file cannot be read."""
+    """Return all sealing secrets in the node directory, keyed by ID.
+
+    Raises:
+        `ConfigError`: if a file cannot be read.
+    """
     stored_secrets = (read_file(path, SECRET_BYTES)[0] for path in sorted(home.keys.glob("sealing-*.secret")))
     return {compute_secret_id(secret): secret for secret in stored_secrets}
 
 
 def read_current_sealing_secret(home: NodeDirectory) -> bytes:
-    """The secret that seals new versions.
+    """Return the secret that is used to seal new versions.
 
     Raises:
-        ConfigError: there is none yet, or as `read_sealing_secret`.
+        `ConfigError`: if no secret has been created yet, or the secret is missing or corrupted.
     """
     if not (listed_ids := _read_secret_ids(home)):
         raise ConfigError(
@@ -68,10 +76,13 @@ def read_current_sealing_secret(home: NodeDirectory) -> bytes:
 
 
 def build_sealing_backup_files(home: NodeDirectory, *, renew: bool) -> dict[str, bytes]:
-    """The files of all secrets, by their names in the home. A new secret is among them if the home never had one.
+    """Return the contents of all sealing secret files for a backup, keyed by path within the node directory.
+
+    A newly generated secret is included if `renew` is true or the node has never had a secret.
 
     Raises:
-        ConfigError: as `read_sealing_secret`. A backup without that secret could replace the last one that has it.
+        `ConfigError`: if a secret is missing or corrupted, because a backup without that secret could replace the last
+            backup that has it.
     """
     listed_ids = _read_secret_ids(home)
     stored_secrets = {
@@ -91,7 +102,11 @@ def build_sealing_backup_files(home: NodeDirectory, *, renew: bool) -> dict[str,
 
 
 def install_backed_up_secrets(home: NodeDirectory, files: Mapping[str, bytes]) -> None:
-    """Give a home the secrets that a backup holds now. Raises: ConfigError: the disk refuses."""
+    """Write the new sealing secrets from a completed backup to the node directory.
+
+    Raises:
+        `ConfigError`: if a file cannot be written.
+    """
     new = {name: data for name, data in files.items() if not (home.path / name).exists()}
     for name, data in (new | {f"keys/{_IDS_FILE}": files[f"keys/{_IDS_FILE}"]} if new else {}).items():
         write_file(home.path / name, data, owner=home.keys)

@@ -1,4 +1,4 @@
-"""Reads and checks the secret files that `node.toml` names: for webhook, proxy, OpenLineage and login."""
+"""Reads and validates the secret files that `node.toml` specifies for the webhook, proxy, OpenLineage, and login."""
 
 from __future__ import annotations
 
@@ -10,15 +10,17 @@ from comity.node.node_dir.private_files import read_private_file
 from comity.protocol.errors import ConfigError
 
 SECRET_BYTES_MIN: Final = 32
-"""As many bytes as the digest has that uses the secret as its key (RFC 2104, section 3)."""
+"""Minimum secret length, equal to the size of the HMAC digest that uses the secret as its key (RFC 2104, section 3)."""
 SECRET_BYTES_MAX: Final = 4_096
 
 
 def read_bearer_token(home: Path, file: str) -> bytes:
-    """Read an OpenLineage token or a login's client secret, as `read_secret`. The other side chooses its length.
+    """Read an OpenLineage token or an OpenID Connect client secret from a file, relative to the node directory.
+
+    Unlike `read_secret`, this enforces no minimum length, because the other party issues the token.
 
     Raises:
-        ConfigError: the file is missing or is not one line of ASCII, or others may read it.
+        `ConfigError`: if the file is missing, is not a single line of ASCII text, or is readable by other users.
     """
     token = read_secret(home, file, 0)
     if file and not re.fullmatch(rb"[ -~]+", token):
@@ -29,10 +31,12 @@ def read_bearer_token(home: Path, file: str) -> bytes:
 
 
 def read_secret(home: Path, file: str, bytes_min: int = SECRET_BYTES_MIN) -> bytes:
-    """Read the secret of a webhook or a proxy from a file, relative to the home. Empty if `file` is empty.
+    """Read a webhook secret or proxy password from a file, relative to the node directory.
+
+    Return empty bytes if `file` is an empty string.
 
     Raises:
-        ConfigError: the file is missing or too short, or others may read it.
+        `ConfigError`: if the file is missing, too short, or readable by other users.
     """
     if not file:
         return b""

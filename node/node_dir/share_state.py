@@ -1,4 +1,4 @@
-"""Reads and writes the notes of shares: the own shares of a coalition, and the assets that partners share."""
+"""Reads and writes the files that track which assets this organization shares, and which assets partners share."""
 
 from __future__ import annotations
 
@@ -16,19 +16,26 @@ from comity.node.node_dir.private_files import read_file, write_file
 from comity.protocol.errors import ConfigError
 
 FILE_BYTES_MAX: Final = 64 * 1_048_576
-"""More than a hundred thousand shares."""
+"""Maximum file size, which is enough for more than 100,000 shares."""
 T = TypeVar("T")
 
 log = structlog.get_logger("comity.node")
 
 
 def read_shares(home: NodeDirectory) -> dict[str, Share]:
-    """The shares by asset, including those that were stopped. A damaged note shares nothing."""
+    """Return this organization's shares, including stopped shares, keyed by asset.
+
+    If the file is corrupted, nothing is shared.
+    """
     return {share.asset: share for share in _read_json_file(home.shares, list[Share]) or ()}
 
 
 def write_shares(home: NodeDirectory, shares: Iterable[Share]) -> None:
-    """Raises: ConfigError: the note cannot be written."""
+    """Write this organization's shares in the selected coalition to `shares.json`.
+
+    Raises:
+        `ConfigError`: if the file cannot be written.
+    """
     write_file(home.shares, msgspec.json.encode(list(shares)))
 
 
@@ -39,7 +46,11 @@ def read_partner_shares(home: NodeDirectory) -> PartnerShares:
 
 
 def write_partner_shares(home: NodeDirectory, shares: PartnerShares) -> None:
-    """Store partners' listings durably. Raises `ConfigError` if they are too large or cannot be written."""
+    """Durably store the terms under which partners share their assets.
+
+    Raises:
+        `ConfigError`: if the data is too large or cannot be written.
+    """
     data = msgspec.json.encode(shares)
     if len(data) > FILE_BYTES_MAX:
         raise ConfigError(f"{home.partner_shares} would exceed the size limit of {FILE_BYTES_MAX:,} bytes.")
@@ -47,7 +58,7 @@ def write_partner_shares(home: NodeDirectory, shares: PartnerShares) -> None:
 
 
 def update_partner_shared_assets(home: NodeDirectory, current_assets: Iterable[str] = ()) -> set[str]:
-    """The assets that partners have ever listed as shared, with those that they list now."""
+    """Add `current_assets` to the stored set of assets that partners have ever shared, and return the whole set."""
     known = _read_json_file(home.shared_by_partners, set[str]) or set()
     if new := set(current_assets) - known:
         try:

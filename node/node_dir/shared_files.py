@@ -1,10 +1,13 @@
-"""Keeps the files of shared versions in a home, within a quota: takes them in parts, reads ranges, and deletes them.
+"""Stores the files of shared versions in the node directory, within a disk quota.
 
-    shared/<asset>/<partition>/<generation>-<digest>[.sealed]    a whole file, whose digest the node has checked
-    shared/<asset>/<partition>/<generation>-<start>.part         a file that is arriving
+Files are uploaded in chunks, read in ranges, and eventually deleted. The layout is:
 
-The folders are named by digests. A file belongs to the version whose record has its generation and digest, so a file
-needs no second step after the record. A salted file in clear ends with its salt.
+    shared/<asset>/<partition>/<generation>-<digest>[.sealed]    A complete file whose digest has been verified.
+    shared/<asset>/<partition>/<generation>-<start>.part         A file that is being uploaded.
+
+The asset and partition directories are named by hashes. A file belongs to the version whose record has the same
+generation and digest, so nothing more has to be done to a file after its record is written. A salted, unencrypted file
+ends with its salt.
 
 Spec: docs/spec/sharing.md.
 """
@@ -29,14 +32,14 @@ from comity.protocol.exchange import sealing
 from comity.protocol.serialization.identifiers import sha256
 
 UNRECORDED_FILE_TTL_S: Final = 86_400
-"""How long a file waits for its record. A store may take hours to write the same table."""
+"""How long a file is retained while waiting for its record. A store may take hours to write the same table."""
 _SEALED_SUFFIX: Final = ".sealed"
 _HASH_CHUNK_BYTES: Final = 1_048_576
 
 
 @dataclass(frozen=True, slots=True)
 class Upload:
-    """The file of a version that is being made under a start."""
+    """The identity of a file that a running step is uploading: its asset, partition, generation, and start record."""
 
     asset: str
     partition: str
@@ -46,7 +49,7 @@ class Upload:
 
 @dataclass(frozen=True, slots=True)
 class RetainedFiles:
-    """The files of a partition that stay, and its highest recorded generation."""
+    """The names of the shared files to retain in a partition's folder, and its highest recorded generation."""
 
     folder: Path
     names: Collection[str] = ()
@@ -64,14 +67,14 @@ def _list_directory(folder: Path) -> list[Path]:
 
 
 def get_file_size(path: Path) -> int | None:
-    """The bytes of a file; None if it is missing."""
+    """Return the size of a file in bytes, or `None` if the file is missing."""
     with suppress(OSError):
         return path.stat().st_size
     return None
 
 
 class SharedFileStore:
-    """The folder `shared` of a home. Several threads can use it."""
+    """A thread-safe store for the files that partners download, in the node directory's `shared` folder."""
 
     def __init__(self, root: Path, bytes_max: int) -> None:
         self._root, self._bytes_max = root, bytes_max
@@ -88,7 +91,7 @@ class SharedFileStore:
         return self.get_folder(version.asset, version.partition) / name
 
     def list_folders(self, asset: str | None = None) -> list[Path]:
-        """The folders of all assets, or of the partitions of one."""
+        """Return the folders of all assets or, if `asset` is given, the folders of that asset's partitions."""
         return _list_directory(self._root if asset is None else self.get_folder(asset))
 
     def compute_folder_size(self, folder: Path) -> int:
@@ -97,10 +100,13 @@ class SharedFileStore:
     def write_chunk(
         self, upload: Upload, offset: int, data: bytes, digest: str = "", *, salted: bool = False
     ) -> None:
-        """Keep a part of a file. The last part comes with the version's digest. A repeated part changes nothing.
+        """Write one chunk of an uploaded file, and finalize the file if `digest` is given.
+
+        Only the last chunk comes with the version's digest. Sending a chunk again has no effect.
 
         Raises:
-            Refused: `shares_full`; `transfer_broken`: earlier parts are missing, or the file has another digest.
+            `RequestRefusedError`: `shares_full` if the quota or the disk is full, or `transfer_broken` if earlier
+                chunks are missing or the digest does not match.
         """
         folder = self.get_folder(upload.asset, upload.partition)
         partial_path, final_name = (
@@ -146,7 +152,7 @@ class SharedFileStore:
                 file.truncate()
 
     def _reserve_quota(self, partial_path: Path, extra_bytes: int) -> None:
-        """Count further bytes. If they exceed the quota, the files of earlier attempts go first."""
+        """Count additional bytes against the disk quota, first deleting files from earlier attempts if space is short."""
         if self._used_bytes is None:
             self._used_bytes = self.compute_folder_size(self._root)
         if self._used_bytes + extra_bytes > self._bytes_max:
@@ -182,7 +188,10 @@ class SharedFileStore:
         sync_folder(final_path.parent)
 
     def prune_partition(self, retained: RetainedFiles) -> None:
-        """Delete the other files of a partition. Those of a later generation wait for their record."""
+        """Delete the files of a partition that are not listed in `retained`.
+
+        Files of a generation that has no record yet are deleted only after `UNRECORDED_FILE_TTL_S`.
+        """
 
         def should_retain(path: Path) -> bool:
             if _parse_generation(path) <= retained.generation:
@@ -194,7 +203,7 @@ class SharedFileStore:
         self._delete_files([path for path in _list_directory(retained.folder) if not should_retain(path)])
 
     def remove_asset_folder(self, folder: Path) -> None:
-        """Delete the folder of an asset."""
+        """Delete an asset's folder and all of the files in it."""
         with self._lock:
             self._delete_files(list(_walk_files(folder)))
             for empty in (*_list_directory(folder), folder):
@@ -211,7 +220,11 @@ class SharedFileStore:
 
 
 def read_range(header: bytes, paths: Sequence[Path], offset: int, length: int) -> bytes:
-    """A heading, and after it the bytes of some files, beginning at an offset in the first. Raises `OSError`."""
+    """Return `header` followed by up to `length` bytes from the given files, starting at `offset` in the first file.
+
+    Raises:
+        OSError: if a file cannot be read.
+    """
     parts = [header]
     for path in paths:
         with path.open("rb", buffering=0) as file:
@@ -236,7 +249,7 @@ def _build_transfer_error(reason: str) -> RequestRefusedError:
 
 
 def _read_sealed_digest(file: BinaryIO, upload: Upload) -> str:
-    """The digest that a file states, if it is sealed under the key of this start. Otherwise it is empty."""
+    """Return the digest stored in a sealed file, or `""` if the file was not sealed with this upload's key."""
     first = file.read(sealing.SEALED_HEADER_BYTES_MAX)
     if not first.startswith(sealing.MAGIC):
         return ""

@@ -1,8 +1,8 @@
-"""Parses the key addresses `pkcs11:` and `command:`, gets the PIN, and signs with such a key under a timeout.
+"""Signs with keys that are addressed as `pkcs11:` or `command:`, handling address parsing, PINs, and timeouts.
 
-These keys are in no file: in a PKCS#11 token (RFC 7512), or behind a command that signs its standard input.
-Each signature is made by another process, under a time limit, and is verified before it is used. Messages never repeat
-an address in full, because somebody may have written a secret into it.
+These keys are not stored in a file. They are either in a PKCS#11 token (RFC 7512) or behind a command that signs its
+standard input. Each signature is produced by a subprocess with a timeout, and is verified before it is used. Messages
+never include a full address, because the user may have put a secret in it.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ PIN_VARIABLE: Final = "COMITY_PIN"
 TIMEOUT_VARIABLE: Final = "COMITY_KEY_TIMEOUT_S"
 """Seconds that a token or a key service may take for one signature. Default: 60."""
 TIMEOUT_S: Final = 60
-"""The time for one signature. A person may have to touch the token, or to approve the request."""
+"""Default timeout for one signature, in seconds. A person may have to touch the token or approve the request."""
 WAIT_NOTICE_AFTER_S: Final = 2
-"""After this time the command says that it waits: a token or a key service usually takes less."""
+"""Seconds after which the command prints that it is still waiting. A token or key service is usually faster."""
 OUTPUT_BYTES_MAX: Final = 65_536
-"""The output of a program that signs. A signature takes 100 bytes; the rest is for its warnings."""
+"""Maximum output size of a signing program. A signature takes about 100 bytes, and the rest allows for warnings."""
 PIN_BYTES_MAX: Final = 1_024
-"""Some tokens take a user's name and a password as their PIN."""
+"""Maximum PIN length. Some tokens accept a username and password as the PIN."""
 _PKCS11_PATH_ATTRIBUTES: Final = (
     "token",
     "manufacturer",
@@ -58,21 +58,23 @@ _PKCS11_PATH_ATTRIBUTES: Final = (
 )
 _PKCS11_QUERY_ATTRIBUTES: Final = ("module-path", "pin-source")
 _ADDRESS_LIKE_PATTERN: Final = re.compile(r"$|\s*[A-Za-z][\w+-]*:|(?!\./).*([?;]| --?\w)")
-"""An empty text, a scheme, or the signs of an address or a command that lacks its scheme."""
+"""Matches an empty string, a URI scheme, or text that looks like a key address or command without its scheme."""
 _ADDRESS_FORMATS: Final = (
     "pkcs11:token=NAME;object=NAME?module-path=FILE or command:PROGRAM ARGUMENTS?public-key=FILE"
 )
 
 
 class SigningDevice:
-    """A `Signer` at an address. After one failure it tries nothing more, so a wrong PIN costs one attempt.
+    """A signer whose key is in a PKCS#11 token or behind an external signing command.
+
+    After one failure, it makes no further attempts, so an incorrect PIN uses up only one of the token's tries.
 
     Args:
-        folder: relative paths of the address begin there. Default: the current folder.
-        public: the public key, if it is known already.
+        folder: The base directory for relative paths in the address. Defaults to the current directory.
+        public: The public key, if it is already known.
 
     Raises:
-        ConfigError: the address is malformed.
+        `ConfigError`: if the address is malformed.
     """
 
     def __init__(self, address: str, folder: Path | None = None, public: PublicKey | None = None) -> None:
@@ -116,11 +118,11 @@ class SigningDevice:
         return compute_key_id(self.public_key)
 
     def sign(self, message: bytes) -> bytes:
-        """Return a signature that verifies.
+        """Sign a message with the device, and verify the signature before returning it.
 
         Raises:
-            ConfigError: the address or the PIN is wrong, or the signature is not by the public key.
-            DeviceError: the device is gone, fails, or is too slow.
+            `ConfigError`: if the address or PIN is incorrect, or the signature does not match the public key.
+            `DeviceError`: if the device is unavailable, fails, or times out.
         """
         if self._failure is not None:
             raise self._failure
@@ -139,13 +141,13 @@ class SigningDevice:
             raise
 
     def check_can_sign(self) -> None:
-        """Sign a text that is not a record, to see that the device works before anything is written."""
+        """Sign a test message that is not a record, to confirm that the device works before anything is written."""
         self._is_checked = self._is_checked or bool(self.sign(b"comity key check v1"))
 
     def _request_signature(self, message: bytes) -> bytes:
         if not self._command_args:
             return bytes.fromhex(self._call_pkcs11_helper(message)["signature"])
-        # Some programs need the size of their input in advance, which a pipe does not tell.
+        # Use a file instead of a pipe, because some programs need to know the size of their input in advance.
         with tempfile.TemporaryFile() as file:
             file.write(message)
             file.seek(0)
@@ -193,7 +195,10 @@ class SigningDevice:
         return read_private_file(file, PIN_BYTES_MAX, "PIN").rstrip(b"\r\n").decode(errors="replace") or None
 
     def _run_subprocess(self, args: list[str], source: IO[bytes] | bytes) -> bytes:
-        """Run a program without a shell, and return its output. Bytes reach it through a pipe, never a file."""
+        """Run a program without a shell, and return its standard output.
+
+        If `source` is bytes, it is passed through a pipe and never written to a file.
+        """
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as errors:
             try:
                 process = subprocess.Popen(  # noqa: S603  the operator's own command
@@ -246,20 +251,23 @@ class SigningDevice:
 
 
 KeyReference: TypeAlias = Path | str | SigningDevice
-"""A key as a caller names it: a text is a file or an address."""
+"""A key as a caller specifies it. A string is either a file path or a key address."""
 
 
 def resolve_key_reference(reference: KeyReference) -> Path | SigningDevice:
-    """The file or the device that is meant. A mistyped address never becomes the name of a new key file."""
+    """Resolve a key reference to a key file path or a signing device.
+
+    Text that resembles a key address is parsed as one, so a mistyped address never becomes the name of a new key file.
+    """
     if not isinstance(reference, str):
         return reference
-    is_address = _ADDRESS_LIKE_PATTERN.match(reference) and not os.path.exists(reference)  # noqa: PTH110  it raises no error
+    is_address = _ADDRESS_LIKE_PATTERN.match(reference) and not os.path.exists(reference)  # noqa: PTH110  it never raises
     return SigningDevice(reference) if is_address else Path(reference)
 
 
 @contextmanager
 def _treat_termination_as_interrupt() -> Generator[None]:
-    """Let a command clean up if it is terminated, or loses its terminal, while it waits for a device."""
+    """Handle SIGTERM and SIGHUP like Ctrl-C inside the block, so that a command waiting for a device can clean up."""
     termination_signals = (
         (signal.SIGTERM, signal.SIGHUP) if threading.current_thread() is threading.main_thread() else ()
     )
@@ -292,7 +300,10 @@ def _parse_pkcs11_attributes(text: str, separator: str, supported: tuple[str, ..
 
 
 def _decode_signature_candidates(output: bytes, key: PublicKey) -> list[bytes]:
-    """The signatures that an output can mean: bytes or base64, also with Vault's prefix; for P-256, DER or `r || s`."""
+    """Return every signature that a signing program's output could represent.
+
+    The output may be raw bytes or base64, optionally with Vault's prefix. For P-256, it may be DER or `r || s`.
+    """
     signatures = [output]
     with suppress(ValueError):
         signatures.append(base64.urlsafe_b64decode(re.sub(rb"^vault:v\d+:", b"", output.strip()) + b"=="))

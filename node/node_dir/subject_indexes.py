@@ -1,6 +1,6 @@
-"""Stores uploaded indexes of subjects in a home, searches them for a person, and reads them as lists for filters.
+"""Stores indexes of the people (data subjects) in a version, searches them, and loads them as filter lists.
 
-A file is named by its digest, and never changes. `comity.node.data_subjects.subject_index` has the format.
+Each file is named by its digest and never changes. `comity.node.data_subjects.subject_index` defines the format.
 """
 
 from __future__ import annotations
@@ -33,16 +33,22 @@ from comity.protocol.serialization.identifiers import sha256
 
 
 def compute_index_salt(start: str, partition: str) -> str:
-    """The salt of the version that is made under a start. Only later versions of a list have it, too."""
+    """Compute the salt for a version's index of person IDs from the version's start record ID and partition.
+
+    The salt is unique to the version, except that later versions of a filter list reuse it.
+    """
     return sha256(parse_hex_id(start, "start") + partition.encode()).hex()
 
 
 def write_index_chunk(home: NodeDirectory, request: IndexPartRequest) -> bool:
-    """Write a part of an index. Returns whether the whole index is on disk. A part may be sent again.
+    """Write one uploaded chunk of an index of person IDs, and return whether the index is now complete.
+
+    Sending a chunk again is safe.
 
     Raises:
-        Refused: `form_invalid`: the part does not follow the one before, or the index has another digest.
-        ConfigError: the disk refuses.
+        `RequestRefusedError`: `form_invalid` if the chunk does not follow the previous one, or the index does not match
+            its digest.
+        `ConfigError`: if the file cannot be written.
     """
     digest = parse_hex_id(request.digest, "digest")
     path, end = home.get_subject_index_path(digest), request.offset + len(request.data)
@@ -82,10 +88,10 @@ def write_index_chunk(home: NodeDirectory, request: IndexPartRequest) -> bool:
 
 
 def require_index_uploaded(home: NodeDirectory, digest: str, salts: Collection[str]) -> None:
-    """Check that the home has the index of a version, before a record names it.
+    """Check that a version's index of person IDs has been uploaded, before a record refers to it.
 
     Raises:
-        Refused: `form_invalid`: it has not, or the index is that of another version.
+        `RequestRefusedError`: `form_invalid` if the index is missing or belongs to another version.
     """
     header = read_index_header(home, parse_hex_id(digest, "subjects"))
     if header is None or header.salt not in salts:
@@ -100,7 +106,12 @@ def require_index_uploaded(home: NodeDirectory, digest: str, salts: Collection[s
 def search_subject_index(
     home: NodeDirectory, digest: bytes, subject: str
 ) -> tuple[str, bool] | Literal["missing", "changed", "key_missing"]:
-    """The column of an index, and whether the index has a subject; or why it cannot be searched."""
+    """Search an index of person IDs for one person.
+
+    Returns:
+        The name of the indexed column and whether the person was found, or a code that explains why the index cannot be
+            searched.
+    """
     try:
         with (
             home.get_subject_index_path(digest).open("rb") as file,
@@ -118,17 +129,17 @@ def search_subject_index(
     except OSError:
         return "missing"
     except ValueError:
-        # An empty file cannot be mapped.
+        # `mmap` raises this error for an empty file.
         return "changed"
 
 
 def read_index_column(home: NodeDirectory, digest: bytes) -> str:
-    """The column whose subjects an index has; empty if the index cannot be read."""
+    """Return the name of the column that an index of person IDs covers, or `""` if the index cannot be read."""
     return getattr(read_index_header(home, digest), "column", "")
 
 
 def read_index_header(home: NodeDirectory, digest: bytes) -> IndexHeader | None:
-    """The heading of an index; None if the index cannot be read."""
+    """Return the header of an index of person IDs, or `None` if the index cannot be read."""
     with contextlib.suppress(OSError), home.get_subject_index_path(digest).open("rb") as file:
         return parse_index_header(file.read(HEADER_BYTES_MAX))
     return None
@@ -137,10 +148,11 @@ def read_index_header(home: NodeDirectory, digest: bytes) -> IndexHeader | None:
 def load_filter_list_values(
     home: NodeDirectory, digest: bytes, *, match_any_spelling: bool
 ) -> FilterListValues:
-    """The subjects of an index, for work that leaves out rows by them.
+    """Load the hashed person IDs from a filter list's index, for a step that filters rows by that list.
 
     Raises:
-        ConfigError: the index is missing, was changed, is too long, was made under another secret, or lacks spellings.
+        `ConfigError`: if the index is missing, modified, too long, or built with a different secret, or if
+            `match_any_spelling` is set and the index lacks the entries for differently formatted IDs.
     """
     data, _ = read_file(
         home.get_subject_index_path(digest), HEADER_BYTES_MAX + 2 * LIST_ENTRIES_MAX * HASH_BYTES

@@ -1,6 +1,6 @@
-"""Makes and reads the token files of the local API, one for each role. Only the owner can read them.
+"""Creates and reads the local API's token files, one per role, which only the owner can read.
 
-A token authorises a call, never a statement.
+A token only authorizes API calls. It never authorizes a signed statement.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ TOKEN_FILE_BYTES_MAX: Final = 4_096
 
 
 def create_missing_tokens(home: NodeDirectory) -> None:
-    """Make a token for every role that has none, readable by the owner alone.
+    """Create a token file, readable only by the owner, for each role that doesn't have one.
 
     Raises:
-        ConfigError: a file cannot be written, or a node runs in this home: it would not know a new token.
+        `ConfigError`: if a file cannot be written, or if a node is running in this directory and so would not recognize
+            a new token.
     """
     missing = [path for path in map(home.get_token_path, ROLES) if not path.exists()]
     if missing and (stop_hint := format_stop_instructions(home.socket)):
@@ -35,7 +36,11 @@ def create_missing_tokens(home: NodeDirectory) -> None:
 
 
 def read_token(path: Path) -> bytes:
-    """Raises: ConfigError: the file is missing or too short, or others may read it."""
+    """Read a local API token from a file.
+
+    Raises:
+        `ConfigError`: if the file is missing, too short, or readable by other users.
+    """
     token = read_private_file(path, TOKEN_FILE_BYTES_MAX, "token").strip()
     if len(token) < TOKEN_BYTES:
         raise ConfigError(
@@ -46,5 +51,9 @@ def read_token(path: Path) -> bytes:
 
 
 def read_tokens(home: NodeDirectory) -> dict[str, bytes]:
-    """Raises: ConfigError: as `read_token`."""
+    """Read the local API token of every role, keyed by role.
+
+    Raises:
+        `ConfigError`: if a token file is missing, too short, or readable by other users.
+    """
     return {role: read_token(home.get_token_path(role)) for role in ROLES}

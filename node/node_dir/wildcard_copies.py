@@ -1,4 +1,4 @@
-"""The notes that a node keeps in its home of the copies for partners that only a wildcard makes."""
+"""Describes the assets that were copied to partners only because they matched a wildcard, as the node stores them."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import msgspec
 
 
 class WildcardCopy(msgspec.Struct, frozen=True):
-    """An asset that partners get because of a wildcard, as the node noted it when a run reported the copy.
+    """An asset that was copied to partners because it matched a wildcard, as reported by the run that copied it.
 
     Attributes:
-        asset: the whole id.
-        copy: the file that partners read, or the folder of its partitions.
-        exchange: the folder that is shared with partners, or the address of a store.
+        asset: The fully qualified asset ID.
+        copy: The file that partners read, or the directory that contains the asset's partitions.
+        exchange: The directory that is shared with partners, or the URL of a remote store.
     """
 
     asset: str
@@ -24,10 +24,10 @@ class WildcardCopy(msgspec.Struct, frozen=True):
 
     @property
     def is_remote(self) -> bool:
-        """Whether the copy is in a store, into which the node does not look: only Dagster has the keys."""
+        """Whether the copy is in a remote store, which the node can't inspect because only Dagster has the keys."""
         return "://" in self.exchange
 
     @property
     def is_removed(self) -> bool:
-        """Whether the copy is gone. If the shared folder cannot be seen from here, the copy may be there."""
+        """Whether the copy is known to have been deleted. False if the shared directory is not visible from here."""
         return not self.is_remote and Path(self.exchange).is_dir() and not Path(self.copy).exists()

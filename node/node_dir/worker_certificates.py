@@ -1,7 +1,7 @@
-"""Makes, renews and loads the TLS certificates of the port for workers, and gives the value of `COMITY_CA`.
+"""Creates, renews, and loads the TLS certificates for the worker port, and provides the value of `COMITY_CA`.
 
-The node makes its own certificate authority, which lasts for years, and a server certificate, which it renews by
-itself. Workers trust the authority, and nothing else does. An organization can give a certificate of its own instead.
+The node creates its own certificate authority (CA), which is valid for years, and a server certificate, which it renews
+automatically. Only workers trust this CA. An organization can supply its own certificate instead.
 """
 
 from __future__ import annotations
@@ -34,27 +34,27 @@ from comity.node.node_dir.private_files import read_file, read_private_file, wri
 from comity.protocol.errors import ConfigError
 
 AUTHORITY_DAYS: Final = 3_650
-"""Every worker has to get a new certificate when the authority ends."""
+"""The CA's lifetime in days. When the CA expires, every worker must be given the new CA certificate."""
 SERVER_DAYS: Final = 90
 RENEW_DAYS: Final = 30
-"""Days before its end at which the node renews the server certificate."""
+"""The node renews the server certificate this many days before it expires."""
 BACKDATE_MARGIN: Final = timedelta(days=1)
-"""A certificate begins a day before it is made, because a worker's clock may be slow."""
+"""Certificates are backdated by a day, because a worker's clock may be behind."""
 FILE_BYTES_MAX: Final = 1_048_576
 LOOPBACK_NAMES: Final = ("127.0.0.1", "::1", "localhost")
-"""Names that every server certificate of the node has, for workers of other users on its machine."""
+"""Names included in every server certificate, for workers that run as other users on the node's machine."""
 
 
 @dataclass(frozen=True, slots=True)
 class _CertificateAuthority:
-    """The node's own certificate authority."""
+    """The certificate and private key of the node's own certificate authority."""
 
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
 
 def list_server_hostnames(config: Config) -> tuple[str, ...]:
-    """The names and addresses under which workers reach the node, the usual one first."""
+    """Return the hostnames and IP addresses at which workers can reach the node, with the preferred one first."""
     host = split_host_port(config.workers_listen)[0]
     configured_names = config.workers_names or (
         (host,) if not ipaddress.ip_address(host).is_unspecified else ()
@@ -63,10 +63,10 @@ def list_server_hostnames(config: Config) -> tuple[str, ...]:
 
 
 def encode_worker_ca_certificate(home: NodeDirectory, config: Config, now: int) -> str:
-    """The value of `COMITY_CA`: the certificate that workers trust, in base64 on one line.
+    """Return the value for `COMITY_CA`: the CA certificate that workers trust, as a single line of base64.
 
     Raises:
-        ConfigError: a file cannot be read or written, or holds no certificate.
+        `ConfigError`: if a file cannot be read or written, or contains no certificate.
     """
     if config.workers_ca_file:
         certificate = _load_certificates(home.path / config.workers_ca_file)[-1]
@@ -76,10 +76,10 @@ def encode_worker_ca_certificate(home: NodeDirectory, config: Config, now: int) 
 
 
 def ensure_server_certificate_files(home: NodeDirectory, config: Config, now: int) -> tuple[Path, Path]:
-    """The files of the server certificate and of its key. The node's own certificate is made anew if it ends soon.
+    """Return the paths of the worker port's certificate and key, renewing the node's own certificate if it is due.
 
     Raises:
-        ConfigError: a file is missing, or is not what it has to be.
+        `ConfigError`: if a file is missing or invalid.
     """
     if config.workers_certificate_file:
         return home.path / config.workers_certificate_file, home.path / config.workers_key_file
@@ -91,17 +91,17 @@ def ensure_server_certificate_files(home: NodeDirectory, config: Config, now: in
 
 
 def load_server_certificate(home: NodeDirectory, config: Config) -> x509.Certificate:
-    """The certificate that the node shows to workers.
+    """Load the TLS certificate that the node presents to workers.
 
     Raises:
-        ConfigError: there is none, or it cannot be read.
+        `ConfigError`: if the certificate is missing or cannot be read.
     """
     custom_file = config.workers_certificate_file
     return _load_certificates(home.path / custom_file if custom_file else home.worker_server)[0]
 
 
 def get_certificate_hosts(certificate: x509.Certificate) -> frozenset[str]:
-    """The names and addresses for which a certificate holds."""
+    """Return the hostnames and IP addresses for which a certificate is valid."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
@@ -112,10 +112,10 @@ def get_certificate_hosts(certificate: x509.Certificate) -> frozenset[str]:
 
 
 def load_certificate_into_context(context: ssl.SSLContext, files: tuple[Path, Path]) -> None:
-    """Show this certificate on new connections.
+    """Load a certificate and its key into an SSL context, which then presents the certificate on new connections.
 
     Raises:
-        ConfigError: the files cannot be read, or do not belong together.
+        `ConfigError`: if the files cannot be read, or the key does not match the certificate.
     """
     try:
         context.load_cert_chain(*files, password=_reject_password_prompt)
@@ -172,7 +172,7 @@ def _create_ca(path: Path, now: int) -> None:
     try:
         write_file(path, _encode_pem(key, certificate), replace=False)
     except ConfigError:
-        # A command and the node may make it at the same time. The first one counts.
+        # A CLI command and the node may both try to create the CA at the same time. The first to write the file wins.
         if not path.exists():
             raise
 
@@ -196,7 +196,7 @@ def _issue_server_pem(issuer: _CertificateAuthority, names: Sequence[str], now: 
 def _is_certificate_current(
     path: Path, issuer: _CertificateAuthority, names: Sequence[str], now: int
 ) -> bool:
-    """Whether the certificate in a file is still good for some time, for all names, and from this authority."""
+    """Check whether a certificate file was issued by this CA, covers exactly `names`, and is not due for renewal."""
     if not path.exists():
         return False
     try:

@@ -1,8 +1,8 @@
-"""Issues, revokes, lists and checks the tokens of `comity worker`.
+"""Issues, revokes, lists, and verifies the worker tokens that `comity worker` manages.
 
-Workers are programs on other hosts, or of other users, that reach the node over TLS.
-The home has a file for each token, with its digest and its bounds. Commands write these files, and the node reads one
-at each call. So a new token holds at once, and so does a revocation.
+Workers are programs that run on other hosts or as other users, and connect to the node over TLS. The node directory has
+one file per token, which contains the token's digest and scope. CLI commands write these files, and the node reads the
+relevant file on every call, so new tokens and revocations take effect immediately.
 """
 
 from __future__ import annotations
@@ -22,21 +22,26 @@ from comity.protocol.serialization.identifiers import AssetPattern, Realm, match
 
 SECRET_BYTES: Final = 32
 FILE_BYTES_MAX: Final = 65_536
-"""A token with `PATTERNS_MAX` patterns."""
+"""Maximum size of a token file, which is enough for `PATTERNS_MAX` patterns."""
 PATTERNS_MAX: Final = 64
-"""More patterns than a team has groups of assets. Each call compares them."""
+"""Maximum number of asset patterns per token.
+
+This is more than a team has asset groups, but is bounded because every call checks the patterns.
+"""
 WORKER_NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}")
 WORKER_NAME_FORMAT: Final = "1 to 63 lowercase letters, digits, hyphens, or underscores, such as etl-1"
 
 
 class WorkerToken(msgspec.Struct, frozen=True):
-    """The name and the bounds of a worker's token.
+    """The stored name, digest, and scope of a worker's token.
 
     Attributes:
-        sha256: the digest of the token, in hex. The token itself is stored nowhere.
-        assets: patterns of whole asset ids that the worker may make. A token without any is for `comity mcp` alone.
-        realm: the realm in which it works.
-        issued, ends: in seconds since 1970.
+        sha256: The hex digest of the token. The token itself is never stored.
+        assets: Patterns of the fully qualified asset IDs that the worker may materialize. A token with no patterns is
+            only for `comity mcp`.
+        realm: The environment in which the worker runs.
+        issued: When the token was issued, as a Unix timestamp.
+        ends: When the token expires, as a Unix timestamp.
     """
 
     name: str
@@ -47,17 +52,17 @@ class WorkerToken(msgspec.Struct, frozen=True):
     ends: int
 
     def covers(self, asset: str) -> bool:
-        """Whether the worker may make an asset. `asset` is a whole id."""
+        """Check whether the worker may materialize an asset, given its fully qualified ID."""
         return any(matches_pattern(pattern, asset) for pattern in self.assets)
 
 
 def issue_worker_token(
     home: NodeDirectory, name: str, assets: tuple[str, ...], realm: str, now: int, ends: int
 ) -> str:
-    """Make a token, and return it. It cannot be shown again.
+    """Create a worker token and return it. Only its digest is stored, so it cannot be displayed again.
 
     Raises:
-        ConfigError: the name is taken or not a name, a bound is not what it has to be, or the file cannot be written.
+        `ConfigError`: if the name is invalid or already in use, the scope is invalid, or the file cannot be written.
     """
     _validate_worker_name(name)
     secret = f"{name}.{secrets.token_urlsafe(SECRET_BYTES)}"
@@ -81,21 +86,25 @@ def issue_worker_token(
 
 
 def extend_worker_token(home: NodeDirectory, name: str, now: int, ends: int) -> None:
-    """Let a token last longer, with the same secret and bounds. Raises: ConfigError: it was revoked meanwhile."""
+    """Set a new expiry time for a worker token, leaving its secret and scope unchanged.
+
+    Raises:
+        `ConfigError`: if the token has been revoked in the meantime.
+    """
     token = msgspec.structs.replace(_read_token_file(home, name), issued=now, ends=ends)
     write_file(home.get_worker_token_path(name), msgspec.json.encode(token))
 
 
 def revoke_worker_token(home: NodeDirectory, name: str) -> None:
-    """End a token. The node refuses it from its next call on.
+    """Revoke a worker token. The node rejects it starting with the worker's next call.
 
     Raises:
-        ConfigError: there is none with this name.
+        `ConfigError`: if there is no token with this name.
     """
     _validate_worker_name(name)
     try:
         home.get_worker_token_path(name).unlink()
-        # Otherwise a loss of power would bring the token back.
+        # Sync the directory, or a power failure could bring the deleted token back.
         sync_folder(home.workers)
     except FileNotFoundError as exc:
         known = ", ".join(token.name for token in list_tokens(home)) or "none"
@@ -105,19 +114,19 @@ def revoke_worker_token(home: NodeDirectory, name: str) -> None:
 
 
 def list_tokens(home: NodeDirectory) -> list[WorkerToken]:
-    """The tokens by name, those that have ended included.
+    """Return all worker tokens, including expired ones, sorted by name.
 
     Raises:
-        ConfigError: a file cannot be read, or is not such a token.
+        `ConfigError`: if a token file cannot be read or is invalid.
     """
     return [_read_token_file(home, path.stem) for path in sorted(home.workers.glob("*.json"))]
 
 
 def authenticate_worker_token(home: NodeDirectory, presented_token: bytes) -> WorkerToken | None:
-    """The entry of a token that a caller has sent; None if it is unknown or revoked.
+    """Return the stored entry for a token that a caller presented, or `None` if the token is unknown or revoked.
 
     Raises:
-        ConfigError: its file cannot be read, or is not such a token.
+        `ConfigError`: if the token's file cannot be read or is invalid.
     """
     name = presented_token.partition(b".")[0].decode("ascii", errors="replace")
     if WORKER_NAME_PATTERN.fullmatch(name) is None or not home.get_worker_token_path(name).exists():
@@ -127,7 +136,7 @@ def authenticate_worker_token(home: NodeDirectory, presented_token: bytes) -> Wo
 
 
 def _hash_token(token: bytes) -> str:
-    # The token is as random as a key, so a slow hash would protect nothing.
+    # The token has as much entropy as a key, so a slow password hash would add no protection.
     return hashlib.sha256(token).hexdigest()
 
 

@@ -1,4 +1,5 @@
-"""Tells people and programs that something is new: open pages, the webhook, and an OpenLineage endpoint.
+"""Sends change notifications to open web UI tabs, the webhook, and an OpenLineage endpoint.
 
-Begin with `change_polling`, which sees it; `notifications` decides who is told.
+Start with `node/notify/change_polling.py`, which detects changes. `node/notify/notifications.py` decides who is
+notified.
 """

@@ -1,8 +1,9 @@
-"""Polls for changes that refresh open pages and wake the webhook: once a second, and only while anybody watches.
+"""Polls for changes that should refresh open web UI tabs or trigger the webhook.
 
-The machines report at once when an own intent moves on, but they do not report what partners say. A look therefore
-compares the newest records of each kind that people are shown. Every watcher also asks again from time to time, and
-then finds what the looks have missed.
+Polling runs once a second, and only while there are subscribers. The state machines report immediately when one of this
+organization's intents progresses, but they don't report records from partners. Each poll therefore compares the newest
+records of every kind that users see. Subscribers also query again periodically, which catches anything that polling
+missed.
 """
 
 from __future__ import annotations
@@ -22,17 +23,19 @@ from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.kinds import list_kinds_with_trait
 
 STREAMS_MAX: Final = 64
-"""Streams of events at one time, of all sessions: each tab has one."""
+"""Maximum number of concurrent event streams across all sessions. Each browser tab has one."""
 POLL_INTERVAL_S: Final = 1.0
-"""Time between two looks: short enough to seem immediate. A look takes some milliseconds of the worker's thread."""
+"""Time between polls, short enough to feel immediate. A poll takes a few milliseconds on the worker thread."""
 RECORDS_PER_KIND: Final = 8
-"""The newest records of each kind that a look compares: more than arrive in a second that matters to a person."""
+"""Number of the newest records of each kind that a poll compares. This is more than the records relevant to a user that
+arrive in a second.
+"""
 
 
 def compute_state_digest(core: CoalitionCore) -> bytes:
-    """A digest that differs when something is new that the page shows."""
+    """Return a digest that changes whenever something that the web UI shows has changed."""
     parts = [core.record_set.epoch.id]
-    # Otherwise a few records that are dated years ahead would remain the newest until then.
+    # Without this cutoff, a few records dated years in the future would remain the newest until then.
     before = core.clock.now() + VOTE_REQUEST_AHEAD_S, b""
     for kind in list_kinds_with_trait("shown"):
         newest = core.store.find_by_kind(
@@ -48,23 +51,23 @@ def compute_state_digest(core: CoalitionCore) -> bytes:
 
 
 class ChangeWatcher:
-    """Looks for news while there are streams, and wakes the streams if something is new."""
+    """A poller that watches for changes while there are subscribers, and wakes them when something changes."""
 
     def __init__(self, service: CoalitionService) -> None:
         self._service = service
         self._streams = 0
         self._has_subscribers = trio.Event()
         self.changed = trio.Event()
-        """The event that is set when something is new next."""
+        """The event that will be set at the next change."""
         self._last_digest = b""
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Poll for changes whenever there are subscribers, until canceled."""
         while True:
             if not self._streams:
                 self._has_subscribers = trio.Event()
                 await self._has_subscribers.wait()
-            # A defect in what is only shown must not stop the node.
+            # A bug in display-only code must not stop the node.
             await self._service.run_and_log_errors("this node", self._poll)
             await trio.sleep(POLL_INTERVAL_S)
 
@@ -78,7 +81,7 @@ class ChangeWatcher:
             self.changed = trio.Event()
 
     def require_stream_capacity(self) -> None:
-        """Raise `RequestRefusedError` with the code `busy` if `STREAMS_MAX` streams are open."""
+        """Raise `RequestRefusedError` with the code `busy` if `STREAMS_MAX` event streams are already open."""
         if self._streams >= STREAMS_MAX:
             raise RequestRefusedError(
                 "busy", f"The web UI is already open in {STREAMS_MAX} tabs. Close one and try again.", 503
@@ -86,7 +89,7 @@ class ChangeWatcher:
 
     @contextmanager
     def subscribe(self) -> Generator[None]:
-        """Keep looking as long as this is open."""
+        """Register a subscriber, so that polling continues while the context is open."""
         self._streams += 1
         self._has_subscribers.set()
         try:
@@ -95,11 +98,11 @@ class ChangeWatcher:
             self._streams -= 1
 
     async def wait_for_change(self, timeout_s: float, changed: trio.Event) -> bool:
-        """Wait at most `within_s` seconds for something new. Returns whether there is anything new.
+        """Wait up to `timeout_s` seconds for a change, and return whether there was one.
 
         Args:
-            changed: the attribute of that name, read before the caller looked for the last time. News that came
-                meanwhile then ends the wait at once.
+            changed: The watcher's `changed` event, read before the caller last checked the state. A change that
+                happened since then ends the wait immediately.
         """
         with trio.move_on_after(timeout_s):
             await changed.wait()

@@ -1,4 +1,4 @@
-"""Decides when the webhook hears of the node's health: when its lasting problems have changed."""
+"""Decides when to notify the webhook about the node's health, which is when its persistent problems change."""
 
 from __future__ import annotations
 
@@ -9,13 +9,18 @@ from comity.node.client.expiry_schemas import HealthProblem
 from comity.node.coalition.expiry_messages import EXPIRY_CHECKS
 
 PERSISTENT_AFTER_S: Final = 120.0
-"""A problem of connections or votes is reported after so many seconds. A restart causes some for a moment."""
+"""A connection or voting problem is reported only after this many seconds, because a restart briefly causes such
+problems.
+"""
 POLL_INTERVAL_S: Final = 5.0
-"""The least time between two looks. The webhook wakes for each step."""
+"""Minimum time between health polls. Without it, health would be polled whenever a step wakes the webhook."""
 
 
 class HealthChangeDetector:
-    """Finds the news between two looks. Times are monotonic seconds. A node that starts reports its problems again."""
+    """A detector of changes in the node's health problems between polls.
+
+    Times are in monotonic seconds. After a restart, the node reports its problems again.
+    """
 
     def __init__(self) -> None:
         self._since: dict[tuple[str, str], float] = {}
@@ -26,7 +31,7 @@ class HealthChangeDetector:
         return now >= self._polled_at + POLL_INTERVAL_S
 
     def detect_change(self, problems: list[HealthProblem], now: float) -> list[HealthProblem] | None:
-        """All lasting problems if they differ from those that were reported last; otherwise None."""
+        """Return all persistent health problems if they differ from the last ones reported, or `None` otherwise."""
         keys = [(problem["check"], problem["about"]) for problem in problems]
         self._since, self._polled_at = {key: self._since.get(key, now) for key in keys}, now
         persistent = [

@@ -1,7 +1,7 @@
-"""Tracks which OpenLineage events are unsent, by a position in the node's log, and keeps facts that no record has.
+"""Tracks which OpenLineage events are still unsent, using a position in the node's log.
 
-Those facts are the places of data and the failures of steps. `unsent` only reads; the other functions belong to the
-core.
+It also stores two kinds of information that the events need but that no record contains: dataset locations and step
+failures. `read_next_unsent` only reads. The other functions must run on the core.
 """
 
 from __future__ import annotations
@@ -28,25 +28,25 @@ from comity.protocol.serialization.encoding import pack
 from comity.protocol.serialization.verified import filter_by_body_type
 
 RECORD_BATCH_SIZE: Final = 32
-"""Records after which the position is stored. After a crash, the events of so many records may be sent again."""
+"""Number of records sent between saves of the position. After a crash, this many records' events may be sent again."""
 FAILURES_MAX: Final = 10_000
-"""Failed steps that wait to be sent. A further one replaces the oldest."""
+"""Maximum number of step failures waiting to be sent. Beyond this, a new failure replaces the oldest."""
 NAME_CHARS_MAX: Final = 4_096
-"""Characters of a place: the longest path on Linux. A longer place counts as unknown."""
+"""Maximum length of a dataset location, which is the longest path on Linux. A longer location is treated as unknown."""
 CODES_MAX: Final = 16
 CODE_CHARS_MAX: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
 class OutboxPosition:
-    """A number of records of the node's own log, and a number of failures."""
+    """A position in the outbox, as a count of records in the node's own log and a count of step failures."""
 
     records: int
     failures: int
 
 
 def _get_or_create_outbox(core: CoalitionCore) -> LineageOutboxRow:
-    """The outbox of a coalition. A new outbox begins now, and leaves older records out."""
+    """Return a coalition's outbox. A newly created outbox starts at the end of the log, skipping older records."""
     outbox = core.store.find(LineageOutboxRow, core.coalition)
     if outbox is None:
         outbox = LineageOutboxRow(
@@ -57,7 +57,7 @@ def _get_or_create_outbox(core: CoalitionCore) -> LineageOutboxRow:
 
 
 def get_sent_position(core: CoalitionCore) -> OutboxPosition:
-    """Return the position up to which events were sent."""
+    """Return the position up to which events have been sent."""
     outbox = _get_or_create_outbox(core)
     return OutboxPosition(outbox.records_sent, outbox.failures_sent)
 
@@ -77,7 +77,7 @@ def mark_sent(core: CoalitionCore, sent: OutboxPosition) -> None:
 def read_next_unsent(
     core: CoalitionCore, sent: OutboxPosition, last: OutboxPosition
 ) -> tuple[list[bytes] | StepFailureRow, OutboxPosition]:
-    """The next failure, or the ids of the next records, up to `last`; and the position after them."""
+    """Return the next unsent step failure or batch of record IDs before `last`, and the position that follows."""
     number = max(sent.failures, last.failures - FAILURES_MAX)
     failure = core.store.find(StepFailureRow, core.coalition, number) if number < last.failures else None
     if failure is not None and failure.records_before <= sent.records:
@@ -87,14 +87,14 @@ def read_next_unsent(
     )
     ids = core.store.list_own_record_ids(core.coalition, "execution", sent.records, RECORD_BATCH_SIZE)
     later = core.store.list_own_record_ids(core.coalition, "execution", stop, RECORD_BATCH_SIZE)
-    # Pruning leaves gaps in the log, so the first answer may reach beyond `stop`.
+    # Pruning leaves gaps in the log, so the first query may return records beyond `stop`.
     return [record for record in ids if record not in later], OutboxPosition(stop, number)
 
 
 def find_dataset_location(
     core: CoalitionCore, realm: str, asset: str, partition: str
 ) -> DatasetLocation | None:
-    """The place in which the newest version of a slot was written, if the bridge has told it."""
+    """Return where the newest version of a partition was written, if the Dagster bridge reported it."""
     dataset = core.coalitions.first.store.find(DatasetRow, realm, asset, partition)
     return DatasetLocation(dataset.namespace, dataset.name) if dataset is not None else None
 
@@ -102,7 +102,10 @@ def find_dataset_location(
 def save_dataset_locations(
     core: CoalitionCore, request: MaterializationRequest, response: MaterializationResponse
 ) -> None:
-    """Keep the places of the versions that were recorded. The first coalition's store has them for all."""
+    """Save the dataset locations of newly recorded versions.
+
+    The locations for all coalitions are kept in the first coalition's store.
+    """
     first = core.coalitions.first
     with first.store.open_batch():
         for output_request, output_response in zip(
@@ -119,7 +122,7 @@ def save_dataset_locations(
 
 
 def record_step_failure(core: CoalitionCore, request: FailureRequest) -> FailureResponse:
-    """Keep the newest starts of a run that has failed, in each coalition that has decided on its step."""
+    """Queue a failure event with a failed run's latest start records, in each coalition that decided its step."""
     codes = [code[:CODE_CHARS_MAX] for code in request.codes[:CODES_MAX]]
     count = 0
     for coalition, intent in list_linked_intents(core, parse_hex_id(request.intent, "intent")):

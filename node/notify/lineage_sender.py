@@ -1,7 +1,7 @@
-"""Posts a coalition's OpenLineage events to the endpoint in order, retries them, and drops those that it rejects.
+"""Posts a coalition's OpenLineage events to the endpoint in order, with retries.
 
-Each event of the outbox is sent at least once.
-Events are made and sent in threads of their own. The worker thread only reads and stores the position.
+Each event in the outbox is sent at least once, and events that the endpoint rejects are dropped. Events are built and
+sent on separate threads. The worker thread only reads and saves the outbox position.
 """
 
 from __future__ import annotations
@@ -26,17 +26,24 @@ from comity.protocol.errors import StoreError
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 POLL_INTERVAL_S: Final = 1.0
-"""Time between two looks at an empty outbox."""
+"""Time between polls of an empty outbox."""
 REJECTIONS_MAX: Final = 720
-"""Refusals after which an event is dropped, if they may be about the settings and not the event: a day of pauses."""
+"""Number of rejections after which an event is dropped, if they could be caused by the settings rather than the event.
+With the pauses between retries, this takes about a day.
+"""
 _INVALID_EVENT_STATUSES: Final = frozenset({400, 409, 413, 422})
-"""Statuses that refuse the event itself. It is dropped at once. A wrong token or URL must not empty the outbox."""
+"""HTTP statuses that reject the event itself, which is then dropped immediately. Other statuses are retried, so that a
+wrong token or URL doesn't empty the outbox.
+"""
 
 log = structlog.get_logger("comity.node.openlineage")
 
 
 class LineageSender:
-    """Empties the outbox of one coalition. `token` is sent as a bearer token, unless it is empty."""
+    """A background task that sends the OpenLineage events in one coalition's outbox.
+
+    `token` is sent as a bearer token unless it is empty.
+    """
 
     def __init__(self, service: CoalitionService, url: str, token: bytes) -> None:
         self._service = service
@@ -45,12 +52,13 @@ class LineageSender:
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Send until cancelled. The task has started when the outbox exists."""
+        """Send events until canceled. The task reports that it has started once the outbox exists."""
         core, call = self._service.core, self._service.call
         sent = await call(outbox.get_sent_position, core)
         task_status.started()
         while True:
-            # The worker notes a place in the same call as its version, so all places up to `last` are stored.
+            # The worker thread saves a dataset location in the same call as its version, so all locations up to `last`
+            # are already stored.
             last = await call(outbox.get_end_position, core)
             if sent.records >= last.records and sent.failures >= last.failures:
                 await trio.sleep(POLL_INTERVAL_S)
@@ -70,14 +78,18 @@ class LineageSender:
             await call(outbox.mark_sent, core, sent := next_position)
 
     def _get_version_environment(self, slot: VersionSlot) -> str:
-        """Events are made in a thread of their own, and only the worker thread may look into other coalitions."""
+        """Return the environment of the version in `slot`, or production if there is no such version.
+
+        Events are built on a separate thread, so this delegates to the worker thread, which alone may read other
+        coalitions.
+        """
         versions = trio.from_thread.run(
             self._service.call, partial(self._service.core.coalitions.find_versions_in_slot, slot)
         )
         return versions[0][1].header.realm if versions else PRODUCTION
 
     async def _deliver(self, body: bytes) -> None:
-        """Try until the endpoint accepts an event, or refuses it for good."""
+        """Post an event, retrying until the endpoint accepts it or rejects it permanently."""
         pause, rejections, host = PAUSE_S_MIN, 0, self._endpoint.host
         while (failure := await self._endpoint.try_post(body)) is not None:
             rejections += 0 < failure.status <= HTTPStatus.INTERNAL_SERVER_ERROR
@@ -103,5 +115,5 @@ def _iter_encoded_events(
             yield from map(msgspec.json.encode, events)
         except StoreError:
             raise
-        except Exception as exc:  # noqa: BLE001  # a pruned record, or a defect, must stop neither node nor outbox
+        except Exception as exc:  # noqa: BLE001  # a pruned record or a bug must not stop the node or outbox
             log.warning("lineage_event_unmade", record=record.hex(), detail=str(exc))

@@ -1,8 +1,11 @@
-"""Chooses the webhook's events and fields: which intents wait, how they ended, and which versions were found wrong.
+"""Decides which events the webhook receives, and builds their payloads.
 
-The state of intents is read from the core, as the views read it. News is the difference between two looks. When a node
-starts, it reports again what waits, because nobody knows whether that was reported before, and later how it ended.
-Refusals and wrong versions from before the start are not reported.
+The events report intents that are waiting, how they were decided, and versions that were invalidated, rolled back, or
+tainted. Intent state is read from the core in the same way as for the views, and an event is sent for each difference
+between two polls.
+
+When a node starts, it reports all waiting intents again, because it can't know whether they were already reported. It
+later reports their outcomes too. Refusals and invalid versions from before the start aren't reported.
 """
 
 from __future__ import annotations
@@ -37,34 +40,42 @@ Event: TypeAlias = Literal[
 Json: TypeAlias = Any
 
 FORMAT_VERSION: Final = 1
-"""Version of the notifications' format. New fields keep the number; a changed meaning gets another number."""
+"""The version of the notification format. Adding a field keeps the number, and changing a field's meaning increments
+it.
+"""
 REFUSED_MAX: Final = 200
-"""Newest refusals of own intents that a look compares: more than a node has decided in a second."""
+"""Number of this organization's newest refused intents that a poll compares. This is more than a node decides in a
+second.
+"""
 REMEMBERED_MAX: Final = 2_000
-"""Intents whose last notification is remembered: more than wait at a time. If there are more, the oldest may be
-reported again."""
+"""Number of intents whose last notification is remembered, which is more than usually wait at one time. Beyond this,
+the oldest may be reported again.
+"""
 INVALID_VERSIONS_MAX: Final = 32
-"""Versions found wrong that one look reports, because each of them has to be read. The next look reports more."""
+"""Maximum number of newly invalid versions to report per poll, because each one must be read. The next poll reports
+more.
+"""
 POLL_INTERVAL_S_MAX: Final = 30.0
-"""The longest time between two looks. The watch does not see every change, for example that time has passed."""
+"""Maximum time between polls. The watcher doesn't detect every change, such as those caused by the passage of time."""
 _STEP_KEY_SEPARATOR: Final = "\n"
-"""Separates the run and the step in the name of a step without an intent. No intent's id contains it."""
+"""Separates the run and the step in the key of a step that has no intent. No intent ID contains this character."""
 _SETTLED: Final = frozenset({"permitted", "refused", "expired", "withdrawn"})
 
 
 @dataclass(frozen=True, slots=True)
 class NotificationSnapshot:
-    """Everything that can be reported at one time, by intent.
+    """The state of all intents and versions that the webhook could report at one moment.
 
     Attributes:
-        waiting: rows that wait for something, as `comity waiting` shows them. A step without an intent is listed under
-            its run and name.
-        refused: own intents that were refused.
-        asking: intents that are being asked for. There is nothing new to report about them.
-        settled: the known intents that are decided or over, each with its row.
-        approved: the other known intents that this organization's people have approved and that wait for the decision.
-        wrong: own versions that were taken back or marked, each with its state.
-        wrong_told: some of the versions that were not known to be wrong, each with the intent that it was made for.
+        waiting: The rows that `comity waiting` shows, by intent. A step without an intent is keyed by its run and name.
+        refused: This organization's refused intents.
+        voting: The intents that are being voted on. There is nothing new to report about them.
+        settled: The previously reported intents that have been decided or have ended, each with its row.
+        approved: The other previously reported intents that this organization's approvers have approved and that await
+            a decision.
+        invalid: This organization's retracted or tainted versions, each with its state.
+        newly_invalid: A batch of the versions that weren't yet known to be invalid, each with the intent that produced
+            it.
     """
 
     waiting: Mapping[str, Json] = field(default_factory=dict[str, Json])
@@ -79,11 +90,12 @@ class NotificationSnapshot:
 def capture_snapshot(
     core: CoalitionCore, known: Collection[str], known_invalid: AbstractSet[str] | None = None
 ) -> NotificationSnapshot:
-    """Return everything that can be reported now. A function of the core.
+    """Return the current state of everything that the webhook could report. This runs on the core.
 
     Args:
-        known: intents that were reported as waiting. Their outcome is looked up.
-        wrong: the versions that are already known to be wrong. If None, no version found wrong before now is reported.
+        known: The intents that were reported as waiting, whose outcomes are looked up.
+        known_invalid: The versions already known to be invalid. If `None`, versions that are already invalid aren't
+            reported.
     """
     rows = waiting_list.list_waiting(core)
     waiting = {_get_row_key(row): row for row in rows if row["standing"] != "asking"}
@@ -127,7 +139,10 @@ def capture_snapshot(
 
 
 def _build_invalid_version_row(core: CoalitionCore, version: bytes) -> Json:
-    """The row of the intent that a wrong version was made for, with the version; None if there is nothing to report."""
+    """Return the row of the intent that produced an invalid version, with the version's details added.
+
+    Return `None` if there is nothing to report.
+    """
     record = core.record_set.get(version, MaterializationRecord)
     version_view = describe_invalidated_version(core, record) if record is not None else None
     intent = core.record_set.get(record.body.intent, Intent) if record is not None else None
@@ -137,7 +152,7 @@ def _build_invalid_version_row(core: CoalitionCore, version: bytes) -> Json:
 
 
 def _get_row_causes(core: CoalitionCore, row: Json) -> Json:
-    """The reasons in a row, or those of its decision if the row has none."""
+    """Return the causes in an intent's row or, if the row has none, the causes from the intent's decision."""
     return (
         row["causes"]
         if "causes" in row
@@ -146,7 +161,7 @@ def _get_row_causes(core: CoalitionCore, row: Json) -> Json:
 
 
 def _get_row_key(row: Json) -> str:
-    """The key under which a row is remembered: its intent, or the run and step if a held step has no intent."""
+    """Return the key that identifies a waiting row: its intent ID, or its run and step if it has no intent."""
     return str(row["intent"]) or f"{row['run']}{_STEP_KEY_SEPARATOR}{row['step']}{row.get('version', '')}"
 
 
@@ -158,7 +173,7 @@ class IntentNotification:
 
 @dataclass(frozen=True, slots=True)
 class _LastNotification:
-    """The last notification about something that waits: its event, what was missing, and who had declined."""
+    """The last notification sent about a waiting intent: its event, its unmet needs, and who had declined."""
 
     event: Event
     needs: str
@@ -172,30 +187,35 @@ def _summarize_waiting_row(row: Json) -> _LastNotification:
 
 
 _UNKNOWN_NOTIFICATION: Final = _LastNotification("waits", _STEP_KEY_SEPARATOR, frozenset())
-"""Stands for a notification that an earlier process may have sent. It equals no notification of this process."""
+"""A placeholder for a notification that an earlier process may have sent. It never equals a notification from this
+process.
+"""
 
 
 class IntentChangeDetector:
-    """Finds the news between two looks. It uses no clock and no network.
+    """A detector that compares successive snapshots to find the intent and version events to report.
+
+    It uses neither a clock nor the network.
 
     Args:
-        waited: intents that an earlier process may have reported as waiting.
-        begun: the situation at the start, before anything new happened. If None, the first look provides it.
+        previously_waiting: The intents that an earlier process may have reported as waiting.
+        baseline: The snapshot at startup, before anything new happened. If `None`, the first poll serves as the
+            baseline.
     """
 
     def __init__(self, waited: Iterable[str] = (), begun: NotificationSnapshot | None = None) -> None:
         self._reported: dict[str, _LastNotification] = dict.fromkeys(waited, _UNKNOWN_NOTIFICATION)
         self._refused: set[str] | None = set(begun.refused) if begun is not None else None
         self.known_invalid: frozenset[str] | None = begun.invalid if begun is not None else None
-        """The versions that are known to be wrong; None before the first look."""
+        """The versions that are known to be invalid, or `None` before the first poll."""
 
     @property
     def reported_intents(self) -> tuple[str, ...]:
-        """The intents that were reported as waiting."""
+        """The intents that have been reported as waiting."""
         return tuple(self._reported)
 
     def detect_changes(self, snapshot: NotificationSnapshot) -> list[IntentNotification]:
-        """Return what is to be reported, and remember that it was reported."""
+        """Return the notifications for what has changed since the last snapshot, and mark them as reported."""
         notifications: list[IntentNotification] = []
         for intent, row in snapshot.waiting.items():
             latest = _summarize_waiting_row(row)
@@ -212,7 +232,7 @@ class IntentChangeDetector:
             name for name in self._reported if name not in snapshot.waiting and name not in snapshot.voting
         ]:
             if intent in snapshot.approved:
-                # If the intent waits again, that is reported again.
+                # Reset the entry, so that the intent is reported again if it goes back to waiting.
                 self._reported[intent] = _UNKNOWN_NOTIFICATION
                 continue
             del self._reported[intent]
@@ -242,10 +262,10 @@ class IntentChangeDetector:
 
 
 def create_change_detector(core: CoalitionCore) -> IntentChangeDetector:
-    """Return an `IntentChangeDetector` that begins with the present situation.
+    """Return an `IntentChangeDetector` whose baseline is the current state.
 
-    A node that starts calls this before anything that waits can be decided. A later first look would find some intents
-    decided already, and nobody would hear of that.
+    A starting node calls this before any waiting intent can be decided. If the baseline were taken later, some intents
+    would already be decided and their outcomes would never be reported.
     """
     baseline = capture_snapshot(core, ())
     return IntentChangeDetector(
@@ -255,11 +275,11 @@ def create_change_detector(core: CoalitionCore) -> IntentChangeDetector:
 
 @dataclass
 class Notifier:
-    """Reports news to a webhook as long as it runs.
+    """A background task that reports changes in intents, versions, and node health to a webhook.
 
     Attributes:
-        page: returns the address of the web page, for links; empty if there is none.
-        seen: returns what the transport has seen of other nodes.
+        get_web_ui_url: Returns the web UI's URL for use in links, or an empty string if there is none.
+        get_peer_connections: Returns what the transport knows about its connections to other nodes.
     """
 
     service: CoalitionService
@@ -271,7 +291,7 @@ class Notifier:
     _health: HealthChangeDetector = field(default_factory=HealthChangeDetector)
 
     async def capture_baseline(self) -> None:
-        """Record the present situation, before the node does anything."""
+        """Capture the current state as the baseline for notifications, before the node does any work."""
 
         async def create_detector() -> None:
             self._changes = await self.service.call(create_change_detector, self.service.core)
@@ -279,13 +299,13 @@ class Notifier:
         await self.service.run_and_log_errors("this node", create_detector)
 
     async def run(self, webhook: Webhook) -> None:
-        """Look for news and report it until cancelled."""
+        """Poll for changes and send them to the webhook until canceled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(webhook.deliver)
             with self.watch.subscribe():
                 while True:
                     changed = self.watch.changed
-                    # A defect in notifications must not stop the node.
+                    # A bug in notifications must not stop the node.
                     await self.service.run_and_log_errors(
                         "this node", partial(self._queue_notifications, webhook)
                     )
@@ -297,7 +317,7 @@ class Notifier:
             capture_snapshot, core, changes.reported_intents, changes.known_invalid
         )
         for notification in changes.detect_changes(snapshot):
-            # Decided intents are looked up only now: their reasons cost more than the rest of a look.
+            # Look up causes only for the intents being reported, because that costs more than the rest of a poll.
             causes = await self.service.call(_get_row_causes, core, notification.row)
             webhook.enqueue(
                 self._build_message(notification, causes, core.clock.now()), notification.row["member"]
@@ -311,7 +331,10 @@ class Notifier:
             webhook.enqueue(self._build_health_message(persistent), self.config.member)
 
     def _build_health_message(self, problems: list[HealthProblem]) -> Json:
-        """It has the fields of the other events, too, so that a receiver needs no change."""
+        """Build the payload of a `health` event.
+
+        The payload also has all the fields of the other events, so that receivers need no special handling.
+        """
         core, member = self.service.core, self.config.member
         row: dict[str, Json] = dict.fromkeys(
             ("intent", "standing", "requester", "purpose", "realm", "run"), ""
@@ -325,7 +348,7 @@ class Notifier:
         web_ui_url = self.get_web_ui_url()
         version = row.get("version")
         if isinstance(version, str):
-            # A result that waits has only its id here.
+            # For a result that awaits approval, the row contains only the version's ID.
             fragment, version = f"result/{version}", None
         elif version is not None:
             fragment = f"why/{version['actuation']}"

@@ -1,8 +1,8 @@
-"""Queues, signs and retries the webhook's messages, and makes the HTTP POST for them and for OpenLineage.
+"""Queues, signs, and retries webhook notifications, and sends HTTP POSTs for them and for OpenLineage.
 
-Notifications go to one URL, as JSON and one after the other.
-The receiver cannot stop the node: notifications wait in a queue of a fixed length, and a thread of their own sends
-them. Only the status of a response and its `Retry-After` are read, and redirects are not followed.
+Notifications are sent to a single URL as JSON, one at a time. The receiver can't block the node, because notifications
+wait in a fixed-length queue and are sent on a separate thread. Only a response's status and `Retry-After` header are
+read, and redirects aren't followed.
 """
 
 from __future__ import annotations
@@ -28,58 +28,69 @@ from comity.node.os_utils.outgoing_http import HttpRoute, build_http_route, shut
 from comity.protocol.errors import ConfigError
 
 QUEUE_MAX: Final = 256
-"""Notifications that may wait. If there are more, the member with the most waiting notifications loses its oldest one,
-because the newest is the most accurate."""
+"""Maximum number of queued notifications. When the queue is full, the member with the most queued notifications loses
+its oldest one, because the newest is the most accurate.
+"""
 TIMEOUT_S: Final = 10.0
-"""Timeout of one attempt, from the connection to the status."""
+"""Timeout for one attempt, from connecting until the response status arrives."""
 ATTEMPTS_MAX: Final = 8
-"""Attempts for one notification: with the pauses between them, they take up to some four minutes, or longer if the
-receiver asks for it. The notifications behind it wait as long."""
+"""Maximum number of attempts for one notification. With the pauses between them, they take up to about four minutes, or
+longer if the receiver requests it. Later notifications wait for that long.
+"""
 THREADS_MAX: Final = 2
-"""The thread that sends, and one left over from an attempt that timed out. That one ends when it notices that its
-connection was shut down."""
+"""One thread for sending, plus one that may be left over from an attempt that timed out. The leftover thread exits when
+it notices that its connection was shut down.
+"""
 PAUSE_S_MIN: Final = 1.0
 PAUSE_S_MAX: Final = 120.0
 RETRY_AFTER_S_MAX: Final = 3_600.0
-"""The longest pause that a receiver can ask for. A mistake there must not silence the node for days."""
+"""The longest delay that a receiver can request, so that a mistake on its side can't silence the node for days."""
 SIGNATURE_HEADER: Final = "Comity-Signature"
 _RETRYABLE_STATUSES: Final = frozenset(
     {HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_EARLY, HTTPStatus.TOO_MANY_REQUESTS}
 )
-"""Refusals that are retried, because the answer may soon be another one. Every status from 500 on is retried, too."""
+"""Client error statuses that are retried because they are likely to be temporary. All statuses from 500 up are also
+retried.
+"""
 
 log = structlog.get_logger("comity.node.webhook")
 
 
 @dataclass(frozen=True, slots=True)
 class DeliveryFailure:
-    """Why a notification was not accepted, whether it is sent again, and the pause that the receiver asks for."""
+    """Why a POST wasn't accepted, whether the failure is final, and the delay that the receiver requested."""
 
     reason: str
     is_final: bool = False
     pause_s: float = 0.0
     status: int = 0
-    """0 if no answer came."""
+    """The HTTP status, or 0 if there was no response."""
 
 
 def compute_signature_header(secret: bytes, at: int, body: bytes) -> str:
-    """The signature header: the time, and the HMAC-SHA256 by `secret` of the time, a point and the body."""
+    """Return the value of a webhook's signature header.
+
+    It contains the timestamp and the HMAC-SHA256, keyed with `secret`, of the timestamp, a period, and the body.
+    """
     code = hmac.new(secret, b"%d." % at + body, hashlib.sha256).hexdigest()
     return f"t={at},v1={code}"
 
 
 class HttpEndpoint:
-    """Posts JSON to an http or https URL that was checked before. `headers` returns further headers for a body."""
+    """An HTTP client that posts JSON to an already validated `http` or `https` URL.
+
+    `headers` is a callback that returns additional headers for a request body.
+    """
 
     def __init__(self, url: str, headers: Callable[[bytes], dict[str, str]]) -> None:
         self._url = urlsplit(url)
         self._headers = headers
         self._threads = trio.CapacityLimiter(THREADS_MAX)
         self.host = self._url.hostname or ""
-        """The URL may hold a secret of the receiver's, so only its host is logged."""
+        """Only the host is logged, because the full URL may contain one of the receiver's secrets."""
 
     async def try_post(self, body: bytes) -> DeliveryFailure | None:
-        """Try once. Returns None if the request was accepted."""
+        """Make one attempt to post `body`, and return the failure or `None` if it was accepted."""
         try:
             route = build_http_route(self._url, TIMEOUT_S)
         except ConfigError as exc:
@@ -92,7 +103,7 @@ class HttpEndpoint:
         return DeliveryFailure(f"the request timed out{route}")
 
     def _post(self, route: HttpRoute, body: bytes) -> DeliveryFailure | None:
-        """Send one request. Transport errors are failures, too."""
+        """Send one POST request and return its failure, if any. Network errors are returned as failures too."""
         headers = {"Content-Type": "application/json", "User-Agent": f"comity/{__version__}"}
         try:
             route.connection.request(
@@ -113,12 +124,12 @@ class HttpEndpoint:
 
 
 class Webhook:
-    """Queues notifications for one URL and sends them.
+    """A queue that sends notifications to one webhook URL.
 
     Args:
-        url: an http or https URL that was checked before.
-        secret: signs the notifications. If it is empty, they are not signed.
-        count: is called with `sent`, `failed` or `dropped`, once for each notification.
+        url: An already validated `http` or `https` URL.
+        secret: The key for signing notifications. If it is empty, they aren't signed.
+        count: Called once for each notification, with `sent`, `failed`, or `dropped`.
     """
 
     def __init__(self, url: str, secret: bytes, count: Callable[[str], None]) -> None:
@@ -129,7 +140,7 @@ class Webhook:
         self._has_items = trio.Event()
 
     def enqueue(self, value: Any, member: str = "") -> None:
-        """Queue a notification about something that `member` asked for. Never waits."""
+        """Queue a notification about a request from `member`, without blocking."""
         if len(self._queue) >= QUEUE_MAX:
             members = [queued_member for queued_member, _ in self._queue]
             del self._queue[members.index(Counter(members).most_common(1)[0][0])]
@@ -139,7 +150,7 @@ class Webhook:
         self._has_items.set()
 
     async def deliver(self) -> None:
-        """Send notifications until cancelled."""
+        """Send queued notifications until canceled."""
         while True:
             while self._queue:
                 await self._send_with_retries(self._queue.popleft()[1])
@@ -174,7 +185,10 @@ class Webhook:
 
 
 def parse_retry_after(text: str) -> float:
-    """The pause that a header `Retry-After` asks for, in seconds or as a date; 0 if it asks for none."""
+    """Return the delay in seconds from a `Retry-After` header, which may be a number of seconds or a date.
+
+    Return 0 if the header doesn't request a delay.
+    """
     try:
         delay_s = float(text) if text.isdecimal() else parsedate_to_datetime(text).timestamp() - time.time()
     except (ValueError, OverflowError):

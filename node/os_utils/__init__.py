@@ -1,1 +1,1 @@
-"""What the node and the programs beside it need from their machine: a lock, files, a folder in memory, a proxy."""
+"""Operating system utilities for the node and its tools: a process lock, files, shared memory, and HTTP proxies."""

@@ -1,4 +1,4 @@
-"""Hashes an open file in parts, and tells devices and pipes from files."""
+"""Hashes open files in chunks, and distinguishes regular files from devices and pipes."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import IO, Final
 
 HASH_CHUNK_BYTES: Final = 4 * 1_048_576
-"""Bytes that are hashed at once. A file may be larger than memory."""
+"""Number of bytes to hash at a time, because a file may be larger than memory."""
 
 
 def compute_digest_and_size(file: IO[bytes]) -> tuple[str, int]:
-    """The SHA-256 in hex and the number of the bytes that are left to read. The file may be a pipe."""
+    """Read the rest of a file or pipe, and return the hex SHA-256 hash and the size of the bytes read."""
     digest, size = hashlib.sha256(), 0
     while chunk := file.read(HASH_CHUNK_BYTES):
         digest.update(chunk)
@@ -21,9 +21,9 @@ def compute_digest_and_size(file: IO[bytes]) -> tuple[str, int]:
 
 
 def is_special_file(path: Path) -> bool:
-    """Whether a path is a device, a pipe or a socket, or a link to one or to an open file of a process."""
+    """Check whether a path is a device, pipe, or socket, or a symlink to one of these or into `/proc`."""
     try:
-        # `/dev/stdout` is such a link. Its target may be a file at the moment.
+        # `/dev/stdout` links into `/proc`, and its target may happen to be a regular file at the moment.
         if path.is_symlink() and path.readlink().is_relative_to("/proc"):
             return True
         mode = path.stat().st_mode

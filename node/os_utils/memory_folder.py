@@ -1,4 +1,4 @@
-"""Prepares the folder in `COMITY_MEMORY_DIR` or `/dev/shm`, where programs open sealed assets as plain files."""
+"""Prepares the in-memory directory, in `COMITY_MEMORY_DIR` or `/dev/shm`, for decrypted copies of sealed assets."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ _PRIVATE_DIR_MODE: Final = 0o700
 
 
 def prepare_memory_folder(*, create: bool = True) -> Path:
-    """This user's folder in memory.
+    """Return the current user's private in-memory directory for decrypted data.
 
     Args:
-        make: whether it is made if it is missing. Otherwise the path may not exist.
+        create: Whether to create the directory if it is missing. If false, the returned path may not exist.
 
     Raises:
-        ConfigError: it cannot be made, or others could enter it.
+        `ConfigError`: if the directory cannot be created, or other users could access it.
     """
     folder = Path(os.environ.get(MEMORY_VARIABLE) or "/dev/shm", f"comity-{os.geteuid()}")  # noqa: S108  checked below
     remedy = f"set {MEMORY_VARIABLE} to a directory on an in-memory file system"

@@ -1,7 +1,7 @@
-"""Opens HTTP connections to the servers of others, such as a webhook, and applies `HTTPS_PROXY` and `NO_PROXY`.
+"""Opens HTTP connections to external servers, such as a webhook, honoring the proxy environment variables.
 
-HTTPS_PROXY, HTTP_PROXY, ALL_PROXY and NO_PROXY count as for other programs, in capital or small letters. Loopback
-addresses never go through a proxy. An https server is reached through a tunnel, so the proxy reads nothing.
+HTTPS_PROXY, HTTP_PROXY, ALL_PROXY, and NO_PROXY work as they do in other programs, in uppercase or lowercase. Loopback
+addresses are never proxied. HTTPS servers are reached through a CONNECT tunnel, so the proxy cannot read the traffic.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
 @dataclass(frozen=True, slots=True)
 class Proxy:
-    """An HTTP proxy. `headers` say who asks it, if its address has a user and a password."""
+    """An HTTP proxy. `headers` contains the authorization header if the proxy's URL includes credentials."""
 
     host: str
     port: int
@@ -38,7 +38,7 @@ class Proxy:
 
 @dataclass(frozen=True, slots=True)
 class HttpRoute:
-    """The way to a URL: a connection that is not open yet, the target of a request, and headers for the proxy."""
+    """Everything needed to send a request to a URL: an unopened connection, the request target, and proxy headers."""
 
     connection: http.client.HTTPConnection
     target: str
@@ -46,15 +46,15 @@ class HttpRoute:
     proxy: Proxy | None = None
 
     def __str__(self) -> str:
-        """Words for the end of an error message."""
+        """Return a suffix for error messages that identifies the proxy, or an empty string if there is no proxy."""
         return f" (via the proxy {self.proxy})" if self.proxy is not None else ""
 
 
 def build_http_route(url: SplitResult, timeout_s: float) -> HttpRoute:
-    """The way to an http or https URL.
+    """Prepare an unopened connection to an HTTP or HTTPS URL, through a proxy if the environment specifies one.
 
     Raises:
-        ConfigError: the environment names a proxy that is not `http://HOST:PORT`.
+        `ConfigError`: if the environment specifies a proxy that is not in the format `http://HOST:PORT`.
     """
     host, port = url.hostname or "", url.port or _DEFAULT_PORTS[url.scheme]
     target = (url.path or "/") + (f"?{url.query}" if url.query else "")
@@ -68,9 +68,9 @@ def build_http_route(url: SplitResult, timeout_s: float) -> HttpRoute:
 
 
 def shut_down_sockets(*sockets: socket.socket | None) -> None:
-    """Shut down sockets, so that the thread that waits for them ends.
+    """Shut down sockets to unblock any thread that is waiting on them.
 
-    The socket's own timeout is not enough: it begins anew with each byte of an endless answer.
+    A socket's own timeout is not enough, because it restarts with every byte of an endless response.
     """
     for connection in filter(None, sockets):
         with contextlib.suppress(OSError):
@@ -78,10 +78,10 @@ def shut_down_sockets(*sockets: socket.socket | None) -> None:
 
 
 def find_environment_proxy(scheme: str, host: str, port: int) -> Proxy | None:
-    """The proxy for a server; None if the server is reached directly.
+    """Return the proxy that the environment specifies for a server, or `None` to connect directly.
 
     Raises:
-        ConfigError: the environment names a proxy that is not `http://HOST:PORT`.
+        `ConfigError`: if the proxy is not in the format `http://HOST:PORT`.
     """
     proxies = urllib.request.getproxies_environment()
     text = proxies.get(scheme) or proxies.get("all")
@@ -90,19 +90,19 @@ def find_environment_proxy(scheme: str, host: str, port: int) -> Proxy | None:
     try:
         return parse_proxy_url(text)
     except ValueError:
-        # The value may hold a password, so it is not shown.
+        # The value may contain a password, so the message does not include it.
         variable = f"{scheme if proxies.get(scheme) else 'all'}_proxy".upper()
         raise ConfigError(f"{variable} must be a proxy URL in the format http://HOST:PORT.") from None
 
 
 def parse_proxy_url(text: str, password: bytes = b"") -> Proxy:
-    """The proxy at `http://USER:PASSWORD@HOST:PORT`. The password may be given separately.
+    """Parse a proxy URL in the format `http://USER:PASSWORD@HOST:PORT`. The password can also be passed separately.
 
     Raises:
-        ValueError: the text has another form. The message may quote a part of the password.
+        ValueError: if the URL is malformed. The message may include part of the password.
     """
     parts = urlsplit(text if "://" in text else f"http://{text}")
-    # With a slash in the password, its first part would be taken for the port.
+    # If the password contains a slash, the text before the slash would be mistaken for the port.
     if parts.scheme != "http" or not parts.hostname or text.count("@") != parts.netloc.count("@"):
         raise ValueError
     credentials = (
@@ -114,14 +114,14 @@ def parse_proxy_url(text: str, password: bytes = b"") -> Proxy:
 
 
 class _TunnelingHTTPSConnection(http.client.HTTPSConnection):
-    """A connection to an https server, through a proxy if one is given.
+    """An HTTPS connection that tunnels through a proxy if one is given.
 
-    Python's own tunnel asks for IPv6 addresses in a form that proxies do not understand (before Python 3.12).
+    Before Python 3.12, the standard library's tunnel sends IPv6 addresses in a format that proxies don't understand.
     """
 
     def __init__(self, host: str, port: int, timeout_s: float, proxy: Proxy | None) -> None:
         self._ssl_context = ssl.create_default_context()
-        # Python 3.13 sets this flag, which rejects the trusted roots of some inspecting proxies for their form.
+        # Python 3.13 sets this flag, which rejects the root certificates of some TLS-inspecting proxies as malformed.
         self._ssl_context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         self._proxy = proxy
         super().__init__(host, port, timeout=timeout_s, context=self._ssl_context)
@@ -143,7 +143,7 @@ class _TunnelingHTTPSConnection(http.client.HTTPSConnection):
 
 
 def should_bypass_proxy(host: str, port: int) -> bool:
-    """Whether NO_PROXY lists a host: itself, a domain above it, its network, or `*`."""
+    """Check whether NO_PROXY matches a host by its name, a parent domain, an IP network, or `*`."""
     no_proxy = urllib.request.getproxies_environment().get("no", "")
     for entry in no_proxy.lower().replace(",", " ").split():
         name = entry.removesuffix(f":{port}") if entry.count(":") == 1 or "]" in entry else entry

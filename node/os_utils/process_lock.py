@@ -1,7 +1,7 @@
-"""Tells by `process.lock` whether a node's process runs, and by its socket which process to stop.
+"""Detects a running node through `process.lock`, and finds its process ID through its socket.
 
-The process holds the lock from its first moment until it ends.
-A node answers on its socket only after some seconds. Until then the lock tells programs that it is starting.
+The node's process holds the lock from the moment it starts until it exits. The node takes a few seconds to respond on
+its socket, and until then the lock shows other programs that it is starting.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from typing import Final
 
 LOCK_FILE: Final = "process.lock"
 _locked_descriptors: Final[list[int]] = []
-"""The locked files of this process. The system unlocks them when the process ends."""
+"""The file descriptors that this process has locked. The operating system releases the locks when the process exits."""
 
 
 def acquire_process_lock(file: Path) -> None:
-    """Lock the file `LOCK_FILE` of a node's home until this process ends.
+    """Lock a node directory's `LOCK_FILE` until this process exits, to signal that a node is running.
 
-    The lock is shared: it does not keep a second process from running. The lock of the store does that.
+    The lock is shared, so it does not prevent a second process from running. The lock on the store does that.
 
     Raises:
-        OSError: the file cannot be written.
+        OSError: if the file cannot be written.
     """
-    # `comity verify` imports this module, and Windows has no fcntl.
+    # Imported lazily, because `comity verify` imports this module and Windows has no `fcntl`.
     import fcntl
 
     descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -35,7 +35,7 @@ def acquire_process_lock(file: Path) -> None:
 
 
 def is_node_process_running(home: Path) -> bool:
-    """Whether the process of a node runs for this home. False if that cannot be found out."""
+    """Check whether a node process is running in a node directory. Return `False` if that cannot be determined."""
     import fcntl
 
     try:
@@ -52,7 +52,10 @@ def is_node_process_running(home: Path) -> bool:
 
 
 def find_listening_pid(path: Path) -> int | None:
-    """The id of the process that listens on a Unix socket; 0 if the system does not tell it; None if none listens."""
+    """Return the ID of the process that is listening on a Unix socket.
+
+    Return 0 if the operating system does not report the ID, and `None` if no process is listening.
+    """
     pid = 0
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
@@ -63,7 +66,7 @@ def find_listening_pid(path: Path) -> int | None:
             elif sys.platform == "darwin":
                 pid = probe.getsockopt(0, 2)  # SOL_LOCAL, LOCAL_PEERPID
         except BlockingIOError:
-            # Its queue is full.
+            # A process is listening, but its connection backlog is full.
             pass
         except OSError:
             return None
@@ -71,10 +74,10 @@ def find_listening_pid(path: Path) -> int | None:
 
 
 def format_stop_instructions(path: Path) -> str:
-    """The commands that stop the process that listens on a Unix socket; empty if none does."""
+    """Return instructions for stopping the process that listens on a Unix socket, or `""` if none is listening."""
     pid = find_listening_pid(path)
     if pid is None:
         return ""
-    # A process outside of this container has no id here.
+    # A process outside this container has no process ID in this namespace.
     manual_stop = f"`kill {pid}`" if pid else "terminate its process"
     return f"{manual_stop}, or `systemctl stop comity-node` if it runs as a service"

@@ -1,1 +1,1 @@
-"""Pooled queries in a node: a site's offers and answers, and the questions of an asker."""
+"""The node's side of pooled queries: a site's offers and responses, and a requester's queries."""

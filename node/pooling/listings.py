@@ -1,4 +1,7 @@
-"""Offers, questions and figures, as commands and the page list them. Functions of the core."""
+"""Builds the listings of offers, pooled queries, and aggregates for the CLI and the web UI.
+
+These functions run on the core.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ from comity.protocol.pooling.display_tables import DisplayTable
 from comity.protocol.pooling.records import POOLED, SITE_RESPONSES, Offer, is_site_response_asset
 
 READ_BATCH_SIZE: Final = 16
-"""Questions that are read before other work gets its turn."""
+"""Number of queries to read before yielding to other work."""
 
 
 def list_offered_tables(core: CoalitionCore) -> list[OfferedTable]:
@@ -78,7 +81,7 @@ def _build_offer_entry(core: CoalitionCore, offer: OfferRecord) -> OfferEntry:
 
 
 def describe_job_failure(result: JobResult) -> str:
-    """Why a job has failed, for the site's own people."""
+    """Describe why a runner job failed, including private details meant only for the site's own staff."""
     return join_sentences(result.message, result.private)
 
 
@@ -114,7 +117,10 @@ def load_query_entries(
     limit: int,
     id_prefix: str = "",
 ) -> Iterator[list[PooledQueryEntry] | None]:
-    """The newest questions whose ids have a beginning. Yields None in between, so that other work gets its turn."""
+    """Yield a list of the newest pooled queries whose IDs start with `id_prefix`.
+
+    The generator periodically yields `None` before the list so that other work can run.
+    """
     entries: list[PooledQueryEntry] = []
     for query in islice(
         (candidate for candidate in iter_pooled_queries(core) if candidate.id.hex().startswith(id_prefix)),
@@ -171,10 +177,10 @@ def _add_response_status(
 
 
 def read_aggregates(core: CoalitionCore, home: NodeDirectory, version: bytes) -> DisplayTable:
-    """The figures that this organization has pooled, or those of an own answer that has left.
+    """Return the aggregates in this organization's pooled result, or in a site response that it has sent.
 
     Raises:
-        Refused: there are none, or they are invalidated or out of date.
+        `RequestRefusedError`: if there are no aggregates, or they are invalidated or out of date.
     """
     core = core.coalitions.find_core_with_record(version, core)
     record = get_version_record(core, version)

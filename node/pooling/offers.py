@@ -1,4 +1,7 @@
-"""Validates, signs and withdraws offers (`comity offer`), and finds their data and memory. Functions of the core."""
+"""Validates, signs, and withdraws offers for `comity offer`, and finds their data and response history.
+
+These functions run on the core.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,11 @@ def find_own_offer(core: CoalitionCore, table: str) -> OfferRecord | None:
 
 
 def normalize_offer_columns(request: OfferRequest, terms: TableTerms) -> OfferRequest:
-    """A form that names columns as the terms do. Raises: Refused: it names another column."""
+    """Return an offer request whose column names are spelled as in the coalition's table definition.
+
+    Raises:
+        `RequestRefusedError`: if the request refers to a column that the definition doesn't have.
+    """
     names = {name.casefold(): name for name in terms.names}
     for name in (*request.columns, *request.values, *request.lacks):
         if name.casefold() not in names:
@@ -68,10 +75,11 @@ def normalize_offer_columns(request: OfferRequest, terms: TableTerms) -> OfferRe
 
 
 def draft_offer(core: CoalitionCore, home: NodeDirectory, request: OfferRequest) -> tuple[Offer, bool]:
-    """The body of an offer, and whether its memory is new.
+    """Validate an offer request, and return the offer's body and whether it starts a new response history.
 
     Raises:
-        Refused: the form is laxer than the terms, or names what the coalition lacks.
+        `RequestRefusedError`: if the request is less strict than the table definition, or refers to something that the
+            coalition doesn't have.
     """
     terms = get_current_pool_tables(core.record_set)[request.table]
     classes = [entry.name for entry in require_governance(core).taxonomy.classes]
@@ -94,7 +102,7 @@ def draft_offer(core: CoalitionCore, home: NodeDirectory, request: OfferRequest)
         raise build_offer_refusal(f"{min(others)} is not a member of {core.name}.")
     if request.days < 1:
         raise build_offer_refusal("An offer must be valid for at least one day.")
-    # Each answer is a step under this credential.
+    # Check the automation credential now, because each response is computed by a step that runs under it.
     resolve_step_credential(
         core, StepRequest("", "", "", "", "", []), StepDefaults("", get_default_credential_id(core))
     )
@@ -121,7 +129,11 @@ def draft_offer(core: CoalitionCore, home: NodeDirectory, request: OfferRequest)
 def _find_existing_history_id(
     core: CoalitionCore, home: NodeDirectory, request: OfferRequest
 ) -> bytes | None:
-    """The memory of earlier offers of the same table, or of the same data in any coalition. Withdrawals keep it."""
+    """Return the ID of the response history used by earlier offers, or `None` if there were none.
+
+    This considers offers of the same table, and offers of the same data in any coalition. Withdrawing an offer doesn't
+    discard its history.
+    """
     history_ids: set[bytes] = set()
     for offer in (
         offer for coalition in core.coalitions for offer in coalition.record_set.list_by_type(Offer)
@@ -151,8 +163,8 @@ def get_source_name(core: CoalitionCore, request: OfferRequest) -> str:
 def publish_offer(
     core: CoalitionCore, home: NodeDirectory, request: OfferRequest, body: Offer
 ) -> OfferRecord:
-    """Sign an offer in the place of the earlier ones."""
-    # An equal offer of the same second would be the record that is withdrawn here.
+    """Sign and publish an offer, revoking this organization's earlier offers of the same table."""
+    # Without a fresh salt, an identical offer signed in the same second would be the very record that is revoked here.
     body = msgspec.structs.replace(body, salt=secrets.token_bytes(len(NO_SALT)))
     offer = core.identity.signing_identity.create_verified_record(
         core.record_set.directory, body, core.clock.now()
@@ -187,7 +199,7 @@ def get_history_path(core: CoalitionCore, home: NodeDirectory, offer: Offer) -> 
 
 
 def resolve_data_for_offer(core: CoalitionCore, home: NodeDirectory, offer: OfferRecord) -> OfferedData:
-    """As `resolve_offered_data`, for an offer in force."""
+    """Describe the current data behind an active offer, using the request that was saved with the offer."""
     request = pool_files.load_offer_details(home, offer.id)
     if request is None:
         raise build_offer_refusal(
@@ -199,10 +211,12 @@ def resolve_data_for_offer(core: CoalitionCore, home: NodeDirectory, offer: Offe
 def resolve_offered_data(
     core: CoalitionCore, home: NodeDirectory, request: OfferRequest, offer: Offer
 ) -> OfferedData:
-    """The offered data as they are now. Rules see a file as the asset with the table's name.
+    """Describe the current state of the data that an offer request refers to.
+
+    Rules treat an offered file as the asset that has the table's name.
 
     Raises:
-        Refused: the file is missing, or the asset cannot be queried.
+        `RequestRefusedError`: if the file is missing, or the asset can't be queried.
     """
     asset = resolve_asset_id(core, request.asset or request.table)
     core.coalitions.require_coalitions_available([asset])
@@ -213,7 +227,8 @@ def resolve_offered_data(
         )
     table = _require_own_usable_table(core, asset) if request.asset else None
     state = table.list_version_ids() if table is not None else _read_file_fingerprint(Path(request.file))
-    # Another reading of the same bytes is another table. Offers without these options keep their stamps.
+    # The same bytes read with different options are a different table. Offers without these options keep the same
+    # stamp.
     cut = f"{core.coalition.hex()} {request.table} {offer.cut}" if offer.cut else ""
     stamp = sha256(encode([asset, state, *filter(None, (request.encoding, request.time_zone, cut))]))
     data_keys.ensure_data_secret(home)
@@ -261,6 +276,6 @@ def _read_file_fingerprint(path: Path) -> list[str]:
 
 
 def list_active_offers(core: CoalitionCore) -> list[OfferRecord]:
-    """The offers that this organization has not withdrawn."""
+    """Return the offers that this organization has not withdrawn."""
     tables = sorted({offer.body.table for offer in core.record_set.list_by_type(Offer)})
     return list(filter(None, (find_own_offer(core, table) for table in tables)))

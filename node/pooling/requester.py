@@ -1,6 +1,6 @@
-"""The asker's node: it signs a question, and fetches each site's answer for the step that pools them.
+"""The requester's side of a pooled query: signs the query and fetches each site's response for pooling.
 
-The node keeps no answer of a partner. So each use of an answer is cleared by its site again.
+The node doesn't store partners' responses, so the site authorizes every use of its response again.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ from comity.protocol.pooling.records import (
 from comity.protocol.serialization.identifiers import get_member_id
 
 REMAINING_S_MIN: Final = 600
-"""A question that ends sooner is asked anew."""
+"""An existing query is reused only if it remains valid for at least this long. Otherwise, a new query is signed."""
 _STATES_BEST_FIRST: Final = ("answered", "working", "declined", "waits")
 
 
@@ -73,10 +73,10 @@ def _build_query_refusal(message: str, hint: str = "") -> RequestRefusedError:
 
 
 def submit_query(core: CoalitionCore, request: PooledQueryRequest, defaults: StepDefaults) -> QuestionRecord:
-    """Sign a question, unless an equal one is open for exactly these sites.
+    """Sign and publish a pooled query, or reuse an identical open query to exactly the same sites.
 
     Raises:
-        Refused: `question_refused`, or the credential or the purpose is wrong.
+        `RequestRefusedError`: `question_refused`, or another code if the credential or purpose is invalid.
     """
     offering_sites, now = list(get_latest_offers(core.record_set, request.table)), core.clock.now()
     if not offering_sites:
@@ -137,7 +137,10 @@ def require_own_query(core: CoalitionCore, query_id: str) -> QuestionRecord:
 async def fetch_site_response(
     service: CoalitionService, site: Site, query: QuestionRecord, request: CollectRequest
 ) -> CollectResponse:
-    """Ask a site for its answer. Only a permitted step that reads the answer gets its file."""
+    """Request a site's response to a pooled query.
+
+    The response's file is returned only to a permitted step that has the response as an input.
+    """
     core, epoch = service.core, await service.call(lambda: service.core.record_set.epoch)
     offline = sorted(epoch.members.keys() - service.get_connected_members() - {core.identity.member})
     if request.site in offline:
@@ -152,7 +155,7 @@ async def fetch_site_response(
     if request.site == core.identity.member:
         replies = [await site.handle_response_request(service, request.site, frame)]
     else:
-        # Only one node of a site has the table.
+        # Query all of the site's nodes, because only one of them has the table.
         nodes = sorted(node for node in service.get_connected_nodes() if get_member_id(node) == request.site)
         replies = [reply for node in nodes if (reply := await _request_reply_from_node(service, node, frame))]
     if not replies:
@@ -166,7 +169,7 @@ async def fetch_site_response(
 
 
 def _guess_wait_reason(core: CoalitionCore, query: QuestionRecord, site: str) -> str:
-    """A site does not say why it waits. Its offer may."""
+    """Infer from a site's offer why its response is pending, because the site doesn't give a reason."""
     approvals = list_required_approvals(
         core.record_set, get_latest_offers(core.record_set, query.body.table).get(site)
     )
@@ -236,7 +239,7 @@ def _accept_site_response(
 def save_pooled_result(
     core: CoalitionCore, home: NodeDirectory, request: PooledResultRequest
 ) -> tuple[CoalitionCore, VersionRecord]:
-    """Keep the file of pooled figures. Returns their record in the question's coalition."""
+    """Save the file of a pooled query's result, and return the query's coalition and the result's record in it."""
     version = parse_hex_id(request.version, "version")
     core = core.coalitions.find_core_with_record(version, core)
     for coalition, counterpart in list_records_across_coalitions(core, get_version_record(core, version)):
@@ -262,7 +265,7 @@ def save_pooled_result(
 
 
 def export_pooled_bundle(core: CoalitionCore, pooled: VersionRecord) -> bytes:
-    """The records for the proof of pooled figures."""
+    """Export the bundle of records that proves how a pooled query's result was produced."""
     responses = core.record_set.get_all(pooled.body.inputs, MaterializationRecord)
     offers = map(partial(find_originating_offer, core.record_set), responses)
     targets = filter(None, (pooled, find_originating_query(core.record_set, pooled), *responses, *offers))

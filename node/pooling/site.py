@@ -1,6 +1,7 @@
-"""Runs a site's tasks: checks offered tables, prepares answers, replies to askers, and handles `--accept-loss`.
+"""Runs a site's pooled query tasks: checking offered tables, computing responses, and replying to requesters.
 
-A runner reads the data, so the thread that votes never waits for a table. One answer is worked on at a time.
+It also handles `--accept-loss`. A runner process reads the data, so the voting thread never waits for a table.
+Responses are computed one at a time.
 """
 
 from __future__ import annotations
@@ -43,15 +44,17 @@ from comity.protocol.exchange.frames import SiteQueryFrame, SiteResponseFrame
 from comity.protocol.pooling.records import QUERY_OPEN_S_MAX, SITE_RESPONSES, PooledQuery
 
 REPLY_TIMEOUT_S: Final = 2.0
-"""After this time the asker hears that the site is working, and asks again."""
+"""If a response takes longer than this, the requester is told that the site is still working, and retries."""
 RESULT_TTL_S: Final = 5.0
-"""The outcome of work serves a request so long. An asker that comes later starts the work again."""
+"""How long a finished task's status is used to serve requests. A later request starts the task again."""
 POLL_INTERVAL_S: Final = 60.0
-"""Time between two looks at the offered data, and at the answers whose steps are deferred."""
+"""Time between checks of the offered data, and between retries of responses whose steps were deferred."""
 READ_BATCH_SIZE: Final = 200
-"""Questions that are read in one turn of the thread that votes."""
+"""Number of queries to read on the voting thread before yielding to other work."""
 TRIES_MAX: Final = 2
-"""Versions that one request makes. A rule or a list may change during the first."""
+"""Maximum number of response versions computed for one request. A rule or filter list may change during the first
+attempt.
+"""
 
 log = structlog.get_logger("comity.node")
 
@@ -63,10 +66,10 @@ class _ResponseTask:
 
 
 class Site:
-    """The offers and answers of a node, in all of its coalitions.
+    """A node's role as a site for pooled queries, covering its offers and responses in all of its coalitions.
 
     Attributes:
-        failures: by question, why the last attempt has made no answer.
+        failures: For each query ID, why the last attempt produced no response.
     """
 
     def __init__(self, runners: RunnerManager, nursery: trio.Nursery) -> None:
@@ -79,7 +82,11 @@ class Site:
     # Offers
 
     async def create_offer(self, service: CoalitionService, request: OfferRequest) -> OwnOffer:
-        """Sign an offer if its table fits the terms. Raises: Refused: `offer_refused`, with all that does not fit."""
+        """Sign and publish an offer if its table matches the coalition's table definition.
+
+        Raises:
+            `RequestRefusedError`: `offer_refused`, listing every mismatch.
+        """
         core = service.core
         async with self._lock:
             request = await service.call(
@@ -109,7 +116,11 @@ class Site:
         return await service.call(listings.describe_own_offer, core, self.home, offer, result)
 
     async def update_offer(self, service: CoalitionService, request: OfferChangeRequest) -> OwnOffer:
-        """Withdraw an offer, or accept the loss of its memory. Raises: Refused: `offer_refused`."""
+        """Withdraw an offer, or accept the loss of its response history and start a new one.
+
+        Raises:
+            `RequestRefusedError`: `offer_refused`.
+        """
         core = service.core
         offer = await service.call(offers.find_own_offer, core, request.table)
         if offer is None:
@@ -133,7 +144,7 @@ class Site:
             cut = await service.call(core.clock.now) if offer_request.cut else 0
             body = msgspec.structs.replace(offer.body, forgets=True, cut=cut)
             data = await service.call(offers.resolve_offered_data, core, self.home, offer_request, body)
-            # The record comes first: no memory begins anew without it.
+            # Publish the record first, so that a response history is never reset without one.
             offer = await service.call(offers.publish_offer, core, self.home, offer_request, body)
             try:
                 result = await self._runners.run_job(
@@ -157,7 +168,7 @@ class Site:
         return await service.call(listings.describe_own_offer, core, self.home, offer, result)
 
     async def check_offered_table(self, service: CoalitionService, offer: OfferRecord) -> JobResult:
-        """Compare the offered table, as it is now, with the terms."""
+        """Check the current contents of an offered table against the coalition's table definition."""
         core = service.core
         if end_reason := await service.call(explain_why_inactive, core.record_set, offer, core.clock.now()):
             return JobResult("offer_refused", f"Offer the table again, because {end_reason}.")
@@ -167,12 +178,12 @@ class Site:
         except RequestRefusedError as refusal:
             return JobResult(refusal.code, refusal.message, private=refusal.hint)
 
-    # Answers
+    # Responses
 
     async def handle_response_request(
         self, service: CoalitionService, member: str, request: SiteQueryFrame
     ) -> SiteResponseFrame:
-        """Reply to a member that asks for an answer. Only the asker gets it."""
+        """Reply to a member that requests this site's response to a query. Only the query's requester receives it."""
         core = service.core
         query = await service.call(lambda: core.record_set.get(request.question, PooledQuery))
         if query is None or query.member != member:
@@ -196,7 +207,10 @@ class Site:
     async def _wait_for_response(
         self, service: CoalitionService, query: QuestionRecord, pooled: bytes | None
     ) -> ResponseStatus | None:
-        """The outcome of `_advance`; None if it takes longer. The work goes on if the asker stops waiting."""
+        """Wait briefly for the response to a query to be prepared, and return its status or `None` on timeout.
+
+        The work continues in the background if the requester stops waiting.
+        """
 
         def discard_task(task: _ResponseTask) -> None:
             if self._tasks.get(query.id) is task:
@@ -223,7 +237,10 @@ class Site:
     async def _prepare_response(
         self, service: CoalitionService, query: QuestionRecord, pooled: bytes | None, *, will_send: bool
     ) -> ResponseStatus:
-        """Make the answer if a version is due. If it `leaves`, a `ready` answer is checked again, and remembered."""
+        """Compute a new response to a query if one is due, and return the response's status.
+
+        If `will_send` is set, a `ready` response is also checked against the response history again and added to it.
+        """
         async with self._lock:
             try:
                 status = await self._compute_until_settled(service, query, pooled, will_send=will_send)
@@ -235,7 +252,7 @@ class Site:
         if status.version is None:
             self.failures[query.id] = status
             if status != previous_failure:
-                # The reason may quote values of the table.
+                # Don't log the reason, because it may quote values from the table.
                 log.warning("question_unanswered", question=query.id.hex(), state=status.state)
         return status
 
@@ -264,7 +281,10 @@ class Site:
     async def _compute_response(
         self, service: CoalitionService, query: QuestionRecord, job: SiteResponseJob
     ) -> ResponseStatus | None:
-        """Have the runner make a version, and keep its file. Returns why it has not."""
+        """Have the runner compute a new version of a response, and save its file.
+
+        Return `None` on success, or a status that explains the failure.
+        """
         result = await self._runners.run_job(POOL_RUNNER_NAME, job)
         if result.file is None:
             if result.code == "question_refused":
@@ -282,7 +302,10 @@ class Site:
     async def _add_to_history(
         self, service: CoalitionService, query: QuestionRecord, response: VersionRecord
     ) -> bool:
-        """Check an answer against the site's memory, and add it. False if a new version is needed."""
+        """Check a response against the site's history of earlier responses, and add it to the history.
+
+        Return `False` if a new version of the response is needed.
+        """
         offer = await service.call(offers.find_own_offer, service.core, query.body.table)
         stored = await trio.to_thread.run_sync(pool_files.load_statistics, self.home, response.id)
         if offer is None or stored is None:
@@ -295,10 +318,10 @@ class Site:
             raise offers.build_offer_refusal(describe_job_failure(result))
         return not result.code
 
-    # In the background
+    # Background tasks
 
     async def run_background_tasks(self, service: CoalitionService) -> None:
-        """Prepare the answers to new questions, and look at the offered data, until cancelled."""
+        """Prepare responses to new queries and periodically check the offered data, until canceled."""
         core, last_row, next_check_at = service.core, 0, trio.current_time() + POLL_INTERVAL_S
         while True:
             await trio.sleep(PULL_EVERY_S)
@@ -324,7 +347,10 @@ class Site:
                     await self._prepare_response(service, query, None, will_send=False)
 
     async def _check_offered_data(self, service: CoalitionService) -> None:
-        """Warn if a new version of an offered table does not fit. Delete the figures that a withdrawal has reached."""
+        """Warn if an offered table has changed and no longer matches its definition, and delete stale aggregates.
+
+        Aggregates are stale if they are affected by a person's withdrawal of consent.
+        """
         core = service.core
         await service.call(site_responses.delete_out_of_date_results, core, self.home)
         for offer in await service.call(offers.list_active_offers, core):
@@ -339,12 +365,15 @@ class Site:
 
 
 def _list_open_query_rows(core: CoalitionCore, after: int) -> list[int]:
-    """The places in the store of the questions that may still be open."""
+    """Return the store positions of the pooled queries that may still be open."""
     return core.store.list_row_numbers("question", core.clock.now() - QUERY_OPEN_S_MAX, after)
 
 
 def _iter_unanswered_queries(core: CoalitionCore, row_ids: list[int]) -> Iterator[list[QuestionRecord]]:
-    """The questions that this site takes, and has made no version for. Other work gets its turn between the pages."""
+    """Yield pages of the queries that this site accepts but hasn't computed a response for.
+
+    Other work can run between pages.
+    """
     if core.is_disk_reverted or not offers.list_active_offers(core):
         return
     newest_first = reversed(row_ids)

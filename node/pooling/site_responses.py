@@ -1,4 +1,6 @@
-"""Decides when a site makes a new answer, applies the daily limit, and releases the answer. Functions of the core.
+"""Decides when a site computes a new response to a pooled query, and releases responses to the requester.
+
+It also enforces the daily query limit. These functions run on the core.
 
 Spec: docs/spec/pooling.md section 4.
 """
@@ -45,12 +47,15 @@ from comity.protocol.exchange.frames import SiteResponseFrame
 from comity.protocol.pooling.records import QUERY_OPEN_S_MAX, SITE_RESPONSES
 
 REPLAYED_QUERIES_MAX: Final = 500
-"""The newest questions about a table that a new memory begins with."""
+"""Number of a table's most recent answered queries that are replayed into a new response history."""
 
 
 @dataclass(frozen=True, slots=True)
 class ResponseStatus:
-    """The state of an answer. `reason` is for the site's people. The asker learns it only if it `is_public`."""
+    """The status of a site's response to a pooled query.
+
+    `reason` is meant for the site's staff, and is shown to the requester only if `is_public` is set.
+    """
 
     state: Literal["unanswered", "waits", "declined", "ready", "left"]
     reason: str = ""
@@ -58,13 +63,16 @@ class ResponseStatus:
     version: VersionRecord | None = None
 
     def to_refusal_frame(self) -> SiteResponseFrame:
-        """The reply to an asker that gets no answer."""
+        """Return the reply to send to a requester that doesn't get the site's response."""
         state: Literal["waits", "declined"] = "waits" if self.state == "waits" else "declined"
         return SiteResponseFrame(state, self.reason[:255] if self.is_public else "")
 
 
 def get_response_status(core: CoalitionCore, home: NodeDirectory, query: QuestionRecord) -> ResponseStatus:
-    """The state of the newest version of the answer. It is `unanswered` if a new version could help."""
+    """Return the status of the newest version of this site's response to a query.
+
+    The state is `unanswered` if computing a new version could help.
+    """
     response = next(iter_own_query_versions(core, query), None)
     if reason := explain_query_declined(core, query):
         return ResponseStatus("declined", reason, is_public=True, version=response)
@@ -93,16 +101,17 @@ def get_response_status(core: CoalitionCore, home: NodeDirectory, query: Questio
 def plan_response(
     core: CoalitionCore, home: NodeDirectory, query: QuestionRecord, pooled: bytes | None, *, conflicts: bool
 ) -> ResponseStatus | SiteResponseJob:
-    """The job for a new version of the answer if one is due, or else the state of the answer.
+    """Return a job that computes a new response to a query if one is due, or else the response's status.
 
-    A version is due if none can leave, it conflicts, an officer lets its figures go, or its data have changed.
+    A new version is due if no existing version can be sent, the newest one conflicts with another response, an officer
+    has released its withheld aggregates, or the underlying data has changed.
 
     Args:
-        pooled: the version that the asker has pooled already.
-        conflicts: whether the newest version conflicts with an answer that has left since it was made.
+        pooled: The version of the response that the requester has already pooled.
+        conflicts: Whether the newest version conflicts with a response that was sent after it was computed.
 
     Raises:
-        Refused: the offered data cannot be read.
+        `RequestRefusedError`: if the offered data can't be read.
     """
     status, offer = get_response_status(core, home, query), offers.find_own_offer(core, query.body.table)
     if status.state == "declined" or offer is None:
@@ -118,13 +127,13 @@ def plan_response(
     if stored is None or stored.is_governed != job.data.is_governed:
         return job
     if stored.stamp != job.data.stamp:
-        # New data replace no answer that a person judges, until it is pooled. Otherwise sites whose tables change
-        # each night could never have their answers approved at the same time.
+        # New data doesn't replace a response that needs a person's approval until that response has been pooled.
+        # Otherwise, sites whose tables change nightly could never all have approved responses at the same time.
         needs_approval = bool(build_copy_request(core, response, query.member).results)
         if not needs_approval or pooled == response.id:
             return job
     if status.state == "waits":
-        # This puts the answer before the officer.
+        # This submits the response to the officer for approval.
         authorize_copy(
             core, response.id, ReleaseRequest(response.id.hex(), query.member, True, bool(response.body.seal))
         )
@@ -134,9 +143,9 @@ def plan_response(
 def _check_daily_limit(
     core: CoalitionCore, query: QuestionRecord, offer: OfferRecord
 ) -> ResponseStatus | None:
-    """Make an asker wait who has got today's limit of answers about a table.
+    """Return a waiting status if the requester has reached today's limit of responses for a table, or `None`.
 
-    The site counts by the time of its own records, because an asker can date a question back.
+    The site counts by the timestamps of its own records, because a requester can backdate a query.
     """
     today, limit = get_start_of_day(core), offer.body.questions_per_day
     if len(core.store.list_row_numbers("question", today - QUERY_OPEN_S_MAX, 0)) <= limit:
@@ -185,7 +194,10 @@ def _build_response_job(
 def build_history_replay_jobs(
     core: CoalitionCore, home: NodeDirectory, memory: bytes
 ) -> list[RebuildHistoryJob]:
-    """The jobs that fill a new memory: one for each offer in force that uses it, in any coalition."""
+    """Return the jobs that replay past queries into a new response history.
+
+    There is one job for each active offer, in any coalition, that uses the history identified by `memory`.
+    """
     jobs: list[RebuildHistoryJob] = []
     for coalition in core.coalitions:
         for table in get_current_pool_tables(coalition.record_set):
@@ -199,14 +211,14 @@ def build_history_replay_jobs(
 
 
 def _list_answered_queries(core: CoalitionCore, table: str) -> list[str]:
-    """The questions about a table to which an answer has left, the oldest first."""
+    """Return the SQL of the queries on a table for which this site has sent a response, oldest first."""
     table_queries = (query for query in iter_pooled_queries(core) if query.body.table == table)
     answered_sql = (query.body.sql for query in table_queries if list_sent_responses(core, query))
     return list(dict.fromkeys(reversed(list(islice(answered_sql, REPLAYED_QUERIES_MAX)))))
 
 
 def list_sent_responses(core: CoalitionCore, query: QuestionRecord) -> list[VersionRecord]:
-    """The versions of the answer that the asker has got, the newest first."""
+    """Return the versions of this site's response to a query that were sent to the requester, newest first."""
     return [
         response
         for response in iter_own_query_versions(core, query)
@@ -217,7 +229,10 @@ def list_sent_responses(core: CoalitionCore, query: QuestionRecord) -> list[Vers
 def release_response(
     core: CoalitionCore, home: NodeDirectory, query: QuestionRecord, response: VersionRecord
 ) -> SiteResponseFrame:
-    """Clear an answer for its asker now, and record the copy. The site's memory has its figures already."""
+    """Check that a response may be sent to its requester, record the copy, and return the reply.
+
+    The response's aggregates must already be in the site's response history.
+    """
     stored = pool_files.load_statistics(home, response.id)
     if stored is None:
         return SiteResponseFrame("waits")

@@ -1,4 +1,4 @@
-"""The records that people and organizations sign: credentials, approvals, tickets, policies.
+"""Signs records on behalf of people and organizations: credentials, approvals, tickets, and policies.
 
-Begin with `hand`, which signs with the keys of a home.
+Start with `node/signing/context.py`, which signs with the keys in a node directory.
 """

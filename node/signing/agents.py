@@ -1,7 +1,7 @@
-"""Signs the records of `comity agent suspend`, `resume` and `narrow`, in each coalition of the agent.
+"""Signs the records for `comity agent suspend`, `resume`, and `narrow` in each of the agent's coalitions.
 
-Nothing takes a suspension back. So to resume or narrow is to issue a credential that continues the old one, under the
-same delegator. All records are signed before the first is published.
+A suspension can't be undone. To resume or narrow an agent, the same delegator therefore issues a new credential that
+replaces the old one. All records are signed before the first is published.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ USABLE_STATES: Final = ("in force", "replaced", "not yet")
 
 @dataclass(frozen=True, slots=True)
 class DelegationLimits:
-    """The bounds of a narrower delegation. An empty one stays as it is."""
+    """The limits to apply when narrowing an agent's delegation. An empty or zero limit is left unchanged."""
 
     reads: Sequence[str] = ()
     assets: Sequence[str] = ()
@@ -56,7 +56,7 @@ class DelegationLimits:
 
 @dataclass(frozen=True)
 class AgentController:
-    """The one who is in charge of agents: a delegator with an own key, or else the organization."""
+    """The party that controls an agent: a delegator with their own key, or otherwise the organization."""
 
     signing: SigningContext
     key: Path | None
@@ -78,7 +78,10 @@ class AgentController:
         return self.signing.with_coalition(bytes.fromhex(row["coalition"]))
 
     def find_suspending_identity(self, row: AgentCredential) -> SigningIdentity | None:
-        """The author that may suspend a credential. None if the delegator's key is not above it."""
+        """Return the signing identity that may suspend an agent's credential.
+
+        Return `None` if the delegator's key isn't in the credential's delegation chain.
+        """
         coalition, parent_id = bytes.fromhex(row["coalition"]), row["under"]
         if self._delegator is None:
             return replace(self._organization, coalition=coalition)
@@ -101,10 +104,11 @@ class AgentController:
     def sign_suspension(
         self, row: AgentCredential, until: int = 0, reason: str = "suspended"
     ) -> SignedRecord:
-        """Sign the suspension of a credential, until a time or for as long as it lasts.
+        """Sign the suspension of a credential, either until `until` or for the rest of its lifetime.
 
         Raises:
-            ConfigError: the key may not, or voters would not weigh a further suspension after this one.
+            `ConfigError`: if the key may not suspend the credential, or if voters would ignore any further suspension
+                after this one.
         """
         if until and row["suspensions"] >= ADVERSE_PER_SUBJECT_MAX - 2:
             raise ConfigError(
@@ -120,10 +124,12 @@ class AgentController:
     def sign_replacement_credentials(
         self, rows: Sequence[AgentCredential], limits: DelegationLimits
     ) -> list[SignedRecord]:
-        """Sign credentials that continue some, as narrow as wished. A credential of which nothing is left is revoked.
+        """Sign credentials that replace an agent's existing credentials, narrowed to `limits`.
+
+        A credential that would be left with no permissions is revoked instead.
 
         Raises:
-            ConfigError: the wish goes beyond the delegation, or the key is not that of the delegator.
+            `ConfigError`: if the limits exceed the existing delegation, or the key is not the delegator's.
         """
         old_credentials = [
             self._get_coalition_signing(row).load_credential(row["credential"]) for row in rows
@@ -155,7 +161,10 @@ class AgentController:
         return signed
 
     def _validate_limits(self, limits: DelegationLimits, rows: Sequence[AgentCredential]) -> DelegationLimits:
-        """The wish with whole patterns. Refuses a pattern, purpose or limit that none of the credentials allows."""
+        """Return the limits with fully qualified asset patterns, after checking them against the credentials.
+
+        A pattern, purpose, or limit that none of the credentials allows is rejected.
+        """
         member, domains = rows[0]["member"], self.signing.read_member_domains()
         reads = [
             qualify_asset_pattern(text, member=member, domains=domains, of_everybody=True)
@@ -191,7 +200,7 @@ class AgentController:
         return replace(limits, reads=reads, assets=assets)
 
     def _may_reveal_pattern(self, row: AgentCredential, pattern: str) -> bool:
-        """Whether a credential may name some assets for reading. Partners learn no names of internal assets by it."""
+        """Check whether a credential may list `pattern` as readable without revealing internal asset names to partners."""
         signing = self._get_coalition_signing(row)
         known = (
             load_known_names(signing)
@@ -206,7 +215,10 @@ class AgentController:
             return False
 
     def _resolve_issuer(self, row: AgentCredential, body: Credential) -> tuple[SigningIdentity, Credential]:
-        """The author of a credential that continues another, and the body within the time of that author."""
+        """Return the identity that must issue a replacement credential, and the credential's adjusted body.
+
+        The body's validity period is clamped to that of the issuer's own credential.
+        """
         coalition, signing = bytes.fromhex(row["coalition"]), self._get_coalition_signing(row)
         if not row["under"]:
             return replace(self._organization, coalition=coalition), body
@@ -237,8 +249,11 @@ class AgentController:
 
 
 def _intersect_patterns(requested: Sequence[str], current: Sequence[str]) -> list[str]:
-    """The patterns of either list that lie within the other. Without wanted ones, all that there were."""
-    # `*/released` meets `clinic.example/**` in `clinic.example/released`.
+    """Return the patterns from each list that are covered by a pattern in the other list.
+
+    If `requested` is empty, return all of the `current` patterns.
+    """
+    # For example, the intersection of `*/released` and `clinic.example/**` is `clinic.example/released`.
     requested = [
         *requested,
         *(
@@ -264,7 +279,7 @@ def _narrow_credential(
     domains: Iterable[str],
     may_reveal: Callable[[str], bool],
 ) -> Credential | None:
-    """The part of a credential that lies within the wish; None if no asset or no wished purpose is left."""
+    """Return a credential narrowed to `limits`, or `None` if no asset or no requested purpose remains."""
     writes = [] if limits.read_only else _intersect_patterns(limits.assets, row["makes"])
     reads = list(filter(may_reveal, _intersect_patterns(limits.reads, row["reads"])))
     narrows_assets = limits.reads or limits.assets or limits.read_only
@@ -292,7 +307,10 @@ def _narrow_credential(
 def wait_for_acknowledgments(
     signing: SigningContext, records: Sequence[SignedRecord], wait_s: int
 ) -> Iterator[RevocationEntry]:
-    """Yield who has acknowledged each suspension: as soon as all members have, or after `wait_s` seconds in all."""
+    """Yield, for each suspension record, which members have acknowledged it.
+
+    Each result is yielded once all members have acknowledged the record, or after `wait_s` seconds in total.
+    """
     deadline = time.monotonic() + wait_s
     for record in records:
         yield wait_for_revocation(

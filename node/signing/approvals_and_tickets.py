@@ -1,4 +1,4 @@
-"""Signs approvals, declines and launch tickets for people, and warns if their credential does not cover them."""
+"""Signs approvals, declines, and launch tickets, and warns when the signer's credential doesn't cover them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 if TYPE_CHECKING:
     from comity.node.client.responses import IntentDetails
 
-# Programs for earlier releases import these names from here.
+# Programs written for earlier releases import these names from this module.
 NO_CODE: Final = step_options.EMPTY_CODE_DIGEST
 RECORD_BYTES_MAX: Final = limits.RECORD_BYTES_MAX
 STEP_BYTES_MAX: Final = step_options.STEP_BYTES_MAX
@@ -37,10 +37,10 @@ step_form = step_options.build_step_request
 
 
 def decode_intent_body(record: SignedRecord) -> Intent:
-    """The body of an intent.
+    """Decode the body of an intent record.
 
     Raises:
-        ConfigError: the record is not an intent.
+        ConfigError: if the record is not an intent.
     """
     return decode_expected_body(record, Intent, "an intent")
 
@@ -55,13 +55,13 @@ def build_intent_for_display(
     *,
     said: IntentDetails | None = None,
 ) -> IntentDetails:
-    """An intent as the node shows it, with everything that is signed taken from the record itself.
+    """Return the node's details about an intent, with every signed field read from the record itself.
 
     Args:
-        said: the name of `details` before Comity 0.4.0.
+        said: an alias for `details`, for programs written before Comity 0.4.0.
 
     Raises:
-        ConfigError: the record is not an intent.
+        ConfigError: if the record is not an intent.
     """
     if details is None:
         details, said = said, None
@@ -82,7 +82,7 @@ def build_intent_for_display(
 
 
 def list_approval_warnings(shown: IntentDetails, credential: SignedRecord) -> list[str]:
-    """Notes for the approver before signing. Each gives a reason why the approval might change nothing."""
+    """List the reasons why an approval might have no effect, to show to the approver before they sign."""
     body = decode_credential_body(credential)
     warnings: list[str] = []
     if shown["standing"] in ("permitted", "refused", "expired", "withdrawn"):
@@ -124,9 +124,9 @@ def list_approval_warnings(shown: IntentDetails, credential: SignedRecord) -> li
 
 
 def find_ticket_scope_problems(credential: Credential, words: TicketOptions, member: str) -> list[str]:
-    """The points in which a ticket asks for more than its credential allows.
+    """List the ways in which a launch ticket requests more than the signer's credential allows.
 
-    Every voter refuses a step under such a ticket, so it is probably a mistake.
+    Every voting node refuses a step that runs under a ticket with these problems, so they probably indicate a mistake.
     """
     credential_label = f"the credential for {credential.subject}"
     problems: list[str] = []
@@ -151,10 +151,10 @@ def find_ticket_scope_problems(credential: Credential, words: TicketOptions, mem
 
 
 def sign_approval(holder: SigningIdentity, intent: SignedRecord, *, hours: int) -> SignedRecord:
-    """Sign an approval of an intent, bound to the body that was shown.
+    """Sign an approval of an intent, bound to the digest of the intent body that the approver was shown.
 
     Raises:
-        ConfigError: the record is not an intent.
+        ConfigError: if the record is not an intent.
     """
     _require_intent_record(intent, "approved")
     at = now()
@@ -172,7 +172,12 @@ def _require_intent_record(record: SignedRecord, action: str) -> None:
 
 
 def validate_decline_reason(reason: str) -> None:
-    """Raises: ConfigError: the reason is empty, too long, not one line, or moves the cursor or turns the text."""
+    """Check that the reason for declining a request is safe to display.
+
+    Raises:
+        ConfigError: if the reason is empty, too long, or more than one line, or if it contains characters that move the
+            cursor or change the text direction.
+    """
     has_visible_text = any(is_visible(char) and not char.isspace() for char in reason)
     if not has_visible_text or len(reason) > NAME_BYTES_MAX or re.match(PRINTABLE_PATTERN, reason) is None:
         raise ConfigError(
@@ -182,10 +187,12 @@ def validate_decline_reason(reason: str) -> None:
 
 
 def sign_decline(holder: SigningIdentity, intent: SignedRecord, reason: str) -> SignedRecord:
-    """Sign that somebody who was asked for an approval declines it. The record is bound to the body that was shown.
+    """Sign a record that declines an approval request, bound to the intent body that the approver was shown.
+
+    The requester sees `reason`.
 
     Raises:
-        ConfigError: the record is not an intent, or `validate_decline_reason` refuses the reason, which the requester sees.
+        ConfigError: if the record is not an intent, or `validate_decline_reason` rejects the reason.
     """
     _require_intent_record(intent, "declined")
     validate_decline_reason(reason)
@@ -198,16 +205,18 @@ def sign_decline(holder: SigningIdentity, intent: SignedRecord, reason: str) -> 
 
 
 def sign_withdrawal(holder: SigningIdentity, *records: str) -> SignedRecord:
-    """Sign that the author of some approvals or declines, given by their ids, takes them back.
+    """Sign a revocation that withdraws the signer's own approvals or declines, given their record IDs.
 
-    Decisions that were made with an approval stand. It counts for no further decision.
+    Decisions that already relied on a withdrawn approval remain valid, but later decisions ignore the approval.
     """
     body = Revocation(salt=NO_SALT, reason="withdrawn")
     return holder.create_record("revocation", body, now(), subject=tuple(map(bytes.fromhex, records)))
 
 
 TICKET_MINUTES: Final = 10_080
-"""How long a ticket is valid by default: as long as a run is held. A run that waits needs its ticket to the end."""
+"""The default lifetime of a launch ticket. It equals the time for which a run can be held, because a held run needs a
+valid ticket for the whole wait.
+"""
 
 
 @dataclass(frozen=True, slots=True)

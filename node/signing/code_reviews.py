@@ -1,6 +1,7 @@
-"""Finds the code for `comity code review`, `author` and `show`, asks the node, and signs or withdraws statements.
+"""Implements `comity code review`, `author`, and `show`: finds code, and signs or withdraws statements on it.
 
-A signature covers only digests that were computed here: from a checkout, or from the SQL that is shown.
+A statement is a signed record saying that someone reviewed or authored the code. A signature covers only digests that
+were computed locally, either from a checkout or from the SQL that is displayed to the signer.
 
 Spec: docs/spec/reviews.md.
 """
@@ -64,14 +65,16 @@ if TYPE_CHECKING:
     from comity.steps.evidence.sources_for_review import CheckoutSource
 
 PATTERNS_MAX: Final = 16
-"""Names that get statements of their own. More share the pattern `**`, because an ask relies on few records."""
+"""The maximum number of asset names that each get their own statement. With more names, all of them share the pattern
+`**`, because a vote request can reference only a few records as evidence.
+"""
 _PLACEHOLDER_MEMBER: Final = "checkout.invalid"
-"""Stands for the member if there is no node directory."""
+"""The member name to use when there is no node directory."""
 
 
 @dataclass(frozen=True, slots=True)
 class CodeSelection:
-    """The arguments and options of a command that name code."""
+    """The command-line arguments and options that select which code to show or sign."""
 
     names: list[str]
     checkout: Path
@@ -81,7 +84,10 @@ class CodeSelection:
 
 @dataclass(frozen=True, slots=True)
 class StatementOptions:
-    """The options of a command that signs. `forge` has what CI says that its forge recorded."""
+    """The command-line options for signing a code review or authorship statement.
+
+    `forge` contains the review details that CI reports from its code hosting platform.
+    """
 
     claim: Literal["reviewed", "authored"]
     key: Path
@@ -94,13 +100,14 @@ class StatementOptions:
 
 @dataclass(frozen=True, slots=True)
 class AssetSource:
-    """One source of one asset.
+    """One candidate for the source code that produces an asset.
 
     Attributes:
-        pattern: the assets for which a statement is to hold.
-        look: the node's answer. Without a node it has only the asset, the digest and the files.
-        asked: the intent, if the code is an agent's SQL.
-        coalition: the name of the coalition, if the home has several.
+        pattern: the assets that a statement about this code will apply to.
+        code_details: the node's response about this code. Without a node, it contains only the asset, the digest, and
+            the files.
+        intent: the intent, if the code is an agent's SQL.
+        coalition: the name of the coalition, if the node directory has several.
     """
 
     pattern: str
@@ -113,7 +120,7 @@ class AssetSource:
 
 @dataclass(slots=True)
 class SigningPlan:
-    """The code to sign in each coalition, with its home and its signer."""
+    """The code to sign in each coalition, with the signing context and signing identity for that coalition."""
 
     by_coalition: list[tuple[SigningContext, SigningIdentity, list[AssetSource]]] = field(
         default_factory=list[tuple[SigningContext, SigningIdentity, list[AssetSource]]]
@@ -128,10 +135,12 @@ class SigningPlan:
 def build_forge_parameters(
     authors: Sequence[str], reviewers: Sequence[str], revision: str
 ) -> dict[str, Parameter]:
-    """The parameters by which CI says what its forge recorded. Names are personal data, so they are only counted.
+    """Build the statement parameters with which CI reports a review from its code hosting platform (forge).
+
+    The names of authors and reviewers are personal data, so only their counts are included.
 
     Raises:
-        ConfigError: a part is missing, or no reviewer differs from the authors.
+        ConfigError: if the authors or a valid revision are missing, or no reviewer is someone other than an author.
     """
     if not (authors or reviewers or revision):
         return {}
@@ -165,7 +174,11 @@ def _is_agent_sql(intent: IntentDetails) -> bool:
 def _find_selected_intent(
     signing: SigningContext, selection: CodeSelection
 ) -> tuple[SigningContext, IntentDetails] | None:
-    """The intent that the only name stands for, with the home for its coalition. `decade` may also be an asset."""
+    """Look up the intent whose ID is the only name in `selection`, or return `None` if the name isn't an ID.
+
+    Return the intent together with a signing context for its coalition. A word such as `decade` is a valid hex prefix
+    but may also be an asset name, so it counts as an ID only if the node has a matching intent.
+    """
     names = selection.names
     if (
         len(names) == 1
@@ -188,7 +201,11 @@ def _find_selected_intent(
 
 
 def _read_sql_statement(file: Path) -> Any:
-    """Raises: ConfigError: the file does not have an agent's SQL with its salt."""
+    """Read an agent's SQL statement and its salt from a JSON file.
+
+    Raises:
+        ConfigError: if the file can't be read, or doesn't contain the SQL and its salt.
+    """
     try:
         fields = msgspec.json.decode(file.read_bytes())["statement"]
         statement = msgspec.convert({**fields, "salt": bytes.fromhex(fields["salt"])}, SqlStatement)
@@ -201,10 +218,10 @@ def _read_sql_statement(file: Path) -> Any:
 def _find_checkout_sources(
     signing: SigningContext, selection: CodeSelection, member: str
 ) -> list[AssetSource]:
-    """The sources that a checkout has for each name.
+    """Find the source code in a checkout for each selected asset name or pattern.
 
     Raises:
-        ConfigError: a name is no pattern, or no code makes such an asset.
+        ConfigError: if a name is not a valid pattern, or no code produces a matching asset.
     """
     from comity.steps.evidence.sources_for_review import find_asset_sources
 
@@ -229,7 +246,7 @@ def _find_checkout_sources(
         for source in command_sources or find_asset_sources(
             selection.checkout, requested_paths, selection.files
         ):
-            # The code may give only the end of a name, or none.
+            # The code may specify only the last part of the asset name, or no name at all.
             start, digest = (
                 requested_paths[0].partition("*")[0] if requested_paths is not exact else "",
                 source.digest,
@@ -256,7 +273,11 @@ def _find_checkout_sources(
 
 
 def _build_command_source(selection: CodeSelection) -> CheckoutSource:
-    """Raises: ConfigError: the command of `comity exec` or its intent file cannot be read."""
+    """Measure the source code of the `comity exec` command that was passed to `--command`.
+
+    Raises:
+        ConfigError: if the command can't be parsed or its intent file can't be read.
+    """
     from comity.steps.evidence.sources_for_review import CheckoutSource
     from comity.steps.exec.command_measurement import hash_source_for_review
 
@@ -273,7 +294,10 @@ def _build_command_source(selection: CodeSelection) -> CheckoutSource:
 def _fetch_code_details(
     signing: SigningContext, asset_sources: Sequence[AssetSource], request: CodeRequest, *, keep: bool = False
 ) -> list[AssetSource]:
-    """The pieces of a checkout with the node's answers, in portions that leave the node time for other work."""
+    """Query the node about each source in a checkout, and return the sources with its responses attached.
+
+    The queries are sent in batches, which leaves the node time for other work.
+    """
     client = signing.create_operator_client() if keep else signing.create_reader_client()
     coalition = signing.read_coalition_file().name if signing.home.has_multiple_coalitions else ""
     detailed: list[AssetSource] = []
@@ -293,7 +317,7 @@ def _fetch_code_details(
         )
         for asset_source, code_details in zip(batch, responses, strict=True):
             detailed.append(replace(asset_source, code_details=code_details, coalition=coalition))
-    # A checkout may have several candidates for an asset. A waiting request says which of them runs.
+    # A checkout may have several candidate sources for an asset. A pending request shows which one actually runs.
     awaited = {
         asset_source.code_details["asset"]
         for asset_source in detailed
@@ -313,13 +337,17 @@ def _iter_batches(items: Sequence[Any]) -> Iterator[Sequence[Any]]:
 def _fetch_intent_sources(
     signing: SigningContext, intent_details: IntentDetails, request: CodeRequest
 ) -> list[AssetSource]:
-    """The code that an intent names. Only an agent's SQL, as it is shown, gives a digest to sign."""
+    """Fetch the node's details about the code that an intent refers to.
+
+    The sources have a digest to sign only if the code is an agent's SQL. That digest is computed from the SQL that is
+    displayed.
+    """
     sql = intent_details.get("statement")
     digest = compute_sql_source_digest(SqlStatement(bytes.fromhex(sql["salt"]), sql["text"])) if sql else b""
     responses = signing.create_reader_client().get_code_details(
         replace(request, intent=intent_details["intent"])
     )
-    # An agent's table takes two requests, for its extracts and for itself. One review covers both.
+    # An agent's table needs two requests: one for its extracts and one for the table itself. One review covers both.
     pattern = f"{intent_details['member']}/**"
     return [
         AssetSource(
@@ -338,7 +366,7 @@ def _list_signing_contexts(signing: SigningContext) -> list[SigningContext]:
 
 
 def find_sources_to_show(signing: SigningContext, selection: CodeSelection) -> list[AssetSource]:
-    """The code that some names stand for, in each coalition that decides on it."""
+    """Find the code for the selected assets or intent, with details from each coalition that governs it."""
     if (selected_intent := _find_selected_intent(signing, selection)) is not None:
         return _fetch_intent_sources(*selected_intent, CodeRequest())
     asset_sources = _find_checkout_sources(
@@ -364,10 +392,12 @@ def find_sources_to_show(signing: SigningContext, selection: CodeSelection) -> l
 def build_signing_plan(
     signing: SigningContext, selection: CodeSelection, options: StatementOptions
 ) -> SigningPlan:
-    """The code to sign. With `--out` and without a node directory, nothing but the credential is checked.
+    """Determine which code to sign in each coalition, and check that the statements would be valid.
+
+    With `--out` and no node directory, only the credential is checked.
 
     Raises:
-        ConfigError: the statement would not count.
+        ConfigError: if the statement would not be valid.
     """
     is_offline = options.out is not None and not _has_node_directory(signing)
     credentials = (
@@ -404,7 +434,7 @@ def build_signing_plan(
             if intent_details is not None
             else _fetch_code_details(coalition_signing, asset_sources, request)
         )
-        # A coalition must not learn the names of assets that it has no say on.
+        # A coalition must not learn the names of assets that it doesn't govern.
         sources = [
             asset_source
             for asset_source in sources
@@ -440,7 +470,11 @@ def build_signing_plan(
 
 
 def _require_eligible_credential(credential: SignedRecord, options: StatementOptions) -> None:
-    """Agents never review. Only automation states what a forge recorded, and it must. A review needs `approve`."""
+    """Raise `ConfigError` unless the credential may sign this kind of code statement.
+
+    Agents can't review code. Automation credentials must report a review from a code hosting platform, and no other
+    credential may do so. A review requires the `approve` action.
+    """
     body = decode_credential_body(credential)
     is_ci, is_review = body.subject_kind == "automation", options.claim == REVIEWED
     if is_review and body.subject_kind == "agent":
@@ -467,7 +501,7 @@ def _require_eligible_credential(credential: SignedRecord, options: StatementOpt
 def _explain_invalid_statement(
     asset_source: AssetSource, credential: SignedRecord, options: StatementOptions
 ) -> str:
-    """The reason why a statement about a piece would not count; empty if it would."""
+    """Explain why a statement about this code would be invalid, or return an empty string if it would be valid."""
     if asset_source.digest.hex() != asset_source.code_details["digest"] or not asset_source.digest:
         return "the requester's node did not provide the SQL that the request refers to"
     is_author = decode_credential_body(credential).subject in _collect_authors(asset_source, options)
@@ -477,7 +511,11 @@ def _explain_invalid_statement(
 
 
 def _collect_authors(asset_source: AssetSource, options: StatementOptions) -> frozenset[str]:
-    """The authors that a review names: `--author`, and all who have signed, also if their statement has ended."""
+    """Return the authors to list in a code review, or an empty set if the statement is not a review.
+
+    The authors are those passed to `--author`, plus everyone who has signed an authorship statement and not withdrawn
+    it, even if that statement has expired.
+    """
     rows = asset_source.code_details.get("statements", ())
     signed_authors = {row["by"] for row in rows if row["claim"] != REVIEWED and row["state"] != "withdrawn"}
     members = (
@@ -491,10 +529,13 @@ def _collect_authors(asset_source: AssetSource, options: StatementOptions) -> fr
 def sign_and_deliver_statements(
     plan: SigningPlan, options: StatementOptions
 ) -> tuple[list[dict[str, Any]], list[str]]:
-    """Sign and deliver the statements of a plan. Returns what was done, and the reasons why it does not help.
+    """Sign and deliver the code review or authorship statements in a plan.
+
+    Returns:
+        The delivery result for each record, and any reasons that the node gives for why the statements have no effect.
 
     Raises:
-        ConfigError: the code has too many authors, or `--out` would have to write several records.
+        ConfigError: if the code has too many authors, or `--out` would have to write several records.
     """
     at, out = now(), options.out
     signed = [
@@ -533,7 +574,10 @@ def sign_and_deliver_statements(
 def _sign_statement_records(
     holder: SigningIdentity, asset_sources: Sequence[AssetSource], options: StatementOptions, at: int
 ) -> Iterator[SignedRecord]:
-    """A record for each pattern and each set of authors, because a review names only the authors of its code."""
+    """Sign and yield separate statement records for each combination of asset pattern and authors.
+
+    The code is grouped by its authors because a review lists only the authors of the code that it covers.
+    """
     groups: dict[tuple[str, frozenset[str]], set[bytes]] = {}
     for asset_source in asset_sources:
         authors = _collect_authors(asset_source, options)
@@ -555,10 +599,14 @@ def _sign_statement_records(
 def withdraw_code_statement(
     signing: SigningContext, file_or_id: str, key: Path, credential: str, out: Path | None
 ) -> tuple[list[dict[str, Any]], list[str]]:
-    """Withdraw a statement and those that were signed with it. Also returns the key's other statements on that code.
+    """Withdraw a code review or authorship statement, along with the statements that were signed together with it.
+
+    Returns:
+        The delivery result for each withdrawal, and the IDs of the same key's other statements that still apply to that
+            code.
 
     Raises:
-        ConfigError: the record is no statement of this key that is left to withdraw.
+        ConfigError: if the record is not a code statement signed with this key, or has already been withdrawn.
     """
     record, credentials = (
         signing.load_record(file_or_id, "observation"),

@@ -1,8 +1,10 @@
-"""Gives commands their node directory, signing key, passphrase and client; resolves short ids; delivers records.
+"""Provides the signing context, through which commands get their node directory, keys, and node client.
 
-Signs for the commands with the key of an organization, a person or an agent, and delivers the records.
-A record is written to a file, published through the local node, or both.
-Keys and records are imported where they are used: a command that only reads starts without them.
+Commands use the context to resolve abbreviated record IDs, to sign with the key of an organization, a person, or an
+agent, and to deliver the signed record. A record is written to a file, published through the organization's node, or
+both.
+
+The modules for keys and records are imported inside functions, so that read-only commands start without loading them.
 """
 
 from __future__ import annotations
@@ -46,29 +48,32 @@ F = TypeVar("F", bound=CanonicalStruct)
 
 PASSPHRASE_FILE_BYTES_MAX: Final = 4_096
 CLOCK_SKEW_S: Final = 300
-"""A record is valid from this long before it is signed, because the clocks of the members differ."""
+"""How far a record's validity is backdated from its signing time, to allow for differences between members' clocks."""
 STARTUP_TIMEOUT_S: Final = 180.0
-"""Seconds that a command waits for a node that is starting. It takes a few, and a minute on a busy machine."""
+"""How long a command waits for a starting node. Startup usually takes a few seconds, or a minute on a busy machine."""
 POLL_INTERVAL_S: Final = 0.1
-"""Seconds between two looks at a node that is starting."""
+"""The interval between checks of whether a starting node is ready."""
 PREFIX_MIN: Final = 6
-"""The fewest digits of a shortened id."""
+"""The minimum number of hex digits in an abbreviated ID."""
 DAY_S: Final = 86_400
-"""Programs for earlier releases import it from here."""
+"""Seconds in a day. Programs written for earlier releases import this constant from this module."""
 
 
 def now() -> int:
-    """Whole seconds since 1970, by this machine's clock."""
+    """Return the current Unix time in whole seconds, according to this machine's clock."""
     return SystemClock().now()
 
 
 def whole_pattern(member: str, text: str) -> str:
-    """`name_escaping.qualify_asset_pattern`, as programs for earlier releases call it."""
+    """Qualify an asset pattern with the member's domain.
+
+    This wraps `name_escaping.qualify_asset_pattern` with the signature that programs written for earlier releases use.
+    """
     return name_escaping.qualify_asset_pattern(text, member=member)
 
 
 def make_passphrase_reader(file: Path | None) -> PassphraseCallback:
-    """Return a function that gets the passphrase of an encrypted key, from a file or from the terminal."""
+    """Return a function that reads an encrypted key's passphrase from `file`, or else prompts on the terminal."""
 
     def read_passphrase(key: Path) -> bytes:
         if file is not None:
@@ -94,9 +99,10 @@ class SigningContext:
     """A signing context: the node directory that a command or program uses to sign records.
 
     Attributes:
-        asks: The ID, in hex, of the coalition to specify in requests to the node. If empty, the node chooses.
-        resumes: Whether to restart a local node that has stopped, even for operator requests.
-        places: A cache of the keys that have been looked up, so that a hardware device prompts for its PIN only once
+        request_coalition: The ID, in hex, of the coalition to specify in requests to the node. If empty, the node
+            chooses.
+        resumes_local_node: Whether to restart a local node that has stopped, even for operator requests.
+        key_cache: A cache of the keys that have been looked up, so that a hardware device prompts for its PIN only once
             per command.
     """
 
@@ -114,7 +120,7 @@ class SigningContext:
         """Open a node directory. If `home` is None, use the same directory as the CLI, such as `COMITY_HOME`.
 
         Raises:
-            Refused: The specified coalition was not found in the node directory.
+            `RequestRefusedError`: The specified coalition was not found in the node directory.
         """
         is_home_explicit = home is not None or HOME_VARIABLE in os.environ
         directory, request_coalition = find_node_directory(home, os.environ), ""
@@ -125,7 +131,11 @@ class SigningContext:
         return cls(directory, make_passphrase_reader(passphrase_file), is_home_explicit, request_coalition)
 
     def with_coalition(self, coalition: bytes | None) -> SigningContext:
-        """The same home, for the coalition that a file or a record belongs to. It may not have joined that yet."""
+        """Return a context for the same node directory that targets the coalition with the given ID.
+
+        The node doesn't need to have joined that coalition yet. If `coalition` is `None`, return this context
+        unchanged.
+        """
         from comity.node.coalition.memberships import locate_coalition_directory
 
         if coalition is None:
@@ -133,19 +143,29 @@ class SigningContext:
         return replace(self, home=locate_coalition_directory(self.home, coalition), asks=coalition.hex())
 
     def with_record_coalition(self, named: str) -> SigningContext:
-        """The same home, for the coalition of a record that is named by its file or its id."""
+        """Return a context that targets the coalition of the record with the given file or ID.
+
+        If no record is given, or the coalition is already determined, return this context unchanged.
+        """
         is_ambiguous = self.home.selection_error is not None and not self.asks
         return (
             self.with_coalition(self.load_record(named).header.coalition) if named and is_ambiguous else self
         )
 
     def read_config(self) -> Config:
-        """Raises: ConfigError: there is no home, or it has no sound settings."""
+        """Read the node's settings.
+
+        Raises:
+            ConfigError: if the node directory doesn't exist, or its settings are invalid.
+        """
         self.require_node_directory()
         return read_config(self.home.config)
 
     def require_node_directory(self) -> None:
-        """Raises: ConfigError: there is no home, as can happen at the default path of a command without `--home`."""
+        """Raise `ConfigError` if the node directory has not been created.
+
+        This can happen when a command runs without `--home` and falls back to the default path.
+        """
         if not self.home.config.exists():
             raise ConfigError(
                 f"{self.home.path} is not a node directory. Specify one with --home DIR or COMITY_HOME, or"
@@ -153,7 +173,11 @@ class SigningContext:
             )
 
     def read_coalition_file(self) -> CoalitionFile:
-        """Raises: ConfigError: the home belongs to no coalition."""
+        """Read the coalition file from the node directory.
+
+        Raises:
+            ConfigError: if the node doesn't belong to a coalition.
+        """
         from comity.node.coalition.coalition_file import read_coalition_file
 
         self.require_node_directory()
@@ -165,17 +189,21 @@ class SigningContext:
         return read_coalition_file(self.home.coalition)
 
     def read_coalition_id(self) -> bytes:
-        """Raises: ConfigError: as `coalition`."""
+        """Read the coalition's ID from the coalition file.
+
+        Raises:
+            ConfigError: if the node doesn't belong to a coalition, or the coalition has not been created yet.
+        """
         coalition = self.read_coalition_file().coalition
         if coalition is None:
             raise ConfigError(f"The coalition in {self.home.coalition} has not been created yet.")
         return coalition
 
     def read_member_domains(self) -> frozenset[str]:
-        """The domains in which members of the home's coalitions write assets, or wrote them.
+        """Return the domains under which current and past members of the node's coalitions write assets.
 
         Raises:
-            ConfigError: the coalition's file cannot be read.
+            ConfigError: if the coalition file can't be read.
         """
         from comity.node.coalition.coalition_file import read_coalition_file
         from comity.node.coalition.epoch_signing import decode_epoch
@@ -197,7 +225,11 @@ class SigningContext:
         return frozenset(domain for member in members for domain in member.namespaces)
 
     def read_disclosable_domains(self) -> frozenset[str]:
-        """The domains that a wildcard stands for in a record. Partners learn no members of other coalitions by it."""
+        """Return the member domains that a wildcard may expand to in a record for this coalition.
+
+        If the coalition includes partners, only its own domains are returned, so that the record doesn't reveal the
+        members of the node's other coalitions.
+        """
         from comity.node.coalition.asset_coverage import load_coverage
 
         is_shared = self.home.has_multiple_coalitions and len(self.read_coalition_file().current_members) > 1
@@ -206,10 +238,10 @@ class SigningContext:
     def load_organization_identity(
         self, key: KeyReference | None, coalition: bytes | None
     ) -> SigningIdentity:
-        """Return the author that signs for the organization with its own key.
+        """Return the identity that signs on behalf of the organization, using the organization key.
 
         Raises:
-            ConfigError: the key is not here.
+            ConfigError: if the key was not found.
         """
         from comity.attestation.authority.authoring import SigningIdentity
         from comity.node.node_dir.keystore import load_signing_identity
@@ -234,7 +266,7 @@ class SigningContext:
         )
 
     def resolve_key_location(self, key: KeyReference) -> Path | SigningDevice:
-        """The file or the device that a name means."""
+        """Resolve a key's path or address to a key file or signing device, and cache the result."""
         from comity.node.node_dir.signing_devices import resolve_key_reference
 
         if key not in self.places:
@@ -242,7 +274,10 @@ class SigningContext:
         return self.places[key]
 
     def _find_default_organization_key(self, coalition: bytes | None) -> Path | SigningDevice:
-        """The key in the home, or a remembered one. The keys in force decide, and first the one on the card."""
+        """Find the organization key to use by default: the file in the node directory, or a remembered device.
+
+        The choice is made among the organization's active keys, starting with the key on the node's card.
+        """
         from comity.node.coalition.cards import read_card
         from comity.node.coalition.coalition_file import read_coalition_file
         from comity.node.node_dir.keystore import get_public_key_path, load_public_key
@@ -272,7 +307,7 @@ class SigningContext:
         return path
 
     def load_holder_identity(self, key: Path, credential: SignedRecord) -> SigningIdentity:
-        """Return an `SigningIdentity` that signs records as the credential's holder, using the holder's private key.
+        """Return a `SigningIdentity` that signs records as the credential's holder, using the holder's private key.
 
         Raises:
             ConfigError: The key doesn't match the credential.
@@ -326,14 +361,15 @@ class SigningContext:
         return expired
 
     def resolve_record_id(self, text: str, *kinds: str) -> str:
-        """The whole id of a record that the local node holds, from the first digits of the id.
+        """Expand an abbreviated record ID to the full ID by looking it up on the node.
 
         Args:
-            kinds: the kinds that the record may be of. If none is given, any kind is accepted.
+            kinds: the record kinds to accept. If none are given, any kind is accepted.
 
         Raises:
-            ConfigError: the text is not an id, no id or several ids begin with it, or the record is of another kind.
-            NodeError: the node does not answer.
+            ConfigError: if the text is not an ID, matches no record or several records, or matches a record of another
+                kind.
+            NodeError: if the node doesn't respond.
         """
         if is_record_id(text):
             return text
@@ -360,14 +396,15 @@ class SigningContext:
         raise ConfigError(f"This node has no {expected_kinds} with an ID that starts with {text}.")
 
     def load_record(self, named: str, *kinds: str) -> SignedRecord:
-        """A record, by its file or by its id at the local node, which may be shortened.
+        """Load a signed record from a file, or fetch it from the node by its full or abbreviated ID.
 
         Args:
-            kinds: the kinds that a shortened id may be of. If none is given, any kind is accepted.
+            kinds: the record kinds that an abbreviated ID may match. If none are given, any kind is accepted.
 
         Raises:
-            ConfigError: the file does not hold a record, or no id or several ids begin with the text.
-            NodeError: the node does not answer, or does not know the record.
+            ConfigError: if the file doesn't contain a record, or the abbreviated ID matches no record or several
+                records.
+            NodeError: if the node doesn't respond, or doesn't have the record.
         """
         if is_record_id(named) or is_record_id_prefix(named):
             record_id = self.resolve_record_id(named, *kinds)
@@ -389,16 +426,18 @@ class SigningContext:
         return parse_signed_record(data, named)
 
     def _create_client(self, role: Role) -> NodeClient:
-        # Only commands that ask a node need it.
+        # Imported here because only commands that contact a node need the client.
         from comity.node.client import NodeClient
 
         return NodeClient.from_directory(self.home.path, role).with_coalition(self.asks)
 
     def wait_for_node_startup(self) -> None:
-        """Wait until a node that is starting answers, or ends. It may have read its files before they were changed.
+        """If the node is starting, wait until it accepts connections or exits.
+
+        A starting node may have read its files before the caller changed them.
 
         Raises:
-            NodeStartingError: it still starts after `STARTUP_TIMEOUT_S` seconds.
+            NodeStartingError: if the node is still starting after `STARTUP_TIMEOUT_S` seconds.
         """
         from comity.node.client.local_node import is_listening
         from comity.node.client.node_errors import NodeStartingError
@@ -418,10 +457,13 @@ class SigningContext:
             time.sleep(POLL_INTERVAL_S)
 
     def create_reader_client(self) -> NodeClient:
-        """A client that only looks. If there is no home, and none is named, it asks the local node of this folder.
+        """Create a read-only client for the node.
+
+        If no node directory was specified and the default directory doesn't exist, the client connects to the local
+        development node for the current directory.
 
         Raises:
-            ConfigError: the home has no token.
+            ConfigError: if the node directory has no token.
         """
         if not self.is_named and not self.home.config.exists():
             from comity.node.client import NodeClient
@@ -433,7 +475,11 @@ class SigningContext:
         return self._create_client("reader")
 
     def create_operator_client(self) -> NodeClient:
-        """Raises: ConfigError: the home has no token, or its local node does not start."""
+        """Create a node client with the `operator` role, first restarting a local node if `resumes` is set.
+
+        Raises:
+            ConfigError: if the node directory has no token, or its local node fails to start.
+        """
         from comity.node.client.local_node import find_local_node_by_directory
 
         if self.resumes and (local := find_local_node_by_directory(self.home.path)) is not None:
@@ -441,15 +487,19 @@ class SigningContext:
         return self._create_client("operator")
 
     def create_bridge_client(self) -> NodeClient:
-        """Raises: ConfigError: the home has no token."""
+        """Create a node client with the `bridge` role.
+
+        Raises:
+            ConfigError: if the node directory has no token.
+        """
         return self._create_client("bridge")
 
     def deliver(self, record: SignedRecord, out: Path | None, *, publish: bool = True) -> dict[str, Any]:
-        """Write a record to a file, or publish it through the local node. Returns what was done.
+        """Write a record to the file `out`, publish it through the node, or both, and return a summary of the result.
 
         Raises:
-            ConfigError: the file cannot be written.
-            NodeError: the node does not answer, or refuses it.
+            ConfigError: if the file can't be written.
+            NodeError: if the node doesn't respond, or rejects the record.
         """
         result: dict[str, Any] = {"record": record.id.hex(), "kind": record.header.kind}
         if out is not None:
@@ -483,10 +533,10 @@ class SigningContext:
 
 
 def write_record(out: Path, record: SignedRecord) -> None:
-    """Write a record to a new file. An existing file is never replaced, because it may be a key.
+    """Write a record to a new file. An existing file is never overwritten, because it might be a key.
 
     Raises:
-        ConfigError: the file exists already, or cannot be written.
+        ConfigError: if the file already exists or can't be written.
     """
     if out.exists():
         raise ConfigError(f"{out} already exists. Choose a different file name.")
@@ -494,7 +544,11 @@ def write_record(out: Path, record: SignedRecord) -> None:
 
 
 def parse_signed_record(data: bytes, source: str) -> SignedRecord:
-    """Raises: ConfigError: the bytes are no signed record. The message begins with `source`."""
+    """Decode bytes into a signed record.
+
+    Raises:
+        ConfigError: if the bytes are not a signed record. The message starts with `source`.
+    """
     from comity.protocol.serialization.envelope import decode_record
 
     try:
@@ -504,14 +558,25 @@ def parse_signed_record(data: bytes, source: str) -> SignedRecord:
 
 
 def decode_credential_body(record: SignedRecord) -> Credential:
-    """Raises: ConfigError: the record is not a credential."""
+    """Decode the body of a credential record.
+
+    Raises:
+        ConfigError: if the record is not a credential.
+    """
     from comity.protocol.bodies.governance import Credential
 
     return decode_expected_body(record, Credential, "a credential")
 
 
 def decode_expected_body(record: SignedRecord, form: type[F], wanted: str) -> F:
-    """Raises: ConfigError: the record is of another kind. `wanted` names the needed kind, with its article."""
+    """Decode a record's body, and check that it is an instance of `body_type`.
+
+    Args:
+        expected_kind: the record kind to mention in error messages, with its article, such as "a credential".
+
+    Raises:
+        ConfigError: if the record is of another kind.
+    """
     from comity.protocol.serialization.body_decoding import decode_body
 
     name = f"Record {record.id.hex()[:16]}"
@@ -532,15 +597,15 @@ def is_record_id(text: str) -> bool:
 
 
 def is_record_id_prefix(text: str) -> bool:
-    """Whether a text can be the beginning of an id, and is not the name of a file."""
+    """Check whether a string could be an abbreviated record ID and is not the name of an existing file."""
     return PREFIX_MIN <= len(text) < 2 * DIGEST_BYTES and _HEX.issuperset(text) and not Path(text).exists()
 
 
 def qualify_subject(member: str, text: str) -> str:
-    """The SPIFFE id of a person, agent or code location of a member.
+    """Return the full SPIFFE ID of a member's person, agent, or code location.
 
     Raises:
-        ConfigError: the text is not a SPIFFE id, or it belongs to another member.
+        ConfigError: if the text doesn't form a valid SPIFFE ID, or the ID belongs to another member.
     """
     spiffe_id = text if text.startswith("spiffe://") else f"spiffe://{member}/{text}"
     if not matches_type(spiffe_id, SpiffeId):

@@ -19,7 +19,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 
 
 def list_coalition_contexts(signing: SigningContext) -> list[SigningContext]:
-    """The home once for each coalition that the organization takes part in."""
+    """Return a signing context for each coalition that the organization participates in."""
     if not signing.home.has_multiple_coalitions:
         return [signing]
     return [
@@ -29,9 +29,10 @@ def list_coalition_contexts(signing: SigningContext) -> list[SigningContext]:
 
 
 def load_member_records(signing: SigningContext, kind: str, member: str) -> list[SignedRecord]:
-    """A member's records of one kind, from the coalition's file and from its store. Those of the store are unverified.
+    """Load a member's records of one kind from both the coalition file and the node's store.
 
-    The node takes the records of the file into its store at its next start.
+    Records from the store are not verified. The file is included because the node doesn't copy the file's records into
+    its store until it next starts.
     """
     records_by_id = {
         record.id: record
@@ -48,12 +49,15 @@ def load_member_records(signing: SigningContext, kind: str, member: str) -> list
 
 
 def find_counterpart_records(signing: SigningContext, record: SignedRecord) -> list[SignedRecord]:
-    """The records in other coalitions for the same holder, key and realms that have neither ended nor been revoked."""
+    """Find the credentials or node certificates that correspond to `record` in the node's other coalitions.
+
+    A corresponding record has the same holder, key, and first environment, and has neither expired nor been revoked.
+    """
     if not signing.home.has_multiple_coalitions:
         return []
     kind, member = record.header.kind, record.header.member
     records: list[SignedRecord] = []
-    # The command warns of a coalition that is out.
+    # Unavailable coalitions are skipped here. The command prints a warning about them.
     unavailable = find_coalition_problems(signing.home)
     for other in list_coalition_contexts(signing):
         if other.read_coalition_id() != record.header.coalition and other.home not in unavailable:
@@ -72,11 +76,13 @@ def find_counterpart_records(signing: SigningContext, record: SignedRecord) -> l
 
 
 def find_linked_renewals(signing: SigningContext, record: SignedRecord) -> list[SignedRecord]:
-    """The credentials in force that `comity renew` has linked to one, with the same key and terms.
+    """Find the unexpired, unrevoked credentials that `comity renew` has linked to the credential `record`.
 
-    A renewal names the earlier credential in its header's subject. `previous` alone is no link: a program may issue a
-    credential again, and then revoke one of the two.
-    Automation keeps its later credentials: a revocation of the old one is how it moves on to them.
+    Linked credentials have the same key and terms, and the renewal lists the earlier credential in its header's
+    `subject`. The `previous` field alone is not a link, because a program may reissue a credential and then revoke one
+    of the two.
+
+    For automation, later renewals are excluded, because revoking the old credential is how automation switches to them.
     """
     if record.header.kind != "credential":
         return []
@@ -120,10 +126,13 @@ def _is_unexpired(record: SignedRecord) -> bool:
 
 
 def load_credentials_for_run(signing: SigningContext, files_or_ids: str) -> list[SignedRecord]:
-    """A credential for each coalition that may decide on a run: those that are named, and the newest counterparts.
+    """Load a credential for each coalition that may vote on a run.
+
+    The result contains the specified credentials and, for each other coalition, the newest credential with the same
+    holder and key as the first one specified.
 
     Args:
-        named: a credential, or several with commas between them.
+        files_or_ids: a credential file or ID, or a comma-separated list of them.
     """
     specified = [
         signing.load_credential(name)
@@ -137,10 +146,10 @@ def load_credentials_for_run(signing: SigningContext, files_or_ids: str) -> list
 
 
 def switch_credential(holder: SigningIdentity, credential: SignedRecord) -> SigningIdentity:
-    """The holder of a key, under its credential in another coalition.
+    """Return a signing identity that uses the same key as `holder`, under its credential in another coalition.
 
     Raises:
-        ConfigError: the credential is for another key.
+        ConfigError: if the credential was issued for a different key.
     """
     body = decode_credential_body(credential)
     if body.key != holder.signer.public_key:
@@ -151,6 +160,6 @@ def switch_credential(holder: SigningIdentity, credential: SignedRecord) -> Sign
 
 
 def find_revoked_ids(signing: SigningContext, member: str) -> set[bytes]:
-    """The ids of the records that a member has revoked."""
+    """Return the IDs of the records that a member has revoked."""
     revocations = load_member_records(signing, "revocation", member)
     return {subject for record in revocations for subject in record.header.subject}

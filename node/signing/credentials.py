@@ -1,7 +1,7 @@
-"""Signs credentials and revocations for `comity credential issue` and `revoke`, and waits for acknowledgements.
+"""Signs credentials and revocations for `comity credential issue` and `revoke`, and awaits acknowledgments.
 
-Names are completed with the member's domain. A delegated credential can only narrow the delegator's one. The delegator
-signs it; every other credential is signed by the organization.
+Names are qualified with the member's domain. A delegated credential is signed by the delegator, and can't allow more
+than the delegator's own credential. Every other credential is signed by the organization.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ if TYPE_CHECKING:
     from comity.node.client.governance_responses import RevocationEntry
 
 DEFAULT_LIFETIME_DAYS: Final = 90
-"""The usual life of a credential."""
+"""The default lifetime of a credential."""
 POLL_S: Final = 0.2
-"""Time between two checks of whether a revocation is effective."""
+"""The interval between checks of whether a revocation has taken effect."""
 
 _OPTION_BY_FIELD: Final[Mapping[str, str]] = {
     "classes": "--class",
@@ -56,12 +56,12 @@ _OPTION_BY_FIELD: Final[Mapping[str, str]] = {
     "purposes": "--purpose",
     "realms": "--environment",
 }
-"""The options that limit a credential, by its fields."""
+"""The command-line option for each credential field that limits what the holder may do."""
 
 
 @dataclass(frozen=True, slots=True)
 class CredentialOptions:
-    """The wanted contents of a credential. Names and patterns may lack the member's domain."""
+    """The requested contents of a new credential. Names and patterns may omit the member's domain."""
 
     subject: str
     kind: Literal["person", "agent", "automation"]
@@ -73,18 +73,20 @@ class CredentialOptions:
     purposes: tuple[str, ...] = ()
     realms: tuple[str, ...] = ("production",)
     days: int = 0
-    """0 stands for `DAYS`. The node's own credential for production then lasts as long as its certificate."""
+    """The lifetime in days. 0 means `DEFAULT_LIFETIME_DAYS`, except that the node's own production credential then
+    lasts at least as long as the node's certificate.
+    """
     delegations: int = 0
     previous: str = ""
     hours: int = 0
-    """If it is not 0, the credential is valid for so many hours instead of `days`."""
+    """The lifetime in hours. A nonzero value takes precedence over `days`."""
     reads: tuple[str, ...] = ()
     requests_max: int = 0
     rows_max: int = 0
 
 
 def generate_sequence_number() -> int:
-    """A number for a record under a name. It comes from the clock, so it is larger than that of any earlier record."""
+    """Generate a sequence number for a named record from the clock, so that it exceeds all earlier numbers."""
     return time.time_ns() // 1_000
 
 
@@ -96,16 +98,16 @@ def sign_credential(
     key: Path | None = None,
     organization_key: KeyReference | None = None,
 ) -> tuple[SignedRecord, Credential]:
-    """Sign a credential.
+    """Sign a new credential as the organization or as a delegator, and return its record and body.
 
     Args:
-        under: the delegator's credential; empty if the organization's key issues the new one.
-        key: the delegator's own key.
+        under: the file or ID of the delegator's credential. If empty, the organization key issues the new credential.
+        key: the delegator's private key.
 
     Raises:
-        ConfigError: a value is not valid, or the credential would grant more than the delegator has. The message names
-            the bound.
-        NodeError: the delegator's credential is looked up at the node, and the node does not answer.
+        ConfigError: if a value is invalid, or the credential would grant more than the delegator has. The message
+            specifies the limit that was exceeded.
+        NodeError: if the delegator's credential has to be looked up on the node, and the node doesn't respond.
     """
     _require_delegator_options_together(under, key)
     delegator_credential: SignedRecord | None = signing.load_credential(under) if under else None
@@ -153,7 +155,7 @@ def _find_certificate_expiry(signing: SigningContext, key: PublicKey) -> int:
 
 
 def _require_issuing_key(signing: SigningContext, delegator_credential: SignedRecord) -> None:
-    """Raises: ConfigError: the organization has dropped the key that issued the delegator's credential."""
+    """Raise `ConfigError` if the organization has removed the key that issued the delegator's credential."""
     coalition_file = signing.read_coalition_file() if signing.home.coalition.exists() else None
     if (
         coalition_file is None
@@ -182,10 +184,12 @@ def _require_delegator_options_together(under: str, key: Path | None) -> None:
 def build_credential_patterns(
     member: str, read_patterns: Sequence[str], write_patterns: Sequence[str], domains: Iterable[str]
 ) -> list[str]:
-    """The patterns of a credential that reads some assets and makes others.
+    """Build a credential's asset patterns from the patterns that its holder may read and may write.
+
+    Read access to an asset is expressed as a pattern for the member's extracts of that asset.
 
     Raises:
-        ConfigError: the assets that it makes include all extracts, so `reads` would bound nothing.
+        ConfigError: if a write pattern already covers all extracts, so that `read_patterns` would restrict nothing.
     """
     for pattern in write_patterns:
         if (
@@ -197,7 +201,7 @@ def build_credential_patterns(
                 f"The asset pattern {pattern} already grants read access to everything, so --read would have"
                 " no effect. Specify only the assets that may be materialized, such as --asset 'drafts/**'."
             )
-    # A pattern has its wildcard for members only at its beginning.
+    # A member wildcard is allowed only at the start of a pattern, so expand it to each domain.
     expanded_reads = [
         f"{d}{read[1:]}" if read[0] == "*" and read != "*/**" else read
         for read in read_patterns
@@ -221,7 +225,7 @@ def _build_credential_body(
     if delegator_credential is not None:
         limits = decode_credential_body(delegator_credential)
         not_before = max(not_before, limits.not_before)
-        # If more days are asked for than the delegator's credential has left, both end together.
+        # A delegated credential can't outlive the delegator's, so a longer lifetime is shortened to match.
         not_after = min(not_after, limits.not_after)
     raw = {
         "salt": NO_SALT,
@@ -273,11 +277,14 @@ def _resolve_previous_credential_id(signing: SigningContext, options: Credential
 
 
 def list_widened_scope_warnings(signing: SigningContext, previous: str, body: Credential) -> list[str]:
-    """Warn if a credential allows more than the one that it continues, because an option was left out."""
+    """Return a warning for each limit of the previous credential that the new credential relaxes.
+
+    This catches options that were left out when the credential was reissued.
+    """
     if not previous:
         return []
     previous_body = decode_credential_body(signing.load_credential(previous))
-    # `widened` compares a credential with that of a delegator, which always has one link more.
+    # `find_widened_field` compares a credential with its delegator's, which must allow one more level of delegation.
     as_delegator = replace(previous_body, delegations=previous_body.delegations + 1)
     dropped_limits = [
         " ".join(f"{option} {value}" for value in getattr(previous_body, field))
@@ -328,10 +335,10 @@ def _format_delegation_limit_hint(
 
 @dataclass(frozen=True, slots=True)
 class StateBeforeRevocation:
-    """The state of a credential before its revocation, as the local node knows it.
+    """The state of a credential before its revocation, according to the organization's own node.
 
     Attributes:
-        others: ids of the other credentials that the same key holds and can use.
+        others: the IDs of the other usable credentials for the same key.
     """
 
     subject: str = ""
@@ -341,12 +348,12 @@ class StateBeforeRevocation:
 
 
 def fetch_state_before_revocation(signing: SigningContext, file_or_id: str) -> StateBeforeRevocation:
-    """The state of a credential that is to be revoked.
+    """Query the node for the state of a credential that is about to be revoked.
 
-    If no node answers, the state is unknown. That does not prevent the revocation.
+    If the node doesn't respond, return an empty state, so that the revocation can still proceed.
 
     Raises:
-        ConfigError: `named` is neither a file nor an id that the node knows.
+        ConfigError: if `file_or_id` is neither a file nor an ID that the node recognizes.
     """
     record_id = signing.load_record(file_or_id, "credential", "node_certificate").id.hex()
     try:
@@ -370,10 +377,12 @@ def fetch_state_before_revocation(signing: SigningContext, file_or_id: str) -> S
 def wait_for_revocation(
     signing: SigningContext, revocation: SignedRecord, wait_s: float, *, by_all: bool = False
 ) -> RevocationEntry:
-    """The members that have acknowledged a revocation or suspension, once a quorum or all have, or after `wait_s`.
+    """Wait for members to acknowledge a revocation or suspension, and return which members have done so.
+
+    The wait ends when a quorum has acknowledged the record (every member, with `by_all`), or after `wait_s` seconds.
 
     Raises:
-        NodeError: the node does not answer.
+        NodeError: if the node doesn't respond.
     """
     client, revocation_id = signing.create_reader_client(), revocation.id.hex()
     deadline = time.monotonic() + wait_s
@@ -396,11 +405,13 @@ def sign_revocation(
     organization_key: KeyReference | None = None,
     kinds: tuple[str, ...] = ("credential", "node_certificate"),
 ) -> SignedRecord:
-    """Sign the revocation of a record: by default of a credential or of a node's certificate.
+    """Look up a record by its file or ID, and sign a revocation of it as the organization or as a delegator.
+
+    By default, the record must be a credential or a node certificate.
 
     Raises:
-        ConfigError: the record is of another kind, or belongs to another organization.
-        NodeError: the record is looked up at the node, and the node does not answer.
+        ConfigError: if the record's kind is not in `kinds`, or the record belongs to another organization.
+        NodeError: if the record has to be looked up on the node, and the node doesn't respond.
     """
     _require_delegator_options_together(under, key)
     target = signing.load_record(file_or_id, *kinds)
@@ -424,13 +435,13 @@ def sign_revocation(
 def sign_record_revocation(
     identity: SigningIdentity, target: SignedRecord, reason: str, since: int = 0
 ) -> SignedRecord:
-    """Sign the revocation of a record.
+    """Sign a revocation of the record `target`.
 
     Args:
-        since: from when the signatures of a stolen key are in doubt, in seconds since 1970; 0 if nobody knows.
+        since: for a stolen key, the Unix time from which its signatures can't be trusted, or 0 if that time is unknown.
 
     Raises:
-        ConfigError: the reason is not a code.
+        ConfigError: if `reason` is not a valid reason code.
     """
     if not matches_type(reason, Code):
         raise ConfigError(

@@ -1,8 +1,8 @@
-"""Warns if a command's option names a class, purpose, asset, member or person that the coalition does not know.
+"""Warns when a command option refers to an unknown class, purpose, asset, member, or person.
 
-It reads the names that are in force, and suggests the nearest.
-A name that nobody has published is not an error when it is signed, because a later epoch may bring it. Until then
-nothing that uses the name has an effect, so the person who signs gets a warning.
+The options are compared with the names in the coalition's active configuration, and the warning suggests the closest
+match. Signing a record with an unknown name is not an error, because a later epoch may add the name. Until then,
+anything that uses the name has no effect, so the signer gets a warning.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class KnownNames:
-    """The names in an epoch: the members' namespaces, the taxonomy's classes, and what its policies name."""
+    """The names that an epoch defines: member domains, authority classes, and the names used in its policies."""
 
     domains: tuple[str, ...]
     classes: tuple[str, ...]
@@ -48,7 +48,10 @@ class KnownNames:
         )
 
     def list_data_class_warnings(self, names: Iterable[str]) -> list[str]:
-        """Warnings about data classes that no policy in force gives to an asset. `*` stands for all others."""
+        """Return a warning for each data class that no active policy assigns to an asset.
+
+        The wildcard `*`, which means all other classes, is always accepted.
+        """
         return _list_unknown_name_warnings(
             "data class", "any active policy", (name for name in names if name != "*"), self.data_classes
         )
@@ -56,10 +59,10 @@ class KnownNames:
     def list_asset_warnings(
         self, patterns: Iterable[str], where: str = "any active policy", *, near_only: bool = False
     ) -> list[str]:
-        """Warnings about whole asset patterns that no member writes, or that no policy covers.
+        """Return a warning for each fully qualified asset pattern that has an unknown member or that no policy covers.
 
         Args:
-            near_only: warn of an asset that no policy covers only if an asset of the policies has nearly that name.
+            near_only: if true, warn about an uncovered asset only when a policy lists an asset with a similar name.
         """
         warnings: list[str] = []
         covered = [AssetName.from_id(pattern) for pattern in self.patterns]
@@ -71,7 +74,8 @@ class KnownNames:
                 continue
             first = pattern.parts[0]
             if has_member_prefix(pattern.path) and difflib.get_close_matches(first, self.domains, n=1):
-                # An own asset may be named so, but it is more likely a member whose name is misspelt.
+                # One of the organization's own assets could have this name, but a misspelled member name is more
+                # likely.
                 warnings += _list_unknown_name_warnings("member", "this coalition", (first,), self.domains)
                 continue
             if any(_may_overlap(pattern, other) for other in covered):
@@ -83,7 +87,7 @@ class KnownNames:
 
 
 def _may_overlap(one: AssetName, other: AssetName) -> bool:
-    """Whether two patterns may cover the same asset: one of them matches the text of the other."""
+    """Check whether two asset patterns may cover the same asset, by matching each against the text of the other."""
     if "*" not in (one.member, other.member) and one.member != other.member:
         return False
     left, right = f"x/{one.path}", f"x/{other.path}"
@@ -109,9 +113,9 @@ def _list_unknown_name_warnings(
 
 
 def load_known_names(signing: SigningContext) -> KnownNames | None:
-    """The names in force, from the local node or, if it does not answer, from the home's coalition file.
+    """Load the names in the active epoch from the node, or from the coalition file if the node doesn't respond.
 
-    None if neither of them has the names. Then there are no warnings.
+    Return `None` if neither source is available, in which case there is nothing to warn about.
     """
     with contextlib.suppress(NodeError, ConfigError):
         return _extract_names_from_response(signing.create_reader_client().get_coalition())
@@ -121,9 +125,10 @@ def load_known_names(signing: SigningContext) -> KnownNames | None:
 
 
 def list_requested_purpose_warnings(signing: SigningContext, purpose: str) -> list[str]:
-    """Warn about the purpose of requested work if no policy and no credential in force names it.
+    """Return a warning if no active policy or credential mentions the purpose given for a request.
 
-    If none of them names any purpose, rules do not look at purposes, and there is no warning.
+    If the policies and credentials mention no purposes at all, rules don't depend on the purpose, so there is no
+    warning.
     """
     known = load_known_names(signing)
     names = set(known.purposes) if known is not None else set[str]()
@@ -143,7 +148,7 @@ def list_requested_purpose_warnings(signing: SigningContext, purpose: str) -> li
 
 
 def list_unknown_person_warnings(signing: SigningContext, person: str) -> list[str]:
-    """Warn if no credential that the local node holds is of this person or agent: the SPIFFE id, or its end."""
+    """Return a warning if the node has no credential for a person or agent, given as a SPIFFE ID or its suffix."""
     subjects = (
         {row["subject"] for row in signing.create_reader_client().list_credentials()}
         if person
@@ -168,11 +173,11 @@ def _extract_names_from_response(coalition: Coalition) -> KnownNames:
 
 
 def extract_names_from_coalition_file(file: CoalitionFile) -> KnownNames | None:
-    """The names in the newest epoch of a file; None if the file has no readable epoch.
+    """Return the names in a coalition file's latest epoch, or `None` if the file has no readable epoch.
 
-    Nothing is verified, because the names only serve for warnings.
+    The file is not verified, because the names are used only for warnings.
     """
-    # Most commands get the names from the node.
+    # Imported here because most commands get the names from the node instead.
     from comity.node.coalition.epoch_view import get_epoch_policies, get_epoch_taxonomy
 
     if not file.epochs:
@@ -196,12 +201,13 @@ def extract_names_from_coalition_file(file: CoalitionFile) -> KnownNames | None:
 def load_known_members(
     home: Path | None, cards: Iterable[Path], coalition: str = ""
 ) -> tuple[Member, ...] | None:
-    """The members that a policy is checked against: those of the home's coalition, and those whose cards are given.
+    """Load the members to check a policy against, from the node's coalitions and from the given card files.
 
-    None if there are neither. If `home` is not given, the home need not exist.
+    Return `None` if neither source has any members. If `home` is `None`, the default node directory doesn't have to
+    exist.
 
     Raises:
-        ConfigError: a card cannot be read, or `home` is not the home of a node.
+        ConfigError: if a card can't be read, or `home` is not a node directory.
     """
     members = {card.member: card.to_member_entry().to_member() for card in map(read_card, cards)}
     signing = SigningContext.from_directory(home, None, coalition)

@@ -1,4 +1,4 @@
-"""Signs consents, rules, waivers and transitions with an owner's key, and decodes a record for `record show`."""
+"""Signs an owner's consents, rules, waivers, and transitions, and decodes records for `comity record show`."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ def sign_transition(
     days: int,
     to: bytes | None = None,
 ) -> SignedRecord:
-    """Sign an owner's explicit transition: the release of an asset, a step down of trust, or leave to cross.
+    """Sign an owner's transition, which releases an asset or allows a trust downgrade or a cross-coalition transfer.
 
     Raises:
-        ConfigError: the asset is not a pattern.
+        ConfigError: if `asset` is not a valid pattern.
     """
     at = now()
     body = Transition(
@@ -67,10 +67,10 @@ def sign_transition(
 
 
 def sign_owner_policy(identity: SigningIdentity, consents: Sequence[str], rules: Path | None) -> SignedRecord:
-    """Sign the consents and rules of an owner. The record's number is larger than that of any earlier one.
+    """Sign an owner's consents and rules, with a higher sequence number than any earlier record.
 
     Raises:
-        ConfigError: a consent is malformed or said twice, or the rules do not compile.
+        ConfigError: if a consent is malformed or repeats a data class, or the rules don't compile.
     """
     entries = sorted((_parse_consent(text) for text in consents), key=lambda entry: entry.data_class)
     classes = [entry.data_class for entry in entries]
@@ -99,10 +99,10 @@ def sign_owner_policy(identity: SigningIdentity, consents: Sequence[str], rules:
 
 
 def lint_owner_rules(signing: SigningContext, rules: Path | None) -> list[str]:
-    """Warnings about an owner's rules, checked against the taxonomy, policies and members in force.
+    """Check an owner's rules against the active taxonomy, policies, and members, and return the warnings.
 
     Raises:
-        ConfigError: the rules cannot be read or need a newer edition, or the home belongs to no coalition.
+        ConfigError: if the rules can't be read or require a newer edition, or the node doesn't belong to a coalition.
     """
     if rules is None:
         return []
@@ -114,7 +114,7 @@ def lint_owner_rules(signing: SigningContext, rules: Path | None) -> list[str]:
     policies = list(get_epoch_policies(file, newest).values())
     names = PolicyNames()
     if policies:
-        # Any policy may class the asset that an owner's rules judge.
+        # An owner's rules can apply to an asset that is classified by any of the policies, so merge their entries.
         merged_policy = msgspec.structs.replace(
             policies[0], assets=tuple(rule for body in policies for rule in body.assets)
         )
@@ -148,7 +148,7 @@ def _parse_consent(text: str) -> Consent:
 
 
 def convert_record_to_dict(signed: SignedRecord) -> dict[str, Any]:
-    """A record as plain values."""
+    """Convert a signed record to a dictionary of plain values, for display."""
     try:
         body = to_json_value(decode_body(signed))
     except DecodeError as exc:

@@ -1,7 +1,7 @@
-"""Checks for `comity preview` a preview's name and that it has passed; ends it by revoking rights and deleting data.
+"""Implements `comity preview`: validates a preview's name, checks that it has passed, and tears it down.
 
-A preview is a realm, such as `preview/pr-12`. Its credential gives no rights in production, and nothing that is made
-under it reaches production.
+A preview is an environment, such as `preview/pr-12`. Its credential grants no rights in production, and nothing that is
+produced under that credential reaches production. Tearing a preview down revokes its rights and deletes its data.
 """
 
 from __future__ import annotations
@@ -25,13 +25,19 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import Realm, matches_type
 
 PREVIEWS_FOLDER: Final = ".apart"
-"""The folder in which Comity's IO managers and `comity exec` keep previews (steps/storage/disk/asset_folder.py)."""
+"""The directory in which Comity's IO managers and `comity exec` store previews (see
+`steps/storage/disk/asset_folder.py`).
+"""
 LISTED_VERSIONS_MAX: Final = 64
-"""Versions that the statement on a preview names."""
+"""The maximum number of versions listed in the signed statement that a preview has passed."""
 
 
 def build_preview_environment_name(name: str) -> str:
-    """Raises: ConfigError: no preview can have this name."""
+    """Validate a preview's name, and return the name of its environment, `preview/NAME`.
+
+    Raises:
+        ConfigError: if the name is invalid or reserved.
+    """
     realm = f"preview/{name}"
     if not matches_type(realm, Realm):
         raise ConfigError(
@@ -44,12 +50,12 @@ def build_preview_environment_name(name: str) -> str:
     return realm
 
 
-# Say that it has passed
+# Checking that a preview has passed
 
 
 @dataclass(frozen=True, slots=True)
 class PassedPreview:
-    """The versions that the newest code of a preview has made, and the measurements of that code."""
+    """The versions that the latest code in a preview produced, and the measurements of that code."""
 
     versions: tuple[str, ...]
     assets: tuple[str, ...]
@@ -58,11 +64,12 @@ class PassedPreview:
 
 
 def require_preview_passed(signing: SigningContext, realm: str) -> PassedPreview:
-    """The versions that the newest code of a preview has made.
+    """Check that the latest code in a preview ran successfully, and return its versions and measurements.
 
     Raises:
-        ConfigError: nothing was made, something is missing, or something was found wrong. The message lists it.
-        NodeError: the node does not answer.
+        ConfigError: if nothing was materialized, something is missing, or a version was invalidated. The message lists
+            the problems.
+        NodeError: if the node doesn't respond.
     """
     reader, member = signing.create_reader_client(), signing.read_config().member
     rows = [row for row in reader.list_intents() if row["member"] == member and row["realm"] == realm]
@@ -70,7 +77,7 @@ def require_preview_passed(signing: SigningContext, realm: str) -> PassedPreview
     for row in rows:
         request = reader.get_explanation(row["intent"])["intents"][0]
         slots = tuple(sorted(f"{a['asset']}@{','.join(a['partitions'])}" for a in row["assets"]))
-        # The node lists the newest first. An earlier intent for the same work does not count.
+        # The node lists the newest intents first, so earlier intents for the same partitions are ignored.
         by_slots.setdefault(slots, request)
     if not by_slots:
         raise ConfigError(
@@ -104,7 +111,7 @@ def require_preview_passed(signing: SigningContext, realm: str) -> PassedPreview
 
 
 def _iter_intent_problems(request: Any) -> Iterable[str]:
-    """Why an intent of a preview has not passed."""
+    """Yield the reasons why an intent prevents its preview from passing."""
     assets = ", ".join(output["asset"] for output in request["intent"]["assets"])
     materializations = [work for work in request["work"] if work["kind"] == "actuation"]
     if not materializations:
@@ -116,18 +123,18 @@ def _iter_intent_problems(request: Any) -> Iterable[str]:
             yield f"{work['asset']} is {work['state']}"
 
 
-# End it
+# Tearing down a preview
 
 
 @dataclass(frozen=True, slots=True)
 class PreviewContents:
-    """The rights, intents and data folders of a preview.
+    """The credentials, worker tokens, intents, and data directories that belong to a preview.
 
     Attributes:
-        credentials: the ids of the credentials for this preview alone that are not revoked. They may be expired. The
-            versions that were made under them count until they are revoked.
-        workers: the names of the workers whose tokens are for this preview.
-        intents: the ids of its undecided intents.
+        credentials: the IDs of the unrevoked credentials that apply only to this preview. Expired credentials are
+            included, because the versions produced under a credential remain valid until it is revoked.
+        workers: the names of the workers that have a token for this preview.
+        intents: the IDs of the preview's undecided intents.
     """
 
     credentials: tuple[str, ...]
@@ -136,7 +143,7 @@ class PreviewContents:
     folders: tuple[Path, ...]
 
     def compute_size(self) -> tuple[int, int]:
-        """The number of files and of bytes in the folders."""
+        """Return the number of files in the preview's directories and their total size in bytes."""
         sizes = [
             file.lstat().st_size for folder in self.folders for file in folder.rglob("*") if file.is_file()
         ]
@@ -144,14 +151,14 @@ class PreviewContents:
 
 
 def find_preview_contents(signing: SigningContext, realm: str, folders: Sequence[Path]) -> PreviewContents:
-    """Find what there is of a preview. Nothing is changed.
+    """Find a preview's credentials, workers, undecided intents, and directories, without changing anything.
 
     Args:
-        folders: the folders of production, as the IO managers have them.
+        folders: the production directories, as configured in the IO managers.
 
     Raises:
-        ConfigError: a folder does not exist, or the preview's folder is a link to another one.
-        NodeError: the node does not answer.
+        ConfigError: if a production directory doesn't exist, or the preview's directory is a symlink.
+        NodeError: if the node doesn't respond.
     """
     readers, member = (
         [context.create_reader_client() for context in list_coalition_contexts(signing)],
@@ -200,11 +207,11 @@ def _resolve_preview_folder(folder: Path, realm: str) -> Path:
 def tear_down_preview(
     signing: SigningContext, contents: PreviewContents, organization_key: KeyReference | None
 ) -> None:
-    """Revoke the rights of a preview in all coalitions, withdraw its undecided intents, and then delete its data.
+    """Revoke a preview's rights in all coalitions, withdraw its undecided intents, and then delete its data.
 
     Raises:
-        ConfigError: the organization's key is missing, or a folder cannot be deleted.
-        NodeError: the node does not answer.
+        ConfigError: if the organization key is missing, or a directory can't be deleted.
+        NodeError: if the node doesn't respond.
     """
     signed = [
         (
@@ -223,7 +230,7 @@ def tear_down_preview(
         try:
             signing.create_operator_client().with_coalition("").withdraw_intent(WithdrawalRequest(intent))
         except NodeError as exc:
-            # It was decided in the meantime, or withdrawn with its run.
+            # The intent may have been decided in the meantime, or withdrawn along with its run.
             if exc.code not in ("intent_decided", "not_found"):
                 raise
     for folder in contents.folders:

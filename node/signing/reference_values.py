@@ -1,4 +1,4 @@
-"""Signs the records of `comity reference publish` and `endorse`: recognised code and machines, and makers' files."""
+"""Signs the records for `comity reference publish` and `endorse`: approved code and machines, and vendor files."""
 
 from __future__ import annotations
 
@@ -26,10 +26,13 @@ from comity.protocol.serialization.identifiers import Digest
 
 
 def list_publisher_warnings(signing: SigningContext, member: str, kind: str | None = None) -> list[str]:
-    """Warn if the coalition does not list a member as a publisher, and of what platforms of a kind do not cover.
+    """Return the warnings to show to a member who publishes reference values.
+
+    If the coalition doesn't list the member as a publisher, the warning says so. Otherwise, the warnings describe what
+    the platform measurements of the hardware type `kind` don't cover.
 
     Raises:
-        ConfigError: the home belongs to no coalition.
+        ConfigError: if the node doesn't belong to a coalition.
     """
     from comity.attestation.evidence.verifying import list_platform_caveats
 
@@ -55,13 +58,13 @@ def sign_reference_values(
     locks: Sequence[str] = (),
     machines: MachineOptions | None = None,
 ) -> SignedRecord:
-    """Sign the measurements that a publisher recognises.
+    """Sign a record of the code, package, and machine measurements that a publisher approves.
 
     Args:
-        seen: the ids of the versions that the publisher has seen these contexts make.
+        observed_versions: the IDs of the asset versions that the publisher has seen produced with these measurements.
 
     Raises:
-        ConfigError: no measurements are given, or one of them is malformed.
+        ConfigError: if no measurements are given, or a measurement is malformed.
     """
     if not (distributions and code) and (machines is None or distributions or code or locks):
         raise ConfigError(
@@ -84,7 +87,7 @@ def sign_reference_values(
 
 @dataclass(frozen=True, slots=True)
 class MachineOptions:
-    """The options of a command that say which machines a publisher recognises."""
+    """The command-line options that specify which machines a publisher approves."""
 
     kind: Hardware
     platforms: Sequence[str]
@@ -93,7 +96,11 @@ class MachineOptions:
     roots: Sequence[Path]
 
     def apply_to(self, body: ReferenceValues) -> ReferenceValues:
-        """Raises: ConfigError: an option is malformed, or would have no effect."""
+        """Return a copy of the reference values in `body`, with these machine options added.
+
+        Raises:
+            ConfigError: if an option is malformed or would have no effect.
+        """
         from comity.attestation.evidence.verdict import validate_firmware_minimums
 
         if not self.platforms and (self.firmware or self.images or not self.roots):
@@ -124,10 +131,10 @@ def _read_root_certificates(path: Path) -> list[bytes]:
 
 
 def sign_endorsement(identity: SigningIdentity, kind: Hardware, path: Path, days: int) -> SignedRecord:
-    """Sign a maker's file, so that every member holds it.
+    """Sign a record that distributes a hardware vendor's file, such as a certificate, to every member.
 
     Raises:
-        ConfigError: the file cannot be read, or no verifier could use it.
+        ConfigError: if the file can't be read, or no attestation verifier could use it.
     """
     from comity.attestation.evidence.verifying import is_endorsement
 
@@ -159,11 +166,11 @@ def _parse_digests(texts: Sequence[str]) -> tuple[bytes, ...]:
 
 
 def fetch_intent_evidence(signing: SigningContext, intent: str) -> dict[str, Any]:
-    """The evidence of an intent, as the node shows it.
+    """Fetch an intent's first piece of evidence about where it ran, as the node reports it.
 
     Raises:
-        ConfigError: there is no evidence.
-        NodeError: the node does not answer, or does not know the intent.
+        ConfigError: if the intent has no evidence.
+        NodeError: if the node doesn't respond, or doesn't have the intent.
     """
     details: Any = signing.create_reader_client().get_intent(signing.resolve_record_id(intent, "intent"))
     evidence: Any = details.get("evidence") or []

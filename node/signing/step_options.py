@@ -1,4 +1,4 @@
-"""Builds the step that `comity intent explain` asks about, from its options and from `--step FILE`."""
+"""Builds the step request for `comity intent explain` from the command's options and `--step FILE`."""
 
 from __future__ import annotations
 
@@ -21,18 +21,19 @@ from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.name_escaping import AssetPartitionKey, parse_asset_partition
 
 STEP_BYTES_MAX: Final = 4 * 1_048_576
-"""The longest step, as JSON, that the local API accepts."""
+"""The maximum size of a step request, encoded as JSON, that the local API accepts."""
 EMPTY_CODE_DIGEST: Final = sha256(b"").hex()
-"""The digest of the code of a step if only its outputs are known."""
+"""The code digest to use for a step when only its outputs are known."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepOptions:
-    """The options of a command that describe a step. An asset may name its partition: `orders@2026-01-01`.
+    """The command-line options that describe a step. An asset may include a partition, as in `orders@2026-01-01`.
 
     Attributes:
-        reversible, isolates: what the store of the outputs can do (`OutputSpec`). If None, the file decides for its own
-            outputs. Outputs that only an option names are treated as in a store of versions.
+        reversible, isolates: the capabilities of the outputs' store (see `OutputSpec`). If `None`, outputs from the
+            step file keep their own values, and outputs from an option are assumed to be in a versioned store, which
+            has both capabilities.
     """
 
     assets: tuple[str, ...] = ()
@@ -49,10 +50,10 @@ class StepOptions:
 
 
 def build_step_request(file: Path | None, options: StepOptions) -> StepRequest:
-    """The step in a file, completed by the options, or a step from the options alone.
+    """Build a step request from a JSON file combined with command-line options, or from the options alone.
 
     Raises:
-        ConfigError: neither the file nor the options name an output, or the file is not a step.
+        ConfigError: if neither the file nor the options specify an output, or the file is not a step request.
     """
     if file is None:
         request = StepRequest(
@@ -102,6 +103,6 @@ def _apply_store_options(output: OutputSpec, options: StepOptions) -> OutputSpec
 
 
 def parse_asset_argument(text: str) -> AssetPartitionKey:
-    """The slot of an option's value: `ASSET` or `ASSET@PARTITION`."""
+    """Parse an option value of the form `ASSET` or `ASSET@PARTITION`."""
     asset, partition = parse_asset_partition(text)
     return AssetPartitionKey(asset, partition or "")

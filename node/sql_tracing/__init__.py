@@ -1,4 +1,5 @@
-"""Reads SQL and the manifests of dbt projects: which tables there are, and what their columns are made from.
+"""Analyzes SQL and dbt manifests to find a project's tables and the lineage of their columns.
 
-The node and the steps both need this. `sources` and `dbt_manifest` are the ways in.
+Both the node and the steps use this package. Its entry points are `node/sql_tracing/sources.py` and
+`node/sql_tracing/dbt_manifest.py`.
 """

@@ -1,4 +1,4 @@
-"""Defines the result of tracing SQL, a query's columns with their sources, and the placeholders for unknown columns."""
+"""Defines the result of tracing a query's column lineage, and the placeholders used for unknown columns."""
 
 from __future__ import annotations
 
@@ -7,25 +7,29 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 ALL_COLUMNS: Final = "*"
-"""Among the sources of a column: it may be made from any column of any input."""
+"""A source meaning that the column may be derived from any column of any input."""
 PLACEHOLDER_PREFIX: Final = "comity__"
-"""Begins the names that stand for something else while a query is read."""
+"""The prefix of the placeholder names that are inserted into a query while it is traced."""
 MACRO_PLACEHOLDER: Final = f"{PLACEHOLDER_PREFIX}macro"
-"""A function that stands for a macro in a forecast. Its arguments may be columns, and it may write a list of them."""
+"""The name of the SQL function that replaces a Jinja macro when a dbt model is traced before it is rendered. The
+macro's arguments may be columns, and it may expand to a list of columns.
+"""
 UNNAMED_PREFIX: Final = f"{PLACEHOLDER_PREFIX}unnamed"
-"""Begins the name of a column whose real name is not known."""
+"""The prefix of the placeholder name for a column whose real name is unknown."""
 ColumnLookup: TypeAlias = Callable[[tuple[str, ...], str], Sequence[str] | None]
-"""Gives the columns of a table, or None. It gets the parts of the table's name in lower case, and the table as SQL."""
+"""A function that returns a table's columns, or `None` if they are unknown. It receives the lowercase parts of the
+table's name, and the table reference as SQL.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class SqlSources:
-    """The sources of the columns of a query.
+    """The column lineage of a query: the source columns that each result column is derived from.
 
     Attributes:
-        columns: the name of each column, with its sources.
-        complete: false if the query may have further columns or sources, because its tables are not known.
-        is_read: false if the text could not be read as a query.
+        columns: the name of each result column, paired with its sources.
+        complete: false if the query may have additional columns or sources, because its tables are unknown.
+        is_parsed: false if the text couldn't be parsed as a query.
     """
 
     columns: Sequence[tuple[str, frozenset[str]]]

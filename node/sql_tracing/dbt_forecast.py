@@ -1,6 +1,7 @@
-"""Foresees the sources of the columns of a dbt model from its code, before dbt has rendered the Jinja in it.
+"""Predicts the column lineage of a dbt model from its code, before dbt has rendered the Jinja.
 
-A forecast can miss a source. The process of dbt reads the compiled SQL again (`steps/dbt/lost_classes.py`).
+The prediction can miss a source, so the compiled SQL is traced again in the dbt process (see
+`steps/dbt/lost_classes.py`).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from comity.node.sql_tracing.columns import (
 from comity.node.sql_tracing.sources import trace_column_sources
 
 CACHED_MODELS_MAX: Final = 4_096
-"""Queries whose sources are cached: a process asks for the same models at each launch."""
+"""The number of queries whose lineage is cached. A process traces the same models at every launch."""
 
 _CALL: Final = r"(?:(?!\}\}).)*\}\}"
 _ARGUMENTS: Final = r"""(?:"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|(?!\}\})[^"'])*\}\}"""
@@ -50,24 +51,30 @@ def _replace_references(code: str) -> str:
 
 @lru_cache(maxsize=CACHED_MODELS_MAX)
 def predict_column_sources(code: str, dialect: str) -> SqlSources:
-    """The sources in the query of a model, compiled or with Jinja."""
+    """Predict the column lineage of a dbt model's query, which may be compiled or still contain Jinja."""
     sql = replace_jinja(code)
     sources = trace_column_sources(sql, dialect)
     if sources.is_parsed or sql != _replace_references(code):
         return sources
-    # The database may understand what sqlglot does not. Any word may then be the name of a column.
+    # The database may accept SQL that sqlglot can't parse. In that case, any word could be a column name.
     words = sorted(set(re.findall(r"[^\W\d]\w*", sql.lower())))
     return SqlSources([(word, frozenset({ALL_COLUMNS})) for word in words], complete=False)
 
 
 def _format_table_placeholder(call: re.Match[str]) -> str:
-    """A table under its last name, which the query may use without an alias."""
+    """Return the placeholder table that replaces a Jinja `ref`, `source`, or `this` expression.
+
+    The placeholder keeps the last part of the table's name, because the query may use that name without an alias.
+    """
     names = [text[1:-1] for text in _STRING_LITERAL.findall(call[0].partition("=")[0])]
     return f'{PLACEHOLDER_PREFIX}schema."{names[-1] if names else "this"}"'
 
 
 def _format_macro_placeholder(macro: re.Match[str]) -> str:
-    """A macro as a function of every name in the texts that it is given."""
+    """Return the placeholder function call that replaces a Jinja macro.
+
+    Every identifier in the macro's string arguments becomes an argument of the call.
+    """
     names: list[str] = re.findall(r"(?:\w+\.)?\w+", " ".join(_STRING_LITERAL.findall(macro[0])))
     return f"{MACRO_PLACEHOLDER}({', '.join(map(_quote_identifier, names))})"
 
@@ -77,14 +84,14 @@ def _quote_identifier(name: str) -> str:
 
 
 def compute_transitive_sources(queries: Sequence[Mapping[str, frozenset[str]]]) -> dict[str, list[str]]:
-    """By column of some queries that read each other: the columns under other names that it is made from."""
+    """Map each column to the differently named columns that it derives from, across queries that read each other."""
     sources: dict[str, list[str]] = {}
     for name in {name for query in queries for name in query}:
         reached = {(name, -1)}
         pending = list(reached)
         while pending:
             column, reader_index = pending.pop()
-            # A query does not read its own result.
+            # A query doesn't read its own result.
             more = {
                 (source, index)
                 for index, query in enumerate(queries)

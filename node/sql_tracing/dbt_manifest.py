@@ -1,7 +1,7 @@
-"""Reads a dbt manifest: its tables with dagster-dbt's asset names, their `meta.comity`, and their columns' sources.
+"""Reads the tables in a dbt manifest, with their dagster-dbt asset names, `meta.comity`, and column lineage.
 
-`dbt parse` writes the manifest to `target/manifest.json`, and dagster-dbt keeps the same content in memory. Neither dbt
-nor Dagster has to be installed here.
+`dbt parse` writes the manifest to `target/manifest.json`, and dagster-dbt keeps the same content in memory. This module
+doesn't require dbt or Dagster to be installed.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class _ManifestNode(msgspec.Struct, frozen=True):
 
 
 class DbtComityMeta(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The metadata `comity` of a table or a column in dbt."""
+    """The `meta.comity` metadata of a dbt table or column."""
 
     data_class: str
 
@@ -83,15 +83,15 @@ class _Manifest(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class DbtTable:
-    """A model, seed, snapshot or source. Ephemeral models have no table.
+    """A dbt model, seed, snapshot, or source. Ephemeral models are excluded, because they have no table.
 
     Attributes:
-        id: dbt's unique id, such as `model.shop.orders`.
+        id: dbt's unique ID, such as `model.shop.orders`.
         asset: the name of the asset in Dagster, without the member's domain.
-        parents: the ids of the tables that it reads, through ephemeral models and functions, too.
+        parents: the IDs of the tables that this table reads, including through ephemeral models and functions.
         columns: the metadata of each column that the project describes.
-        types: the declared types of columns.
-        described: reads the classes and sources of its columns, which takes some time.
+        types: the declared column types.
+        load_columns: a function that reads the classes and sources of the table's columns, which can be slow.
         contract: whether dbt enforces that the table has exactly these columns.
     """
 
@@ -106,10 +106,10 @@ class DbtTable:
 
 
 def list_dbt_tables(manifest: object) -> list[DbtTable]:
-    """The tables of a project, from the decoded JSON of its manifest.
+    """List the tables of a dbt project, given the decoded JSON of its manifest.
 
     Raises:
-        ConfigError: this is not a manifest of dbt.
+        ConfigError: if the value is not a valid dbt manifest.
     """
     try:
         parsed_manifest = msgspec.convert(manifest, _Manifest)
@@ -134,13 +134,14 @@ def list_dbt_tables(manifest: object) -> list[DbtTable]:
 
 @dataclass(frozen=True, slots=True)
 class DbtColumns:
-    """The statements of a dbt project on the columns of one table.
+    """The classes and lineage of one table's columns, according to the dbt project.
 
     Attributes:
-        classes: the class that `meta` gives a column.
-        sources: the columns under other names that a column is made from, in lower case; or `ALL_COLUMNS`.
-        complete: whether the sources of all columns could be read.
-        is_checked: whether the sources are read again before dbt builds the table. That needs SQL.
+        classes: the class that each column's `meta` assigns to it.
+        sources: for each column, the lowercase names of the differently named columns that it is derived from, or
+            `ALL_COLUMNS`.
+        complete: whether the sources of all columns could be determined.
+        is_checked: whether the sources are traced again before dbt builds the table, which is possible only for SQL.
     """
 
     classes: Mapping[str, str]
@@ -150,10 +151,12 @@ class DbtColumns:
 
 
 def read_dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
-    """The classes and sources of the columns of one table. The ephemeral models that it reads are part of its query.
+    """Read the classes and lineage of one table's columns from a dbt manifest.
+
+    The ephemeral models that the table reads are treated as part of its query.
 
     Raises:
-        ConfigError: `meta.comity` of a column does not name a class.
+        ConfigError: if a column's `meta.comity` doesn't specify a class.
     """
     nodes: dict[str, _ManifestNode] = {}
     pending = [unique_id]
@@ -185,7 +188,7 @@ def read_dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
     dialect = str(manifest.get("metadata", {}).get("adapter_type") or "")
     if unique_id not in nodes or nodes[unique_id].language != "sql":
         return DbtColumns(classes, {}, complete=unique_id not in nodes, is_checked=False)
-    # The model comes before the ephemeral models that it reads.
+    # The model comes first, followed by the ephemeral models that it reads.
     queries = [
         predict_column_sources(node.compiled_code or node.raw_code, dialect)
         for node in nodes.values()
@@ -196,7 +199,10 @@ def read_dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
 
 
 def _trace_snapshot_columns(node: _ManifestNode) -> dict[str, frozenset[str]]:
-    """The sources of the columns that dbt adds to a snapshot. The first one is a hash of the key and the time."""
+    """Return the sources of the metadata columns that dbt adds to a snapshot, or nothing for other dbt nodes.
+
+    `dbt_scd_id` is a hash of the unique key and the update time, so it derives from both.
+    """
     if node.resource_type != "snapshot":
         return {}
     config, renamed = node.config, node.config.snapshot_meta_column_names or {}
@@ -209,7 +215,7 @@ def _trace_snapshot_columns(node: _ManifestNode) -> dict[str, frozenset[str]]:
 
 
 def find_dbt_ancestors(manifest: Mapping[str, Any], parents: Sequence[str]) -> set[str]:
-    """The unique ids of some nodes, and of all that they read over any number of steps, also through functions."""
+    """Return the unique IDs of `parents` and of every dbt node upstream of them, including through functions."""
     ancestors, pending = set(parents), list(parents)
     while pending:
         unique_id = pending.pop()
@@ -221,7 +227,10 @@ def find_dbt_ancestors(manifest: Mapping[str, Any], parents: Sequence[str]) -> s
 
 
 def may_retain_older_rows(manifest: Mapping[str, Any], unique_id: str) -> bool:
-    """Whether a run of a model may leave older rows in its table. Any materialization of a project's own may."""
+    """Check whether running a dbt model may leave rows from earlier runs in its table.
+
+    Custom materializations are assumed to keep old rows.
+    """
     raw: Any = manifest["nodes"].get(unique_id) or {}
     config: Any = raw.get("config", {})
     kind = config.get("materialized", "table")
@@ -231,7 +240,10 @@ def may_retain_older_rows(manifest: Mapping[str, Any], unique_id: str) -> bool:
 
 
 def get_dbt_subject_column(manifest: Mapping[str, Any], unique_id: str) -> object:
-    """The column of subjects that `meta.comity` of a model names, or None. Such a model is refused."""
+    """Return the data subject column that a dbt model's `meta.comity` declares, or `None` if there is none.
+
+    Comity refuses to run a model that declares this column.
+    """
     raw: Any = manifest["nodes"].get(unique_id) or {}
     meta: Any = raw.get("config", {}).get("meta") or raw.get("meta") or {}
     comity_meta: Any = meta.get("comity")
@@ -239,12 +251,15 @@ def get_dbt_subject_column(manifest: Mapping[str, Any], unique_id: str) -> objec
 
 
 def _get_meta(node_or_column: _ManifestNode | _Column) -> dict[str, Any]:
-    """The metadata in the configuration, or else that beside it, which dbt wrote alone before 1.10."""
+    """Return the `meta` of a dbt node or column from its `config`, falling back to its top-level `meta`.
+
+    Before version 1.10, dbt wrote only the top-level `meta`.
+    """
     return (node_or_column.config.meta if node_or_column.config else None) or node_or_column.meta or {}
 
 
 def _compute_asset_key(node: _ManifestNode) -> tuple[str, ...]:
-    """The same as `default_asset_key_fn` of dagster-dbt."""
+    """Compute a dbt node's Dagster asset key in the same way as dagster-dbt's `default_asset_key_fn`."""
     key = msgspec.convert(_get_meta(node).get("dagster") or {}, _DagsterMeta).asset_key
     if key:
         return (key,) if isinstance(key, str) else key

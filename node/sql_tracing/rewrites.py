@@ -1,7 +1,8 @@
-"""Adapts stars, UNPIVOT, unions, aliases and lambdas in a query before sqlglot traces its columns.
+"""Rewrites the stars, UNPIVOTs, unions, aliases, and lambdas in a query before sqlglot traces its columns.
 
-Rewrites sqlglot's tree of a query so that its lineage agrees with the database, or ends at an unknown column.
-The result is only traced, and never run. `doubt()` stands wherever a value may come from anywhere in the query.
+After the rewrite, the lineage that sqlglot finds either matches the database's behavior or ends at an unknown column.
+The rewritten query is only traced, never run. `make_unknown_column()` is inserted wherever a value may come from
+anywhere in the query.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ from comity.node.sql_tracing.columns import MACRO_PLACEHOLDER, PLACEHOLDER_PREFI
 from comity.node.sql_tracing.tables import exp, find_referenced_cte, list_union_branches, scopes
 
 TENTATIVE_TABLE: Final = f"{PLACEHOLDER_PREFIX}perhaps"
-"""The table of a column that counts only in a forecast: an unknown table may have it."""
+"""The placeholder table for a column that an unknown table might have. The column counts as a source only when lineage
+is predicted without the database's schema.
+"""
 _NON_VALUE_CLAUSES: Final = (
     "where",
     "group",
@@ -31,26 +34,26 @@ _STAR_OPTIONS: Final = ("except_", "replace", "rename")
 
 
 class AmbiguousLineageError(Exception):
-    """The number, the names or the order of some columns are not known. So every column is in doubt."""
+    """The number, names, or order of some columns can't be determined, so every column's lineage is uncertain."""
 
 
 def make_unknown_column() -> Any:
-    """A column that no table has."""
+    """Create a reference to a column that no table has, to mark a value whose sources are unknown."""
     return exp.column("doubt", table=f"{PLACEHOLDER_PREFIX}doubt")
 
 
 def strip_duplicate_suffix(name: str) -> str:
-    """A name without the endings that DuckDB gives to later columns of the same name, as in `id_1`."""
+    """Lowercase a column name, and remove the suffixes that DuckDB adds to duplicate names, as in `id_1`."""
     return re.sub(r"([_:][0-9]+)+$", "", name.lower())
 
 
 def _add_sources(item: Any, extra_sources: Iterable[Any]) -> None:
-    """Give further sources to a column that has an alias."""
+    """Add extra source expressions to an aliased select item."""
     item.set("this", exp.Tuple(expressions=[item.this, *extra_sources]))
 
 
 def simplify_query(tree: Any, dialect: str) -> Any:
-    """A query in lower case, without the parts that pass no values on, and with a name for each column."""
+    """Lowercase a query's identifiers, drop the clauses that contribute no values, and name every result column."""
     for name in tree.find_all(exp.Identifier):
         name.meta[PLACEHOLDER_PREFIX] = name.name
         name.set("this", name.name.lower())
@@ -67,12 +70,12 @@ def simplify_query(tree: Any, dialect: str) -> Any:
             [_name_select_item(column, index, dialect) for index, column in enumerate(select.selects)],
         )
     for part in reversed(list(tree.find_all(exp.Count, exp.Exists, exp.Window))):
-        # `count(COLUMNS(*))` is many columns.
+        # `count(COLUMNS(*))` expands to several columns.
         if not part.find(exp.Columns):
             part.replace(part.this if isinstance(part, exp.Window) else exp.Null())
     if dialect == "postgres":
         for unnest in tree.find_all(exp.Unnest):
-            # There, the alias of such a table is also the name of its column.
+            # In PostgreSQL, the alias of an `unnest` table is also the name of its column.
             has_star = any(column.is_star for column in unnest.parent_select.selects)
             if unnest.alias and not unnest.alias_column_names and not has_star:
                 unnest.args["alias"].set("columns", [exp.to_identifier(unnest.alias)])
@@ -99,7 +102,7 @@ def _is_macro(part: Any) -> bool:
 
 
 def _convert_receiver_to_column(dot: Any) -> None:
-    """Make a column of the `name` in `name.upper()`. sqlglot takes it for a schema."""
+    """Turn the `name` in a call such as `name.upper()` into a column, because sqlglot parses it as a schema."""
     if not isinstance(dot.this, exp.Identifier):
         return
     for ancestor in _iter_ancestors(dot):
@@ -117,7 +120,10 @@ def _iter_ancestors(part: Any) -> Iterable[Any]:
 
 
 def _replace_unpivot(tree: Any, pivot: Any) -> Any:
-    """The tree with a SELECT in the place of an UNPIVOT that names its columns."""
+    """Replace an UNPIVOT that lists its columns explicitly with a SELECT that has the same lineage.
+
+    Return the root of the query tree, which changes if the UNPIVOT was the root.
+    """
     is_clause = pivot.arg_key == "pivots"
     source = pivot.parent if is_clause else pivot.this
     if not pivot.args.get("unpivot") or not isinstance(source, (exp.Table, exp.Subquery)):
@@ -151,13 +157,13 @@ def _replace_unpivot(tree: Any, pivot: Any) -> Any:
 
 
 def rewrite_before_qualifying(tree: Any, dialect: str, columns: Container[str]) -> None:
-    """Mark what sqlglot would resolve otherwise than the database.
+    """Mark the expressions that sqlglot would resolve differently from the database, before it qualifies columns.
 
     Args:
-        columns: the names of the columns of all tables.
+        columns: the column names of all tables in the query.
 
     Raises:
-        UnsureError: the query has such a part, and it is not within one column.
+        AmbiguousLineageError: if one of these expressions affects more than a single result column.
     """
     if tree.find(exp.Pivot, exp.Describe, exp.Summarize) or not isinstance(tree, exp.Query):
         raise AmbiguousLineageError
@@ -180,7 +186,7 @@ def rewrite_before_qualifying(tree: Any, dialect: str, columns: Container[str]) 
         if part.args.get("by_name"):
             if getattr(part.find_ancestor(exp.CTE, exp.Subquery), "alias_column_names", None):
                 raise AmbiguousLineageError
-            # With this, sqlglot knows that the result has the columns of both sides.
+            # This tells sqlglot that the result has the columns of both sides.
             part.set("side", "FULL")
     _mark_hidden_column_reads(tree, columns)
 
@@ -191,7 +197,7 @@ def _is_unpacked(part: Any) -> bool:
 
 
 def _may_expand_to_several_columns(item: Any, dialect: str) -> bool:
-    """Whether an item may be several columns: DuckDB's `unnest` of a struct gives one for each field."""
+    """Check whether a select item may produce several columns, as DuckDB's `unnest` of a struct does."""
     call = item.unalias().unnest()
     is_unnest = isinstance(call, (exp.Explode, exp.Unnest))
     return dialect != "postgres" and (
@@ -200,7 +206,7 @@ def _may_expand_to_several_columns(item: Any, dialect: str) -> bool:
 
 
 def _require_unambiguous_stars(select: Any, *, by_position: bool) -> None:
-    """Raise `AmbiguousLineageError` if sqlglot may expand the stars of a query otherwise than the database does."""
+    """Raise `AmbiguousLineageError` if sqlglot may expand a query's stars differently from the database."""
     items = [part for part in select.selects if not isinstance(part, exp.Alias)]
     stars = [part.find(exp.Star) for part in items]
     tables, joins = [part.text("table") for part in items], list(scopes.find_all_in_scope(select, exp.Join))
@@ -223,7 +229,10 @@ def _is_in_map(entry: Any) -> bool:
 
 
 def _mark_hidden_column_reads(tree: Any, columns: Container[str]) -> None:
-    """Put a column or a doubt wherever an expression reads values that sqlglot does not see."""
+    """Insert a column reference wherever an expression reads values that sqlglot's lineage would miss.
+
+    If the column that is read can't be determined, insert the placeholder for unknown sources.
+    """
     aliases = {alias.alias for alias in tree.find_all(exp.Alias)}
     for part in reversed(list(tree.walk())):
         item = part.parent if isinstance(part, exp.Star) and isinstance(part.parent, exp.Column) else part
@@ -233,13 +242,13 @@ def _mark_hidden_column_reads(tree: Any, columns: Container[str]) -> None:
         elif (
             isinstance(part, exp.Column) and part.db and (part.parts[0].name in columns or part.db in aliases)
         ):
-            # A field of a struct, or a column of a table in a schema.
+            # This could be either a struct field or a column of a schema-qualified table.
             part.replace(exp.Tuple(expressions=[part.copy(), exp.column(part.parts[0].name)]))
         elif isinstance(part, exp.Identifier) and part.arg_key == "this" and _is_in_map(part.parent):
-            # Earlier versions of sqlglot take the key in `MAP {name: 1}` for a text.
+            # Earlier versions of sqlglot treat the key in `MAP {name: 1}` as a string.
             part.replace(exp.column(part.name))
         elif isinstance(part, exp.Lambda):
-            # sqlglot also takes the JSON operator in `upper(doc -> 'a')` for a lambda.
+            # sqlglot also parses the JSON operator in `upper(doc -> 'a')` as a lambda.
             used = {identifier.name for identifier in part.this.find_all(exp.Identifier)} - aliases
             source_columns = [
                 identifier.name
@@ -248,20 +257,20 @@ def _mark_hidden_column_reads(tree: Any, columns: Container[str]) -> None:
             ]
             part.set("this", exp.Tuple(expressions=[part.this, *map(exp.column, source_columns)]))
         elif isinstance(part, exp.Func) and not any(part.args.values()):
-            # A column may have a name such as `current_user`.
+            # A column may have the same name as a function, such as `current_user`.
             name = part.sql_name().lower()
             if name in columns or name in aliases:
                 part.replace(exp.column(name))
 
 
 def rewrite_after_qualifying(tree: Any, dialect: str, unique_aliases: Container[str]) -> None:
-    """Complete a query whose stars are expanded, and whose columns have the names of their tables.
+    """Finish preparing a query for tracing, after sqlglot has expanded its stars and qualified its columns.
 
     Args:
-        unique: the aliases that nothing else in the query is named.
+        unique_aliases: the aliases that don't share a name with anything else in the query.
 
     Raises:
-        UnsureError: the columns of a part of it are not known.
+        AmbiguousLineageError: if the columns of some part of the query are unknown.
     """
     for select in tree.find_all(exp.Select):
         select.set("expressions", [_ensure_alias(column) for column in select.selects])
@@ -279,7 +288,7 @@ def rewrite_after_qualifying(tree: Any, dialect: str, unique_aliases: Container[
     for union in reversed(list(tree.find_all(exp.SetOperation))):
         _align_union_columns(union)
     for table in list(tree.find_all(exp.Table)):
-        # sqlglot follows only one round of a recursion.
+        # sqlglot follows only one iteration of a recursive CTE.
         if (cte := find_referenced_cte(table)) is not None and any(
             ancestor is cte for ancestor in _iter_ancestors(table)
         ):
@@ -296,7 +305,7 @@ def _ensure_alias(item: Any) -> Any:
 
 
 def _resolve_lateral_aliases(select: Any, unique_aliases: Container[str]) -> None:
-    """Resolve the names of earlier columns of the same SELECT, as in `SELECT a AS b, b + 1`."""
+    """Resolve references to earlier aliases in the same SELECT, as in `SELECT a AS b, b + 1`."""
     earlier: dict[str, Any] = {}
     for item in select.selects:
         for column in list(scopes.find_all_in_scope(item, exp.Column)):
@@ -313,7 +322,7 @@ def _resolve_lateral_aliases(select: Any, unique_aliases: Container[str]) -> Non
 
 
 def _mark_shadowed_columns(select: Any, dialect: str) -> None:
-    """Mark the columns of a subquery whose names may mean another of its columns."""
+    """Add extra sources to each column of a subquery whose name could refer to another of its columns."""
     repeated = {
         strip_duplicate_suffix(name)
         for name, count in Counter[str](select.named_selects).items()
@@ -335,7 +344,11 @@ def _mark_shadowed_columns(select: Any, dialect: str) -> None:
 
 
 def _align_union_columns(union: Any) -> None:
-    """Give both sides of a union the same order of columns, or raise `AmbiguousLineageError`. sqlglot pairs them by place."""
+    """Put the columns of both sides of a union in the same order, because sqlglot pairs them by position.
+
+    Raises:
+        AmbiguousLineageError: if the columns can't be paired.
+    """
     sides = list_union_branches(union.this), list_union_branches(union.expression)
     if not all(isinstance(query, exp.Select) for side in sides for query in side):
         raise AmbiguousLineageError

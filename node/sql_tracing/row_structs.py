@@ -40,12 +40,12 @@ def expand_row_structs(tree: Any, table_columns: Container[str]) -> bool:
 
 
 def _has_unclear_names(tree: Any) -> bool:
-    """Return whether the query has columns that it does not name, or CTEs that shadow each other."""
+    """Check whether a query has columns that it doesn't name explicitly, or CTEs that shadow each other."""
     ctes = [cte.alias for cte in tree.find_all(exp.CTE)]
     generators = tree.find_all(exp.UDTF, exp.Explode, exp.Columns, exp.Pivot, exp.PositionalColumn)
     return (
         len(set(ctes)) < len(ctes)
-        # An expansion that is not rewritten here later puts the whole query in doubt.
+        # An `unnest` that this module doesn't rewrite later makes the lineage of the whole query uncertain.
         or not all(map(_is_plain_unnest, generators))
         or any(call.name.lower() == "unlist" for call in tree.find_all(exp.Anonymous))
         or any(table.this.find(exp.Column) for table in tree.find_all(exp.Table))
@@ -54,21 +54,24 @@ def _has_unclear_names(tree: Any) -> bool:
 
 
 def _is_plain_unnest(node: Any) -> bool:
-    """Return whether a node is a select item `unnest(x)`, with no alias and no option such as `recursive`."""
+    """Check whether a syntax node is a select item `unnest(x)`, with no alias and no option such as `recursive`."""
     if not isinstance(node, exp.Explode) or node.expressions:
         return False
     return isinstance(node.parent, exp.Alias) and bool(node.parent.alias.startswith(UNNAMED_PREFIX))
 
 
 def _include_wrappers(node: Any) -> Any:
-    """Return the outermost node that has the same value, apart from which row it comes from."""
+    """Return the outermost parentheses, `FILTER`, or `IGNORE NULLS` around a syntax node, or else the node itself.
+
+    These wrappers can affect which row the value comes from, but they don't otherwise change the value.
+    """
     while isinstance(node.parent, (exp.Paren, exp.Filter, exp.IgnoreNulls)) and node.arg_key == "this":
         node = node.parent
     return node
 
 
 def _find_field(value: Any) -> str:
-    """Return the field that `value.field` or `value['field']` reads, or an empty string."""
+    """Return the name of the field that `value.field` or `value['field']` reads, or an empty string."""
     if value.arg_key != "this":
         return ""
     access = value.parent
@@ -112,7 +115,10 @@ def _find_row_alias(call: Any, tree: Any, table_columns: Container[str]) -> str:
 
 
 def _find_source(reader: Any, writer: Any, struct: str) -> Any:
-    """Return the source through which `reader` reads `writer`, if the name `struct` can only mean its column."""
+    """Find the table or subquery through which the SELECT `reader` reads from the SELECT `writer`.
+
+    Return `None` if there is none, or if the name `struct` could mean anything other than that column of `writer`.
+    """
     sources, names = _list_sources(reader), writer.named_selects
     if (
         list(map(strip_duplicate_suffix, names)).count(strip_duplicate_suffix(struct)) != 1
@@ -131,13 +137,20 @@ def _find_source(reader: Any, writer: Any, struct: str) -> Any:
 
 
 def _is_correlated(writer: Any, reader: Any) -> bool:
-    """Return whether `writer` may refer to tables joined before it, so that a copy could mean something else."""
+    """Check whether the SELECT `writer` may refer to tables that are joined before it.
+
+    If it may, a copy of `writer` placed elsewhere in the query could mean something different.
+    """
     is_joined = writer.find_ancestor(exp.Join) or reader.find_ancestor(exp.Join)
     return bool(is_joined) and not all(isinstance(source, exp.Table) for source in _list_sources(writer))
 
 
 def _rewrite_reader(reader: Any, writer: Any, struct: str, row_alias: str) -> bool:
-    """Rewrite how `reader` accesses the column `struct`, in which `writer` selects a row of `row_alias`."""
+    """Rewrite the accesses to a whole-row struct in the SELECT `reader` so that they read the original columns.
+
+    `struct` is the column in which the SELECT `writer` returns a whole row of the table `row_alias`. Return whether
+    anything was changed.
+    """
     source = _find_source(reader, writer, struct)
     if source is None:
         return False
@@ -173,7 +186,10 @@ def _rewrite_reader(reader: Any, writer: Any, struct: str, row_alias: str) -> bo
 
 
 def _join_row(reader: Any, source: Any, names: Container[str], item: Any, row: Any) -> bool:
-    """Replace the item `struct.*` with all columns of `row`, if every other item is a plain column of `source`."""
+    """Replace the select item `struct.*` with all columns of the subquery `row`, and return whether it was replaced.
+
+    The item is replaced only if every other item in `reader` is a plain column of `source`.
+    """
     others = [other.unalias() for other in reader.selects if other is not item]
     star = item.this if item.is_star else exp.Star()
     if reader.args.get("joins") or any(value for key, value in star.args.items() if key != "except_"):

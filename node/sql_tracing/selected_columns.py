@@ -11,12 +11,12 @@ from comity.node.sql_tracing.dbt_forecast import replace_jinja
 
 
 def find_selected_columns(code: str, dialect: str, inputs: Mapping[str, Sequence[str]]) -> list[str]:
-    """Return the names of a model's columns, with `*` for any that a star or a macro hides.
+    """Return the names of a dbt model's columns, with `*` in place of any that a star or a macro hides.
 
     Args:
-        inputs: the columns of the models that it reads, by model name.
+        inputs: the columns of each upstream model, by model name.
     """
-    # sqlglot may be missing, and it raises more than its own errors.
+    # sqlglot may not be installed, and it can raise exceptions other than its own error types.
     with suppress(Exception):
         sqlglot, qualify = import_module("sqlglot"), import_module("sqlglot.optimizer.qualify").qualify
         dialect = dialect if sqlglot.Dialect.get(dialect) else ""

@@ -1,8 +1,9 @@
-"""The entry point that traces a query's columns, with the fallback for SQL that cannot be read.
+"""The entry point for tracing a query's column lineage, with a fallback for SQL that can't be parsed.
 
-Finds the columns of tables that each column of a query is made from, for dbt's models and for agents.
-A column is a source if its values can get into the result. Conditions, counts and orders are no sources. In doubt, a
-result has more sources. `tracing.py` does the work with sqlglot, which is imported at the first call.
+Lineage is traced for dbt models and for agents' queries. A table column is a source of a result column if its values
+can end up in the result, so columns used only in conditions, counts, or ordering are not sources. When the lineage is
+uncertain, extra sources are reported. `node/sql_tracing/tracing.py` does the work with sqlglot, which is imported on
+the first call.
 """
 
 from __future__ import annotations
@@ -16,20 +17,23 @@ from comity.node.sql_tracing.columns import ALL_COLUMNS, ColumnLookup, SqlSource
 def trace_column_sources(
     sql: str, dialect: str, column_lookup: ColumnLookup | None = None, result: Sequence[str] | None = None
 ) -> SqlSources:
-    """The sources of the columns of a query. It never fails: a query that cannot be read has `ALL_COLUMNS`.
+    """Find the table columns that each result column of a SQL query is derived from.
 
-    Without `columns_of` and `result`, the answer is a forecast with names in lower case. It leaves out the columns
-    that `*` passes on unnamed, and can miss a source.
+    This function never raises. If the query can't be parsed, the source of every column is `ALL_COLUMNS`.
+
+    Without `column_lookup` and `result`, the lineage is only a prediction, with lowercase names. A prediction omits the
+    columns that `*` passes through without naming them, and can miss a source.
 
     Args:
-        result: the names that the database gives the columns of the query. The answer has these, in this order.
+        result: the names that the database gives to the query's result columns. The returned lineage uses these names,
+            in this order.
     """
     try:
         from comity.node.sql_tracing.tracing import trace_with_sqlglot
 
-        # pyright knows this module by two names.
+        # pyright sees this module under two names.
         trace: Any = trace_with_sqlglot
         return cast("SqlSources", trace(sql, dialect, column_lookup, result))
-    except Exception:  # noqa: BLE001  # sqlglot may be missing, and raises more than its own errors
+    except Exception:  # noqa: BLE001  # sqlglot may be missing, or raise any exception
         columns = [(name, frozenset({ALL_COLUMNS})) for name in result or ()]
         return SqlSources(columns, complete=result is not None, is_parsed=False)

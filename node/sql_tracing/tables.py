@@ -1,4 +1,4 @@
-"""Resolves the tables and CTEs of a query in sqlglot's tree: their columns, and the most that the query can read."""
+"""Resolves the tables and CTEs in a sqlglot query tree, their columns, and which columns the query could read."""
 
 from __future__ import annotations
 
@@ -15,11 +15,14 @@ ALL_SOURCES: Final = frozenset({ALL_COLUMNS})
 
 
 class QueryTables:
-    """Gives each table of a query a name of its own. Its former name stays as its alias.
+    """The tables that a query reads, with their columns.
+
+    The constructor gives each table in the query tree a unique name, and keeps the original name as the table's alias.
 
     Attributes:
-        columns: for each table, the names by which the query knows its columns, each with the real names.
-        unknown: the tables whose columns are not known. Each has one column that stands for all others.
+        columns: for each table, a mapping from the column names that the query uses to the real column names.
+        unknown: the tables whose columns are unknown. Each has a placeholder column that represents all its other
+            columns.
     """
 
     def __init__(self, tree: Any, dialect: str, columns_of: ColumnLookup | None) -> None:
@@ -55,11 +58,14 @@ class QueryTables:
                 table.set(key, value)
 
     def collect_column_names(self) -> set[str]:
-        """The names of the known columns of all tables."""
+        """Return the names of the known columns of all tables in the query."""
         return {name for columns in self.columns.values() for name in columns}
 
     def find_all_possible_sources(self, tree: Any) -> frozenset[str]:
-        """The sources of a column in doubt: those that the query names, and all of a table that it takes whole."""
+        """Return every column that the query could read, for use as the sources of a column with uncertain lineage.
+
+        This includes the columns that the query mentions by name, and all columns of any table that it reads in full.
+        """
         referenced_names = find_possible_column_names(tree)
         sources = set(referenced_names if self.unknown else ())
         for table in tree.find_all(exp.Table):
@@ -69,7 +75,7 @@ class QueryTables:
         return frozenset(sources)
 
     def _may_read_all_columns(self, tree: Any, table: Any) -> bool:
-        """Whether the query may read columns of a table without their names."""
+        """Check whether the query may read columns of a table without mentioning them by name."""
         if isinstance(table.parent, exp.Pivot):
             return not table.parent.args.get("group")
         select = table.find_ancestor(exp.Select)
@@ -78,7 +84,7 @@ class QueryTables:
             return True
         enclosing = table.find_ancestor(exp.Subquery)
         if is_joined_to_table and enclosing is not None and enclosing.alias:
-            # As in `(a JOIN b) AS both`.
+            # For example, `(a JOIN b) AS both`.
             return True
         if select:
             for part in select.find_all(exp.Star, exp.Columns, exp.Pivot):
@@ -88,7 +94,7 @@ class QueryTables:
         return any(self._may_refer_to_whole_row(table, name) for name in tree.find_all(exp.Identifier))
 
     def _may_refer_to_whole_row(self, table: Any, name: Any) -> bool:
-        """Whether a name may stand for a whole row of a table, as in `to_json(p)`, `p.*` and `p.to_json`."""
+        """Check whether an identifier may refer to a whole row of a table, as in `to_json(p)`, `p.*`, or `p.to_json`."""
         parent, columns = name.parent, self.columns[table.name]
         if name.name != table.alias or isinstance(parent, (exp.Table, exp.TableAlias, exp.Alias)):
             return False
@@ -101,10 +107,11 @@ class QueryTables:
         return column not in columns
 
     def infer_unknown_table_columns(self, tree: Any) -> bool:
-        """Give unknown tables the columns that the query takes from them.
+        """Infer the columns of tables with an unknown schema from the columns that the query reads from them.
 
         Returns:
-            False if the query pairs unknown columns by their places. They are then supposed to have equal names.
+            False if a union pairs unknown columns by position. The paired columns are then assumed to have the same
+                names.
         """
         all_scopes, is_certain = list(scopes.traverse_scope(tree)), True
         by_query = {id(scope.expression): scope for scope in all_scopes}
@@ -129,7 +136,7 @@ class QueryTables:
         return is_certain
 
     def _add_inferred_column(self, sources: list[Any], name: str, by_query: dict[int, Any]) -> None:
-        """Give a column to the first unknown table behind some sources, unless one of these has it."""
+        """Add the column `name` to the first unknown table that `sources` read from, unless a source already has it."""
         if any(self._has_column(source, name, by_query) for source in sources):
             return
         for source in sources:
@@ -154,7 +161,7 @@ class QueryTables:
         )
 
     def _iter_starred_unknown_tables(self, scope: Any) -> Iterator[str]:
-        """The unknown tables whose columns a query passes on by `*`."""
+        """Yield the tables with an unknown schema whose columns a query passes through with `*`."""
         for source in _list_starred_sources(scope):
             if isinstance(source, exp.Table):
                 yield from {source.name} & self.unknown
@@ -163,13 +170,16 @@ class QueryTables:
 
 
 def _get_series_column_name(table: Any, dialect: str) -> str:
-    """The name of the column of a series of numbers or times."""
+    """Return the name of the column that a `generate_series` or `range` table function produces."""
     name = "range" if table.this.args.get("is_end_exclusive") else "generate_series"
     return str(table.alias or name) if dialect == "postgres" else name
 
 
 def _wrap_aliased_cte_in_subquery(table: Any) -> None:
-    """Write `(SELECT * FROM w) t(x)` for `w t(x)`. sqlglot does not follow new names of the columns of a WITH."""
+    """Rewrite a CTE reference with column aliases, such as `w t(x)`, as `(SELECT * FROM w) t(x)`.
+
+    sqlglot doesn't trace column aliases that are applied directly to a CTE reference.
+    """
     if table.alias_column_names:
         select = exp.Select(expressions=[exp.Star()], from_=exp.From(this=exp.Table(this=table.this)))
         table_args = {key: table.args.get(key) for key in ("alias", "joins", "pivots")}
@@ -189,7 +199,7 @@ def _look_up_table_columns(table: Any, dialect: str, column_lookup: ColumnLookup
 
 
 def find_possible_column_names(tree: Any) -> set[str]:
-    """The names in a query that may be those of columns."""
+    """Return the identifiers in a query that could be column names."""
     return {
         identifier.name
         for identifier in tree.find_all(exp.Identifier)
@@ -200,10 +210,11 @@ def find_possible_column_names(tree: Any) -> set[str]:
 
 
 def find_referenced_cte(table: Any) -> Any:
-    """The query of a WITH that the name of a table means, or None.
+    """Return the CTE that a table name refers to, or `None` if it doesn't refer to a CTE.
 
     Raises:
-        ValueError: a later query of the WITH has this name. Databases differ in what it means then.
+        ValueError: if the name belongs to a later CTE in the same WITH clause, because databases resolve that
+            differently.
     """
     if table.db or not table.name:
         return None
@@ -226,7 +237,7 @@ def find_referenced_cte(table: Any) -> Any:
 
 
 def list_union_branches(query: Any) -> list[Any]:
-    """The queries that a union is made of, from left to right. Any other query is its own only part."""
+    """List the queries that a union combines, from left to right, or just the query itself if it isn't a union."""
     selects: list[Any] = []
     pending = [query]
     while pending:
@@ -241,7 +252,7 @@ def list_union_branches(query: Any) -> list[Any]:
 
 
 def _collect_output_names(select: Any) -> set[str]:
-    """The names that a query gives itself, also by `* RENAME`."""
+    """Return the result column names that a SELECT specifies explicitly, including those in `* RENAME`."""
     items = select.selects if isinstance(select, exp.Select) else ()
     stars = [part.find(exp.Star) for part in items if part.is_star]
     return {
@@ -250,11 +261,11 @@ def _collect_output_names(select: Any) -> set[str]:
 
 
 def _list_starred_sources(scope: Any) -> list[Any]:
-    """The sources of a query whose columns it passes on by `*`."""
+    """List the tables and subqueries whose columns a query passes through with `*`."""
     if scope is None:
         return []
     if isinstance(scope.expression, exp.SetOperation):
-        # The name in sqlglot 28.
+        # sqlglot 28 uses a different name for this attribute.
         return list(
             scope.set_operation_scopes if hasattr(scope, "set_operation_scopes") else scope.union_scopes
         )
@@ -264,11 +275,14 @@ def _list_starred_sources(scope: Any) -> list[Any]:
 
 
 def _iter_referenced_columns(scope: Any, sources: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    """The columns that a query seems to take from its tables, each after the alias of its table if it names one."""
+    """Yield a `(table alias, column name)` pair for each column that a query appears to read from its tables.
+
+    The alias is empty if the reference is unqualified.
+    """
     select = scope.expression
     functions = [node for node, _ in scope.selected_sources.values() if not isinstance(node, exp.Query)]
     functions = [call for call in functions if isinstance(call, exp.UDTF) or call.find(exp.Column)]
-    # A name without a table may be a column of such a function.
+    # An unqualified name could be a column of one of these table functions.
     may_be_function_column = any(
         not call.alias_column_names and not call.find(exp.Select) for call in functions
     )

@@ -1,6 +1,7 @@
-"""Traces the columns of a query with sqlglot's lineage. `sources.py` is the way in.
+"""Traces the columns of a query with sqlglot's lineage. Call it through `node/sql_tracing/sources.py`.
 
-A trace that ends at known columns of tables is believed. Any other gets all that the query can read.
+A trace is trusted only if it ends at known table columns. Otherwise, the column's sources are taken to be every column
+that the query could read.
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ _Columns = list[tuple[str, frozenset[str]]]
 def trace_with_sqlglot(
     sql: str, dialect: str, column_lookup: ColumnLookup | None, result: Sequence[str] | None
 ) -> SqlSources:
-    """See `trace_column_sources`. It raises whatever sqlglot raises for a text that is not one query."""
+    """Trace a query's column lineage for `trace_column_sources`, without that function's fallback for errors.
+
+    If the text is not a single query, any exception from sqlglot propagates to the caller.
+    """
     dialect = dialect if sqlglot.Dialect.get(dialect) else ""
     (tree,) = (
         part for part in sqlglot.parse(sql, read=dialect) if part and not isinstance(part, exp.Semicolon)
@@ -72,7 +76,7 @@ def trace_with_sqlglot(
     try:
         if tables.unknown and result is not None:
             raise AmbiguousLineageError
-        # What looks like a whole row could be a column of an unknown table.
+        # What looks like a whole-row reference could be a column of a table with an unknown schema.
         is_certain = not tables.unknown or (tables.infer_unknown_table_columns(tree) and not has_row_structs)
         columns = _trace_result_columns(tree, dialect, tables, all_sources)
         if result is not None:
@@ -89,7 +93,7 @@ def trace_with_sqlglot(
 
 
 def _is_indirect_column_reference(part: Any) -> bool:
-    """Whether a part takes a column without its name, as `IDENTIFIER('email')` and `$2` do."""
+    """Check whether an expression reads a column without using its identifier, as `IDENTIFIER('email')` and `$2` do."""
     if isinstance(part, exp.Parameter):
         return bool(part.name.isdigit())
     is_called = isinstance(part, exp.Anonymous) and part.name.lower() == "identifier"
@@ -99,7 +103,11 @@ def _is_indirect_column_reference(part: Any) -> bool:
 def _trace_result_columns(
     tree: Any, dialect: str, tables: QueryTables, all_sources: frozenset[str]
 ) -> _Columns:
-    """The columns of a query as sqlglot names them, with their sources; `AmbiguousLineageError` if they are not known."""
+    """Return each result column of a query with its sources, under the name that sqlglot gives it.
+
+    Raises:
+        `AmbiguousLineageError`: if the columns can't be determined.
+    """
     known = tables.collect_column_names()
     rewrite_before_qualifying(tree, dialect, known)
     aliases = Counter(part.alias for part in tree.find_all(exp.Alias) if part.alias != part.this.output_name)
@@ -108,7 +116,7 @@ def _trace_result_columns(
     )
     unique = {name for name, count in aliases.items() if count == 1} - known
     types = {table: dict.fromkeys(columns, "unknown") for table, columns in tables.columns.items()}
-    # All names are in lower case by now. Snowflake's rules would turn them into capitals.
+    # All names are already lowercase. Snowflake's normalization rules would convert them to uppercase.
     rules = type(sqlglot.Dialect.get_or_raise(dialect))(normalization_strategy="lowercase")
     schema = _MappingSchema(types, dialect=rules, normalize=False)
     tree = _qualify(
@@ -141,17 +149,20 @@ def _trace_result_columns(
 
 
 def _collect_leaf_sources(trace: Any, tables: QueryTables, all_sources: frozenset[str]) -> frozenset[str]:
-    """The columns of tables at which a trace ends, and `most` if it ends elsewhere."""
+    """Collect the table columns at the leaves of a sqlglot lineage graph.
+
+    If a leaf is not a known table column, add `all_sources`, which is every column that the query could read.
+    """
     sources: set[str] = set()
     for node in trace.walk():
-        # The name of an end is the SQL of its column.
+        # A leaf's name is the SQL text of its column.
         table, _, name = node.name.replace('"', "").partition(".")
         if table == TENTATIVE_TABLE:
             sources |= {name} if tables.unknown else set()
         elif isinstance(node.source, exp.Table):
             sources |= tables.columns.get(node.source.name, {}).get(name, all_sources)
         elif not isinstance(node.expression, (exp.Alias, exp.Identifier)) or (
-            # sqlglot does not know the tables within a LATERAL query.
+            # sqlglot doesn't resolve the tables inside a LATERAL query.
             isinstance(node.source, exp.UDTF) and node.source.find(exp.From)
         ):
             sources |= all_sources
@@ -161,10 +172,12 @@ def _collect_leaf_sources(trace: Any, tables: QueryTables, all_sources: frozense
 def _match_result_names(
     columns: _Columns, result: Sequence[str], all_sources: frozenset[str], *, by_name: bool
 ) -> _Columns:
-    """The sources under the names that the database gives. It may expand `*` in another order than sqlglot.
+    """Pair the traced sources with the result column names that the database reports.
+
+    The database may expand `*` in a different order than sqlglot does.
 
     Raises:
-        ValueError: the database has another number of columns.
+        ValueError: if the database reports a different number of columns.
     """
     pairs = list(zip(result, columns, strict=True))
     if not by_name:

@@ -1,5 +1,6 @@
-"""The data that a node keeps, in one SQLite file for each coalition.
+"""The node's persistent storage, which consists of one SQLite file for each coalition.
 
-Begin with `queries`, which has all that a node reads and writes. `tables` has the schema, and `upgrade` the way from
-older schemas. `history`, `snapshot` and `record_removal` work on a store from outside of its node.
+Start with `node/store/queries.py`, which contains every read and write that a node performs. `node/store/tables.py`
+defines the schema, and `node/store/upgrade.py` migrates older schemas. `node/store/history.py`,
+`node/store/snapshot.py`, and `node/store/record_removal.py` access a store from outside the node process.
 """

@@ -1,7 +1,7 @@
-"""Keeps, counts and expires the requests of this organization's agents and their outcomes, in `agents.sqlite3`.
+"""Stores, counts, and expires the requests of the organization's agents and their outcomes, in `agents.sqlite3`.
 
-The file is for all coalitions, because the limits of a delegation count across them. It is made by the first request.
-Each write is synced, so that a call still counts after the machine has died.
+All coalitions share this file, because a delegation's limits apply across coalitions. The first request creates the
+file. Every write is synced to disk, so that a request still counts toward the limits after a machine crash.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ from comity.protocol.decision_inputs.extracts import SqlStatement
 from comity.protocol.errors import StoreError
 
 UNCOUNTED_MAX: Final = 10_000
-"""Requests of one agent that are kept although they count against no limit. A loop of them must not fill the disk."""
+"""The maximum number of requests to retain per agent that don't count toward any limit. This prevents an agent that
+sends them in a loop from filling the disk.
+"""
 _PRUNE_EVERY: Final = 256
 
 _TABLES: Final = """
@@ -43,15 +45,17 @@ CREATE INDEX IF NOT EXISTS requests_statement ON requests (statement);
 
 
 class AgentRequest(msgspec.Struct, omit_defaults=True):
-    """One call of a tool.
+    """One tool call made by an agent, and its outcome.
 
     Attributes:
-        id: also the run that its intents name.
-        chain: the agent and its delegators, if the request counts against their limits.
-        tickets: as in `StepRequest`. They are kept if an intent is under them.
-        versions: the actuations of its tables, by asset.
-        opens: whether `intents` begins with an intent of its own, whose permit may serve further queries.
-        detail: the reason for a failure, for the people of the organization. It may name files.
+        id: the ID of the request, which is also the run ID in its intents.
+        chain: the agent and its delegators, if the request counts toward their limits.
+        tickets: the launch tickets, in the same format as in `StepRequest`. They are stored if an intent was submitted
+            under them.
+        versions: the materialization records of the tables that the request reads, by asset.
+        opens: whether the first entry of `intents` was submitted for this request, so that its permit may serve later
+            queries.
+        detail: the reason for a failure, intended for the organization's staff. It may mention file names.
     """
 
     id: str
@@ -75,10 +79,10 @@ class AgentRequest(msgspec.Struct, omit_defaults=True):
 
 
 class AgentRequestStore:
-    """The file. One thread uses it.
+    """The SQLite database of agent requests, for use by a single thread.
 
     Raises:
-        StoreError: any method may raise it.
+        StoreError: from any method, if the database can't be accessed.
     """
 
     def __init__(self, path: Path, kept_s: int) -> None:
@@ -87,7 +91,7 @@ class AgentRequestStore:
         self._saves = 0
 
     def save(self, request: AgentRequest) -> None:
-        """Keep the newest state of a request."""
+        """Insert a request, or update its stored state."""
         self._open()
         digest = request.statement.compute_digest() if request.statement is not None else b""
         counted_for = f" {' '.join(request.chain)} " if request.chain else ""
@@ -113,26 +117,29 @@ class AgentRequestStore:
         return next(iter(self._select("id = ?", request, limit=1)), None)
 
     def list_by_agent(self, agent: str, limit: int, before: str = "", since: int = 0) -> list[AgentRequest]:
-        """The requests of an agent, the newest first. `before` is the id of the last request of the previous page."""
+        """List an agent's requests, newest first.
+
+        To get the next page, pass the ID of the last request on the previous page as `before`.
+        """
         if not before:
             return self._select("agent = ? AND at >= ?", agent, since, limit=limit)
         condition = "agent = ? AND at >= ? AND place < (SELECT place FROM requests WHERE id = ?)"
         return self._select(condition, agent, since, before, limit=limit)
 
     def list_with_reusable_permits(self, agent: str, limit: int) -> list[AgentRequest]:
-        """The requests of an agent whose permits may serve further queries, the newest first."""
+        """List an agent's requests whose permits may be reused for later queries, newest first."""
         return self._select("agent = ? AND opens", agent, limit=limit)
 
     def find_by_statement_digest(self, digest: bytes) -> AgentRequest | None:
         return next(iter(self._select("statement = ?", digest, limit=1)), None)
 
     def count(self, subject: str, since: int) -> int:
-        """The counted requests since a time, of a subject and of all its delegates."""
+        """Count the requests since the time `since` that count toward a subject's limits, including its delegates'."""
         query = "SELECT count(*) FROM requests WHERE at >= ? AND instr(counted_for, ?)"
         return sum(count for (count,) in self._execute(query, since, f" {subject} "))
 
     def _select(self, condition: str, *values: object, limit: int) -> list[AgentRequest]:
-        query = f"SELECT request FROM requests WHERE {condition} ORDER BY place DESC LIMIT ?"  # noqa: S608  # our text
+        query = f"SELECT request FROM requests WHERE {condition} ORDER BY place DESC LIMIT ?"  # noqa: S608  # the SQL is not user input
         return [
             msgspec.json.decode(data, type=AgentRequest) for (data,) in self._execute(query, *values, limit)
         ]

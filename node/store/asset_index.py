@@ -1,7 +1,7 @@
-"""The rows by which a store finds intents and actuations: by asset, by run, and by the versions that they read.
+"""Defines the index rows with which a store finds intents and materializations by asset, run, and input version.
 
-The rows follow from a record alone, so the order in which records arrive does not matter. A store writes them in the
-same transaction as the body of the record, and removes them with it.
+Each row is derived from a single record, so the order in which records arrive doesn't matter. The store writes the rows
+in the same transaction as the record's body, and removes them together with it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ INDEXED_KINDS: Final = ("intent", "actuation")
 
 
 class OutputRow(TableRow, frozen=True):
-    """An asset that an intent would make. One row stands for all of its partitions, which may be thousands."""
+    """An index row for an asset that an intent would write.
+
+    A single row covers all of the intent's partitions of that asset, of which there may be thousands.
+    """
 
     table = "outputs"
     asset: str
@@ -31,7 +34,10 @@ class OutputRow(TableRow, frozen=True):
 
 
 class VersionRow(TableRow, frozen=True):
-    """A promoted actuation of an asset, which may name an index of subjects."""
+    """An index row for a committed version of an asset.
+
+    `has_subjects` is true if the version has an index of data subjects.
+    """
 
     table = "versions"
     asset: str
@@ -40,7 +46,10 @@ class VersionRow(TableRow, frozen=True):
 
 
 class InputRow(TableRow, frozen=True):
-    """A version that an intent or an actuation reads. `promoted` says that the reader is a version, too."""
+    """An index row for a version that an intent or a materialization reads.
+
+    `promoted` is true if the reading record is itself a committed version.
+    """
 
     table = "inputs"
     version: bytes
@@ -49,7 +58,7 @@ class InputRow(TableRow, frozen=True):
 
 
 def derive_index_rows(record: RecordRow) -> Iterator[TableRow]:
-    """The rows of a record. It has none if its body cannot be read."""
+    """Yield the index rows for an intent or materialization record, or nothing if its body can't be read."""
     if record.kind == "intent" and (intent := record.read_body(Intent)) is not None:
         partitions: defaultdict[str, list[str]] = defaultdict(list)
         for group in intent.classes:

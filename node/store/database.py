@@ -1,17 +1,19 @@
-"""Opens and closes a store's SQLite file (WAL), runs and syncs transactions, and notices that it is a copy.
+"""Opens and closes a store's SQLite file, runs its transactions, and detects when the file has been copied.
 
-`queries` has what is read and written.
-*Durability.* The writing connection uses `synchronous=NORMAL`. A commit then writes to the WAL, which survives the end
-of the process. A durable transaction uses `synchronous=FULL`. SQLite then syncs the WAL before the commit returns,
-including all earlier commits. The level cannot change inside a transaction, so it is set before the transaction begins.
-A test counts the calls to the operating system. `sync` makes earlier commits durable, if others may rely on them.
+The file uses a write-ahead log (WAL). The queries themselves are in `node/store/queries.py`.
 
-*Threads.* One connection writes. Another connection reads, and never waits for the disk writes of the first. Each
-connection has a lock.
+*Durability.* The write connection uses `synchronous=NORMAL`, so a commit is written to the WAL and survives a process
+crash. A durable transaction uses `synchronous=FULL`, so SQLite syncs the WAL, including all earlier commits, before the
+commit returns. The level can't change inside a transaction, so it is set before the transaction begins. A test counts
+the system calls. `sync` makes earlier commits durable if other nodes may rely on them.
 
-*Exclusion.* One process holds a store, by a lock on a file beside it. A store that was not closed before the machine
-went down may lack its newest records. A copied file is a different store. Both get a new incarnation. A copy also
-stores the time when it was found to be a copy.
+*Threads.* One connection writes. A second connection reads, and never waits for the first one's disk writes. Each
+connection has its own lock.
+
+*Exclusive access.* A lock file next to the store ensures that only one process uses it. A store that was not closed
+before the machine went down may be missing its newest records, and a copied file is a different store. In both cases,
+the store gets a new incarnation, which is a random ID that tells peers to discard their read positions. A copy also
+records the time at which it was detected.
 """
 
 from __future__ import annotations
@@ -34,32 +36,39 @@ from comity.node.store.upgrade import require_schema, upgrade_schema
 from comity.protocol.errors import LocalProtocolError, StoreError
 
 BUSY_MS_MAX: Final = 5_000
-"""The time that a statement waits for another program that has locked the file, such as a backup."""
+"""How long a statement waits for another program, such as a backup tool, that has locked the file."""
 WAL_PAGES_MAX: Final = 8_192
-"""16 MiB. At this size a commit writes the WAL back into the file, if `maintain` has not done so before."""
+"""The WAL size (16 MiB) at which a commit checkpoints the WAL into the main file, unless `checkpoint_wal` has already
+done so.
+"""
 PAGE_BYTES: Final = 2_048
-"""Half the usual size of a page. A commit writes every page that it changes, about ten for a vote: 24 kB instead of
-39 kB. With a quarter of the usual size there are so many pages that they cost noticeable processor time."""
+"""Half of SQLite's usual page size. A commit writes every page that it changes, which is about ten pages for a vote, so
+this size writes 24 kB instead of 39 kB. At a quarter of the usual size, the number of pages would cost noticeable CPU
+time.
+"""
 _COPIED_KEY: Final = "copied"
-"""The name of a fact that only copies have: the time when the store was found to be a copy."""
+"""The metadata key for the time at which the store was detected to be a copy. Only copies have this key."""
 
 
 class Database:
-    """The file of a store, which this process alone uses.
+    """A store's SQLite file, opened for exclusive use by this process.
 
     Args:
-        seconds: returns the time in seconds since 1970.
-        upgrading: receives the progress in percent while an older store is brought up to date, as in `upgrade`.
+        clock: a function that returns the current Unix time in seconds.
+        on_upgrade_progress: a callback that receives the percentage completed while `upgrade_schema` migrates an older
+            store.
 
     Attributes:
-        incarnation: 16 random bytes. The positions of the feed are valid for this incarnation only.
-        copied: when this store was found to be a copy, in whole seconds since 1970; 0 if it is not a copy.
-            A copy may lack later records of the other store. So new numbers begin above those that may be used
-            there (`drafts`). Intents that may be finished there are not resumed (`past_intents`).
+        incarnation: 16 random bytes that identify this instance of the store. Positions in the feed, which is the
+            sequence of records that peers read from this node, are valid only for this incarnation.
+        copied_at: the Unix time at which this store was detected to be a copy, or 0 if it is not a copy. A copy may be
+            missing later records of the original, so new numbers start above any that the original may have used (see
+            `node/intents/drafting/drafts.py`), and intents that the original may have finished are not resumed (see
+            `past_intents`).
 
     Raises:
-        StoreError: another process holds the file, other users can read it, a newer program wrote it, it is not a
-            store, or the disk failed.
+        StoreError: if another process has the file open, other users can read it, a newer version of Comity wrote it,
+            it is not a store, or the disk failed.
     """
 
     def __init__(
@@ -82,12 +91,14 @@ class Database:
         self._last_counter_values: dict[tuple[str, bytes], int] = {}
         self._closed = False
         self.on_commit: Callable[[float], object] = lambda _: None
-        """Called after each commit with its duration in seconds, in the thread that wrote."""
+        """A callback that runs in the writing thread after each commit, and receives the commit's duration in seconds.
+        """
         with self._error_translator, ExitStack() as undo:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._lock = StoreLock(path.with_name(path.name + ".lock"))
             undo.callback(self._lock.release)
-            # Only under the lock: closing a descriptor drops every lock of this process on the file.
+            # This must happen under the lock, because closing a descriptor drops all of this process's locks on the
+            # file.
             ensure_private_file(path)
             self._writer = self._connect()
             undo.callback(self._writer.close)
@@ -99,7 +110,7 @@ class Database:
             undo.pop_all()
 
     def mark_as_copy(self, at: int) -> None:
-        """Mark this store durably as a copy since `at`, for example an empty store that replaces a lost one."""
+        """Durably mark this store as a copy as of the time `at`, for example when it replaces a lost store."""
         with self.open_batch(durable=True):
             self._write_metadata(_COPIED_KEY, str(at))
             self._write_metadata("incarnation", (incarnation := secrets.token_bytes(INCARNATION_BYTES)).hex())
@@ -122,14 +133,14 @@ class Database:
                 )
             for pragma in (
                 "synchronous=NORMAL",
-                # On macOS the ordinary sync stops at the cache of the drive.
+                # On macOS, an ordinary fsync doesn't flush the drive's cache.
                 "fullfsync=ON",
                 "checkpoint_fullfsync=ON",
-                # Erased data is overwritten.
+                # Overwrite deleted data.
                 "secure_delete=ON",
                 "trusted_schema=OFF",
                 f"wal_autocheckpoint={WAL_PAGES_MAX}",
-                # The WAL shrinks again after a large transaction, such as an upgrade.
+                # Let the WAL shrink again after a large transaction, such as an upgrade.
                 f"journal_size_limit={2 * WAL_PAGES_MAX * PAGE_BYTES}",
             ):
                 connection.execute(f"PRAGMA {pragma}")
@@ -137,7 +148,10 @@ class Database:
         return connection
 
     def _initialize_store(self, on_upgrade_progress: Callable[[int], object]) -> bytes:
-        """Create missing tables, check the schema, and note that the store is open. Returns the incarnation."""
+        """Create or upgrade the tables, mark the store as open, and return its incarnation ID.
+
+        A store gets a new incarnation if it was copied, or if it was not closed before the machine restarted.
+        """
         with self.open_batch(durable=True):
             tables = {row[0] for row in self._writer.execute("SELECT name FROM sqlite_master")}
             if not tables:
@@ -181,14 +195,14 @@ class Database:
         self._upsert_row("facts", name=name, value=value)
 
     def close(self) -> None:
-        """Close the store and release its lock. A second call does nothing."""
+        """Close the store and release its lock. Calling this method again has no effect."""
         with self._write_lock, self._read_lock, self._error_translator:
             if self._closed:
                 return
             if self._depth:
                 raise LocalProtocolError("cannot close a store inside a batch")
             self._closed = True
-            # Lock and connections are released even if the disk is full.
+            # Release the lock and the connections even if the disk is full.
             with ExitStack() as cleanup:
                 for release in (self._lock.release, self._writer.close, self._reader.close):
                     cleanup.callback(release)
@@ -196,24 +210,25 @@ class Database:
                     self._write_metadata("opened", f"{self.path.stat().st_ino} closed")
 
     def checkpoint_wal(self) -> None:
-        """Do the maintenance that would otherwise delay a write.
+        """Checkpoint the write-ahead log now, so that a later write isn't delayed by doing so.
 
-        Call it every few seconds, from a worker thread.
+        Call this method every few seconds from a worker thread.
         """
         if self._closed:
             raise StoreError(f"The store {self.path} is closed.")
-        # On a connection of its own, so that neither readers nor writers wait while pages are copied.
+        # Use a separate connection, so that neither readers nor writers wait while pages are copied.
         with self._error_translator, closing(self._connect()) as connection:
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
 
     def sync(self) -> None:
-        """Put all commits on the disk, if one that was not durable has added to the log or to the feed.
+        """Sync all commits to disk, if a non-durable commit has added a record that other nodes may rely on.
 
-        The log has all that this node signs, and peers remember their positions in the feed.
+        That applies to the node's log, which contains everything that the node signs, and to the feed of records that
+        peers read, because peers remember their positions in it.
         """
         if self._needs_sync:
             with self.open_batch(durable=True):
-                # SQLite syncs only for a commit that changes a page.
+                # SQLite syncs only if the commit changes a page.
                 self._write_metadata("synced", secrets.token_hex(8))
             self._needs_sync = False
 
@@ -221,10 +236,10 @@ class Database:
 
     @contextmanager
     def open_batch(self, *, durable: bool = False) -> Generator[None, None, None]:
-        """Write all changes inside the batch together. If an exception leaves the batch, none of them is written.
+        """Group the writes in a `with` block into one transaction, which is rolled back if the block raises.
 
-        Only the thread that opened the batch writes meanwhile. Calls inside may not be more durable than the batch.
-        If a write inside fails, the whole batch fails, even if the exception was caught.
+        While the batch is open, only the thread that opened it can write. A non-durable batch can't contain a durable
+        write. If any write in the batch fails, the whole batch fails, even if the exception was caught.
         """
         with self._write_lock, self._error_translator:
             if self._depth:
@@ -241,7 +256,7 @@ class Database:
                 self._writer.execute("COMMIT")
                 self.on_commit(time.perf_counter() - began)
             except BaseException:
-                # The counters are ahead of the rows, which were not written.
+                # The cached counters are ahead of the rows, which were never written.
                 self._last_counter_values.clear()
                 if self._writer.in_transaction:
                     self._writer.execute("ROLLBACK")
@@ -271,12 +286,15 @@ class Database:
             self._depth -= 1
 
     def _execute(self, statement: str, /, **values: Any) -> sqlite3.Cursor:
-        """Run a statement on the writing connection."""
+        """Execute a SQL statement on the write connection."""
         return self._writer.execute(statement, values)
 
     @contextmanager
     def _acquire_read_connection(self) -> Generator[sqlite3.Connection, None, None]:
-        """The connection to read from. A thread with an open batch reads from its own connection, with its changes."""
+        """Yield the connection to use for a read.
+
+        A thread that has a batch open gets the write connection, so that it sees its own uncommitted changes.
+        """
         with self._error_translator:
             if self._writing_thread == threading.get_ident():
                 yield self._writer
@@ -291,7 +309,7 @@ class Database:
     def _increment_counter(
         self, counter: str, scope: bytes, statement: str, *, first: int, **values: Any
     ) -> int:
-        """The next number of a counter without gaps: `first`, or one more than the highest number in the table."""
+        """Return the next value of a gapless counter: the table's highest value plus one, or `first` if it has none."""
         last = self._last_counter_values.get((counter, scope))
         if last is None:
             (highest,) = self._execute(statement, **values).fetchone()

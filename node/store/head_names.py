@@ -1,4 +1,7 @@
-"""The names under which a store keeps heads. Each realm has its own name, and all previews share one more name."""
+"""Builds the names under which a store saves each asset's head (latest version).
+
+Each environment has its own name for an asset's head, and all previews share one additional name.
+"""
 
 from __future__ import annotations
 
@@ -8,18 +11,24 @@ from comity.node.store.rows import Head
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 ALL_PREVIEWS: Final = "preview"
-"""The name for all previews together. No realm has this name, because names of previews continue with a slash."""
+"""The name that stands for all previews together. It can't collide with an environment, because every preview's name
+continues with a slash.
+"""
 
 
 def build_head_name(asset: str, realm: str) -> str:
-    """The name under which a realm's head of an asset is kept. For production it is the name of the asset."""
+    """Return the name under which an environment's head (latest version) of an asset is stored.
+
+    For production, this is the name of the asset itself.
+    """
     return asset if realm == PRODUCTION else f"{realm}\0{asset}"
 
 
 def list_head_names(asset: str, realm: str) -> tuple[str, ...]:
-    """The names under which a version may become the head: that of its realm, and for previews that of all previews.
+    """List the names under which a new version may be stored as the asset's head (latest version).
 
-    The head of all previews tells which generations are used.
+    Every version uses its own environment's name. A preview version also uses the name that all previews share, whose
+    head shows which generation numbers are already taken.
     """
     return (
         (asset,)
@@ -29,5 +38,5 @@ def list_head_names(asset: str, realm: str) -> tuple[str, ...]:
 
 
 def is_production_head(head: Head) -> bool:
-    """Whether a head belongs to production. Only these heads are announced to other members."""
+    """Check whether a head (latest version) belongs to production. Only these heads are announced to other members."""
     return "\0" not in head.asset

@@ -1,8 +1,8 @@
-"""Reads a store's records by period, kind or subject for audit reports, whether its node runs or not.
+"""Reads a store's records by period, kind, or subject for audit reports, whether or not its node is running.
 
-It works from outside of the node.
-Each record was verified when it was stored, so no signature is checked again. A row whose header or body was changed
-since counts as missing. No read stays open, so the node's writes and its housekeeping do not wait.
+This module accesses the store from outside the node process. Each record was verified when it was stored, so signatures
+are not checked again. A row whose header or body has been modified since then is treated as missing. No read is left
+open, so the node's writes and housekeeping never have to wait.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from comity.protocol.serialization.kinds import KINDS, RecordKind
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 RECORDS_PER_PAGE: Final = 200
-"""Records of one read. An intent may have a megabyte."""
+"""The number of records to fetch in one read. A single intent can be as large as a megabyte."""
 _SELECT_RECORD_PARTS: Final = "SELECT id, header, signatures, body FROM"
 _GAPS: Final = """
 SELECT before, own_index FROM (
@@ -43,7 +43,7 @@ SELECT before, own_index FROM (
 
 
 class HeaderSummary(msgspec.Struct, frozen=True, gc=False):
-    """The fields of a header that a report needs."""
+    """The subset of a record header's fields that an audit report needs."""
 
     kind: str
     member: str
@@ -58,15 +58,15 @@ class HeaderSummary(msgspec.Struct, frozen=True, gc=False):
     governance: GovernanceState | None = None
 
     def describe_record(self, record: bytes) -> str:
-        """The record in words, with its id."""
+        """Describe the record with the given ID for use in a message, by its kind, ID, and date."""
         return f"{self.kind.replace('_', ' ')} {record.hex()} from {format_utc_timestamp(self.at)}"
 
 
 class StoredRecord(msgspec.Struct, frozen=True, gc=False):
-    """A record that was verified earlier. It has the attributes that `record_dependencies.iter_transitive_dependencies` reads.
+    """A record that was verified when it was stored, with the attributes that `record_dependencies.iter_transitive_dependencies` reads.
 
     Attributes:
-        parts: header, signatures and body, as bytes.
+        parts: the encoded header, signatures, and body.
     """
 
     id: bytes
@@ -99,7 +99,7 @@ _BODY_DECODERS: Final = {name: msgspec.msgpack.Decoder(kind.form).decode for nam
 
 
 def decode_header_summary(record: bytes, data: object) -> HeaderSummary | None:
-    """The header in some bytes; None unless they hash to the id of a record."""
+    """Decode a record's header, or return `None` if the data is invalid or doesn't hash to the ID `record`."""
     try:
         header = (
             _decode_header(data) if isinstance(data, bytes) and compute_record_id(data) == record else None
@@ -110,7 +110,7 @@ def decode_header_summary(record: bytes, data: object) -> HeaderSummary | None:
 
 
 def _decode_row(row: Row) -> StoredRecord | None:
-    """The record in a row; None if its body was erased, or cannot be read."""
+    """Decode the record in a database row, or return `None` if its body was erased or the row can't be read."""
     header = decode_header_summary(row[0], row[1])
     if header is None or not isinstance(row[2], bytes):
         return None
@@ -120,7 +120,10 @@ def _decode_row(row: Row) -> StoredRecord | None:
 def build_stored_record(
     record: bytes, header: HeaderSummary, parts: tuple[bytes, bytes, bytes]
 ) -> StoredRecord | None:
-    """A record whose header is known to be sound; None unless the last of its parts is its body."""
+    """Build a record from an already validated header and the record's encoded header, signatures, and body.
+
+    Return `None` if the body doesn't match the digest in the header, or can't be decoded.
+    """
     try:
         if sha256(parts[2]) != header.body.digest:
             return None
@@ -131,17 +134,18 @@ def build_stored_record(
 
 
 def decode_stored_record(data: bytes) -> StoredRecord | None:
-    """A record as it travels, after its verification."""
+    """Decode an already verified record from its wire format."""
     _, header, signatures, body = _decode_envelope(data)
     return _decode_row((compute_record_id(header), header, bytes(signatures), body))
 
 
 class HistoryReader:
-    """The records of one coalition in a store.
+    """Read access to one coalition's records in a store.
 
     Attributes:
-        read: the records that were read last, by id. A caller empties it from time to time.
-        is_misfiled: whether `scan` has found rows that differ from their headers, and has filed them again.
+        cache: the most recently read records, by ID. The caller should clear it periodically.
+        has_index_mismatch: whether `node/store/scan.py` has found rows that differ from their signed headers, and has
+            reindexed them.
     """
 
     def __init__(self, connection: sqlite3.Connection, coalition: bytes) -> None:
@@ -157,7 +161,7 @@ class HistoryReader:
         return record
 
     def find_by_subject(self, subject: bytes) -> list[StoredRecord]:
-        """The records whose header names a subject."""
+        """Return the records whose header lists the given subject."""
         tables = ("subjects", "unfiled")[: 1 + self.has_index_mismatch]
         records = (
             e
@@ -167,7 +171,7 @@ class HistoryReader:
         return list({record.id: record for record in records if subject in record.header.subject}.values())
 
     def list_governance_records(self, *kinds: str) -> list[StoredRecord]:
-        """The records of some kinds in the governance log."""
+        """Return the records of the given kinds from the governance log."""
         placeholders = ", ".join("?" * len(kinds))
         where = f"coalition = ? AND arrival IS NOT NULL AND +kind IN ({placeholders})"
         return [
@@ -187,7 +191,7 @@ class HistoryReader:
         return records
 
     def iter_records_in_period(self, kind: str, since: int, before: int) -> Iterator[StoredRecord]:
-        """The records of a kind that state a time in a period, the oldest first."""
+        """Yield the records of one kind whose timestamps fall within a period, oldest first."""
         where = "kind = ? AND (at, id) > (?, ?) AND at < ? AND +coalition = ? ORDER BY at, id LIMIT ?"
         statement = f"SELECT id, header, signatures, body, at FROM records WHERE {where}"  # noqa: S608
         last = (since, b"")
@@ -204,7 +208,10 @@ class HistoryReader:
     def iter_log_gaps(
         self, execution_indexes: range
     ) -> Iterator[tuple[int, StoredRecord | None, StoredRecord | None]]:
-        """The runs of numbers that the node's own records lack: how many, and the records before and after them."""
+        """Yield each gap in the numbering of the node's own records.
+
+        Each result contains the number of missing records, the record before the gap, and the record after it.
+        """
         where = "records WHERE coalition = ? AND log = ? AND own_index = ? AND own_index IS NOT NULL"
         for log, numbers in (("execution", execution_indexes), ("governance", range(INT_MAX))):
             for gap_bounds in self._execute(
@@ -217,28 +224,28 @@ class HistoryReader:
                 yield gap_bounds[1] - gap_bounds[0] - 1, before, after
 
     def read_latest_versions(self) -> dict[str, bytes]:
-        """By asset: the newest version of one of its partitions."""
+        """Return a mapping from each asset to the ID of the latest version of one of its partitions."""
         statement = "SELECT CAST(asset AS TEXT), actuation FROM heads WHERE coalition = ?"
         return dict(self._execute(statement, (self.coalition,)))
 
     def count_withheld_rows(self, version: StoredRecord) -> int:
-        """The rows that obligations took from a version, as far as the store still has their number."""
+        """Return how many rows obligations removed from a version, to the extent that the store still has the counts."""
         statement = "SELECT total(rows) FROM withheld WHERE intent = ? AND asset = ? AND partition = ?"
         body = version.body
         return int(self._execute(statement, (body.intent, body.asset, body.partition)).fetchone()[0])
 
     def read_latest_cosignature_times(self) -> dict[str, int]:
-        """By witness: the time of its newest cosignature."""
+        """Return the time of each witness's latest cosignature, by witness."""
         return dict(
             self._execute("SELECT witness, max(at) FROM witnessed WHERE typeof(at) = 'integer' GROUP BY 1")
         )
 
     def read_prune_cutoff(self) -> int:
-        """The time before which `comity node prune` has removed records; 0 if it never has."""
+        """Return the time before which `comity node prune` has removed records, or 0 if the store was never pruned."""
         return self._read_timestamp_metadata(PRUNED_KEY)
 
     def read_restore_time(self) -> int:
-        """The time at which the store was last found to be a copy; 0 if it never was."""
+        """Return the time at which the store was last detected to be a copy, or 0 if it never was."""
         return self._read_timestamp_metadata("copied")
 
     def _read_timestamp_metadata(self, key: str) -> int:
@@ -248,10 +255,10 @@ class HistoryReader:
 
 @contextmanager
 def open_history(store: Path, coalition: bytes) -> Generator[HistoryReader, None, None]:
-    """Open a store for reading.
+    """Open a store to read one coalition's records.
 
     Raises:
-        StoreError: there is no store, or it cannot be read.
+        StoreError: if the store doesn't exist or can't be read.
     """
     with open_read_only(store) as connection:
         yield HistoryReader(connection, coalition)

@@ -1,4 +1,4 @@
-"""Protect the file of a store: only one process at a time uses it, and only its owner can read it."""
+"""Protects a store's file, so that only one process uses it at a time and only its owner can read it."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ _GROUP_AND_OTHER_PERMISSIONS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
 class StoreInUseError(StoreError):
-    """Another process holds the store."""
+    """The store is in use by another process."""
 
 
 class StoreLock:
-    """This process's claim on a store: a locked file beside it.
+    """This process's exclusive lock on a store, implemented as a lock file next to the store.
 
-    The system drops the lock when the process ends.
+    The operating system releases the lock when the process exits.
     """
 
     def __init__(self, path: Path) -> None:
@@ -41,22 +41,24 @@ class StoreLock:
         os.pwrite(self._descriptor, f"{os.getpid()}\n".encode(), 0)
 
     def release(self) -> None:
-        # The file stays: removing it could break the lock of a process that opened it meanwhile.
+        # Leave the file in place. Removing it could break the lock of a process that has opened it in the meantime.
         os.close(self._descriptor)
 
 
 def read_boot_id(file: Path = _BOOT_ID) -> str:
-    """The id of this start of the machine, or a new random id if the system does not tell it.
+    """Return the machine's current boot ID, or a new random ID if the operating system doesn't provide one.
 
-    With a random id, a store that was not closed gets a new incarnation, and peers read its feed from the beginning.
-    Keeping the incarnation could lose records for them: after a power failure the newest ones may be missing here, and
-    others would take their positions. A store that was closed keeps its incarnation either way.
+    With a random ID, a store that was not closed cleanly gets a new incarnation ID, which makes peers reread its record
+    feed from the beginning. Keeping the old incarnation could make peers miss records: after a power failure, the
+    newest records may be lost, and other records would reuse their positions. A store that was closed cleanly keeps its
+    incarnation either way.
     """
     try:
-        # A container engine may hide the file behind an empty one, which would look the same after every start.
+        # A container engine may mask the file with an empty one, which would look the same after every boot.
         return str(uuid.UUID(file.read_text(encoding="ascii").strip()))
     except (OSError, ValueError) as exc:
-        # The doctor and the audit import the store, and also run without the packages of a node.
+        # Imported here because the doctor and audit commands import the store, and must work without the node's
+        # dependencies.
         import structlog
 
         log = structlog.get_logger("comity.node")
@@ -65,10 +67,12 @@ def read_boot_id(file: Path = _BOOT_ID) -> str:
 
 
 def ensure_private_file(path: Path) -> None:
-    """Create the file if it is missing, for its owner only. SQLite gives its files beside it the same mode.
+    """Create a file that only its owner can access, or check the permissions of the file if it already exists.
+
+    SQLite gives the same mode to the auxiliary files that it creates next to this one.
 
     Raises:
-        StoreError: the file exists, and others have access to it.
+        StoreError: if the file exists and other users have access to it.
     """
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:

@@ -1,4 +1,4 @@
-"""The Merkle tree over a range of a store's leaves. Roots of large subtrees are stored when they are first needed."""
+"""Computes the Merkle tree over a range of a store's log leaves, caching the roots of large subtrees on first use."""
 
 from __future__ import annotations
 
@@ -9,17 +9,22 @@ from comity.node.store.queries import Store
 from comity.node.store.state_rows import SubtreeRootRow
 
 UNCACHED_LEAVES_MAX: Final = 63
-"""Leaves of a subtree that is hashed each time. The stored roots above it take less than 2 bytes for each record."""
+"""The size, in leaves, of the largest subtree that is rehashed every time instead of cached. The cached roots of larger
+subtrees take less than 2 bytes per record.
+"""
 
 
 class LogTree:
-    """The tree of the log whose first leaf has the position `first` in the store."""
+    """The Merkle tree of the log whose first leaf is at position `first` in the store."""
 
     def __init__(self, store: Store, first: int) -> None:
         self._store, self._first = store, first
 
     def compute_root(self, begin: int, end: int) -> bytes:
-        """The root over the log's leaves from one index to before another; empty if the store lacks one of them."""
+        """Compute the Merkle root of the log's leaves from index `begin` up to, but not including, `end`.
+
+        Return empty bytes if any of those leaves is missing from the store.
+        """
         count, position = end - begin, self._first + begin
         if count <= UNCACHED_LEAVES_MAX:
             leaves = self._store.read_leaves(position, position + count)

@@ -1,4 +1,7 @@
-"""Scans a store for a short audit report: the records of a period and of control, and roots for all other leaves."""
+"""Scans a store for a short audit report, which covers only one period's records and the control records.
+
+All other leaves of the node's log are represented by their subtree roots.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,10 @@ _LOGGED_KINDS: Final = frozenset(list_kinds_with_trait("logged"))
 
 
 class PeriodScan(StoreScan):
-    """It finds records by the store's indices. A record that they hide still has its leaf, and so is a finding."""
+    """A scan that uses the store's indexes to read only the records needed for one period's audit report.
+
+    A record that is hidden by a tampered index still has its leaf in the log, so it is reported as a finding.
+    """
 
     _SOURCE = "chosen CROSS JOIN records USING (row)"
     _first = 0
@@ -60,7 +66,7 @@ class PeriodScan(StoreScan):
         self.own_index_range = range(*run(_OWN_INDEX_RANGE).fetchone())
         for kind in _LOGGED_KINDS.difference(REVOKING_KINDS):
             run(_CHOOSE_BY_KIND, (kind, 0, INT_MAX))
-        # The revocation of a node's certificate says whether its cosignatures count.
+        # The revocation of a node's certificate determines whether that node's cosignatures are valid.
         for subject in (
             *CONTROL_CLAIMS_BY_SUBJECT,
             *(record.id for record in self._store.list_governance_records("node_certificate")),
@@ -88,7 +94,11 @@ class PeriodScan(StoreScan):
             )
 
     def _locate_selected_leaves(self, end: int) -> None:
-        """Search the leaves from the period on, then the older ones, until all are placed. They have no index by id."""
+        """Find the position in the log of each record that the scan has selected.
+
+        Leaves have no index by ID, so search from the start of the period onward, and then the older leaves, until
+        every record is found.
+        """
         begin = max(0, min(end, self._execute(_BEFORE_PERIOD, (self._period[0] - LATE_S,)).fetchone()[0]))
         for first in (*range(begin, end, _SEARCH_BATCH_SIZE), *range(0, begin, _SEARCH_BATCH_SIZE)):
             if self._execute(_LOCATE_LEAVES, (self._first, first, first + _SEARCH_BATCH_SIZE)).rowcount:
@@ -99,7 +109,10 @@ class PeriodScan(StoreScan):
                     return
 
     def _select_checkpoints(self, checkpoints: list[tuple[bytes, int, int]]) -> list[bytes]:
-        """Of the checkpoints after the period, the first witnessed and the last are enough."""
+        """Return the checkpoint notes that the report needs.
+
+        Of the checkpoints after the period, only the first witnessed one and the last one are needed.
+        """
         late = [
             checkpoint for checkpoint in checkpoints if (checkpoint[1] or 0) >= self._period[1] + 2 * LATE_S
         ]
@@ -116,7 +129,7 @@ class PeriodScan(StoreScan):
         return super().iter_leaves(first, end, header_range, progress)
 
     def compute_subtree_root(self, leaf_index: int, count: int) -> bytes:
-        """The root of a whole subtree, as the node has stored it, or else from its leaves."""
+        """Return the Merkle root of a complete subtree, from the node's cache if possible or else from its leaves."""
         position = leaf_index + self._first
         if count <= UNCACHED_LEAVES_MAX:
             leaves = self._execute(LEAVES, {"first": position, "end": position + count})

@@ -1,11 +1,12 @@
-"""`Store`: a node's methods to read and write records, heads, intents, runs, withheld values and observations.
+"""Defines `Store`, through which a node reads and writes records, heads, intents, runs, and other local data.
 
-Methods are synchronous. A write survives a crash of the process. With `durable` it also survives a loss of power, at
-the cost of an fsync, so such a call belongs into a worker thread.
+All methods are synchronous. Every write survives a process crash. With `durable`, a write also survives a power loss at
+the cost of an fsync, so durable calls should be made from a worker thread.
 
-The order of answers depends only on the set of records. Only the feed and `RecordRow.row_number` show their arrival.
+The order of query results depends only on which records are stored. Only the feed (the governance records that peers
+read) and `RecordRow.row_number` reveal the order in which records arrived.
 
-Tests and simulations have a store in memory with the same methods. One test suite covers both.
+Tests and simulations use an in-memory store with the same methods, and one test suite covers both implementations.
 """
 
 from __future__ import annotations
@@ -56,25 +57,29 @@ from comity.protocol.serialization.kinds import KINDS, Log
 
 RowT = TypeVar("RowT", bound=TableRow)
 _HEADS_PAGE: Final = 64
-"""Heads that are read at once to find names. The further partitions of the last asset are skipped."""
+"""The number of heads to read at a time when listing asset names. The remaining partitions of the last asset on a page
+are skipped.
+"""
 _PARTITIONS_PER_QUERY: Final = 200
-"""Partitions that one query names. SQLite searches the names of parameters one by one."""
+"""The maximum number of partitions in one query, because SQLite looks up named parameters with a linear search."""
 
 
 class Store(Database):
-    """The data that a node keeps for one coalition.
+    """The database in which a node stores its records and local state for one coalition.
 
     Raises:
-        StoreError: any method may raise it. The disk failed, or the file is not a store of this node. The node stops.
+        StoreError: from any method, if the disk failed or the file is not this node's store. The node then stops.
     """
 
     node_keys: frozenset[bytes] = frozenset()
-    """The ids of this node's keys. Their records are appended to the log, also if a peer sends them back."""
+    """The IDs of this node's keys. Records signed with these keys are appended to the log, even if they come back from
+    a peer.
+    """
 
     def _fetch_matching_rows(
         self, query: str, equal: Mapping[str, Any], /, *conditions: str, **values: Any
     ) -> list[Row]:
-        """The rows of a query that also meet the optional conditions (`narrowed`)."""
+        """Run a query with optional extra conditions (see `add_conditions`), and return the matching rows."""
         return self._fetch_rows(add_conditions(query, equal, *conditions), **equal, **values)
 
     def _fetch_record_rows(self, statement: str, /, **values: Any) -> list[RecordRow]:
@@ -89,19 +94,19 @@ class Store(Database):
     def put(
         self, records: Iterable[SignedRecord], *, durable: bool = False, own: bool = False
     ) -> tuple[bytes, ...]:
-        """Keep records, and return the ids of the new ones.
+        """Store records, and return the IDs of those that were new.
 
-        The first copy of a record stays unchanged. If its body is missing, it is taken from a later copy.
+        A record that is already stored is left unchanged, except that a missing body is filled in from the new copy.
 
-        `own` means that this node is the author. The record then gets the next index in this node's governance or
-        execution log for the coalition. Indices begin at 0 and have no gaps. It also becomes a leaf, like the records
-        of `is_logged`.
+        Pass `own` if this node is the author. Each record then gets the next index in this node's governance or
+        execution log for the coalition. Indexes start at 0 and have no gaps. The record also becomes a leaf of the
+        node's Merkle log, as do the records that `is_logged` accepts.
         """
         with self.open_batch(durable=durable):
             return tuple([record.id for record in records if self._put_record(record, own=own)[1]])
 
     def _put_record(self, record: SignedRecord, *, own: bool) -> tuple[int, bool]:
-        """The row of the record, and whether it is new."""
+        """Store one record, and return its row number and whether it was new."""
         existing = self._execute(sql_statements.RECORD_ROW, id=record.id).fetchone()
         if existing is None:
             return self._insert(record, own=own), True
@@ -121,7 +126,7 @@ class Store(Database):
         arrival = None
         if get_record_log(record) == "governance":
             coalition = get_coalition_id(record)
-            # The first position is 1, so that a query after position 0 finds every record.
+            # Positions start at 1, so that a query for everything after position 0 finds every record.
             arrival = self._increment_counter(
                 "feed", coalition, sql_statements.LAST_ARRIVAL, first=1, coalition=coalition
             )
@@ -152,16 +157,16 @@ class Store(Database):
         )
 
     def get(self, ids: Iterable[bytes]) -> list[SignedRecord]:
-        """The records that are held, in the order asked for."""
+        """Return the stored records with the given IDs, in the same order. Unknown IDs are skipped."""
         results = (self._fetch_rows(sql_statements.RECORD, id=record_id) for record_id in ids)
         return [decode_record_row(row) for rows in results for row in rows]
 
     def find_existing_ids(self, ids: Iterable[bytes]) -> frozenset[bytes]:
-        """The ids of those records that are held, with or without a body."""
+        """Return the subset of `ids` whose records are in the store, with or without a body."""
         return frozenset(i for i in ids if self._fetch_rows(sql_statements.RECORD_ROW, id=i))
 
     def list_ids_in_range(self, first: bytes, last: bytes, limit: int) -> list[tuple[bytes, str]]:
-        """Ids of records from `first` to `last`, both included, in ascending order, each with its kind."""
+        """List the ID and kind of each record whose ID is between `first` and `last` inclusive, in ascending order."""
         rows = self._fetch_rows(sql_statements.IDS, first=first, last=last, limit=limit)
         return [(bytes(row[0]), str(row[1])) for row in rows]
 
@@ -175,12 +180,13 @@ class Store(Database):
         after: bytes = b"",
         limit: int = QUERY_ROWS_MAX,
     ) -> list[SignedRecord]:
-        """Records whose header names the subject, in the order of their ids, after the id `after`.
+        """Return the records whose header lists `subject`, ordered by ID and starting after the ID `after`.
 
         Args:
-            member: only records by this member. Many records by other members then cannot push them out of the answer.
-            execution: only records of the execution log. Adverse records are not in it, and any member may publish many
-                of them.
+            member: return only this member's records, so that many records from other members can't crowd them out of
+                the result.
+            execution: return only records from the execution log. This excludes adverse records, such as revocations,
+                which any member can publish in large numbers.
         """
         equal, conditions = {"kind": kind, "member": member}, ["arrival IS NULL"] if execution else []
         values = {"subject": subject, "after": after, "limit": limit}
@@ -194,16 +200,17 @@ class Store(Database):
     def list_rows_by_subject(
         self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX
     ) -> list[RecordRow]:
-        """The records that `about(subject)` would find, after a given place (0: all).
+        """List the records indexed under `subject` in insertion order, after the row number `after` (0 for all).
 
-        They are in the order in which they were stored. So reading a few of very many records costs only a few reads.
+        These are the same records that `find_by_subject` returns. Because they are in insertion order, fetching a few
+        out of very many costs only a few reads.
         """
         return self._fetch_record_rows(
             sql_statements.ROWS_BY_SUBJECT, subject=subject, after=after, limit=limit
         )
 
     def index_under_subject(self, subject: bytes, record: bytes) -> None:
-        """Let `about(subject)` find a held record whose header does not name the subject. This is permanent."""
+        """Permanently index a stored record under a subject that isn't in its header, for `find_by_subject`."""
         with self.open_batch():
             self._execute(sql_statements.INDEX_UNDER_SUBJECT, subject=subject, id=record)
 
@@ -218,10 +225,10 @@ class Store(Database):
         before: tuple[int, bytes] | None = None,
         limit: int = QUERY_ROWS_MAX,
     ) -> list[SignedRecord]:
-        """Records of a kind from the time `since` on, sorted by the time that they state and by id, both descending.
+        """Return the records of one kind from the time `since` onward, sorted by timestamp and ID, both descending.
 
-        `before` is the (`at`, id) of the last record on the previous page. A search by `name` uses an index for
-        governance records. For other kinds it reads all records of the kind.
+        To get the next page, pass the `(at, id)` of the last record on the previous page as `before`. Filtering by
+        `name` uses an index for governance records, but scans all records of the kind otherwise.
         """
         equal, conditions = {"coalition": coalition, "member": member, "name": name}, list[str]()
         if since:
@@ -229,7 +236,7 @@ class Store(Database):
         if before is not None:
             conditions.append("(at, id) < (:at, :id)")
         if name is not None and kind in KINDS and KINDS[kind].log == "governance":
-            # Every governance record meets this condition. It is added so that the database uses the index by name.
+            # Every governance record meets this condition. It is added only so that SQLite uses the index on `name`.
             conditions.append("arrival IS NOT NULL")
         at, last = before or (None, None)
         values = {"kind": kind, "since": since, "at": at, "id": last, "limit": limit}
@@ -239,9 +246,9 @@ class Store(Database):
         ]
 
     def count(self, kind: str, *, since: int, before: tuple[int, bytes], limit: int) -> int:
-        """Count the records of a kind from the time `since` on, and before an (`at`, id) as in `of_kind`.
+        """Count the records of one kind from the time `since` up to, but not including, the `(at, id)` pair `before`.
 
-        It stops at `limit`: to count 10,000 records takes some milliseconds.
+        Counting stops at `limit`, because counting 10,000 records takes several milliseconds.
         """
         at, last = before
         ((count,),) = self._fetch_rows(
@@ -250,31 +257,34 @@ class Store(Database):
         return int(count)
 
     def get_row_number(self, record: bytes) -> int:
-        """The place of a record in the order in which they were stored; 0 if it is not held."""
+        """Return a record's row number, which reflects insertion order, or 0 if the record is not stored."""
         return next((row[0] for row in self._fetch_rows(sql_statements.RECORD_ROW, id=record)), 0)
 
     def list_row_numbers(self, kind: str, since: int, after: int) -> list[int]:
-        """The places after a given one of the records of a kind from the time `since` on, in ascending order."""
+        """List, in ascending order, the row numbers above `after` of one kind of record from the time `since` on."""
         return sorted(
             row[0]
             for row in self._fetch_rows(sql_statements.ROW_NUMBERS, kind=kind, since=since, after=after)
         )
 
     def _truncate_wal(self) -> None:
-        """Empty the WAL, which has the pages with erased bytes. It stays if another program still reads it."""
+        """Truncate the write-ahead log, which still contains pages with erased data.
+
+        The log is not truncated if another program is still reading it.
+        """
         with self._write_lock, self._read_lock, self._error_translator:
             self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
 
     def read_feed_page(self, coalition: bytes, after: int, *, records_max: int, bytes_max: int) -> FeedPage:
-        """Records of a coalition's governance logs in the order of their arrival here, after the position `after`.
+        """Read one page of a coalition's governance records in order of arrival, starting after the position `after`.
 
-        The page has at most `records_max` records and `bytes_max` encoded bytes, but at least one record if there is
-        one.
+        The page has at most `records_max` records and `bytes_max` encoded bytes, but it always includes at least one
+        record if any is available.
         """
         values = {"coalition": coalition, "after": after, "limit": records_max}
         ((end,),) = self._fetch_rows(sql_statements.LAST_ARRIVAL, coalition=coalition)
         with self._acquire_read_connection() as connection:
-            # Rows are read one by one: if records are long, most of the rows do not fit into the page.
+            # Read the rows one at a time, because most of them won't fit on the page if the records are large.
             rows = connection.execute(sql_statements.FEED, values)
             page = build_feed_page(
                 ((row[0], decode_record_row(row[1:])) for row in rows), after, end or 0, bytes_max
@@ -283,14 +293,17 @@ class Store(Database):
         return page
 
     def read_feed_headers(self, coalition: bytes, count: int) -> list[tuple[bytes, bytes, bytes]]:
-        """The first records of the feed: id, header, and `encode_signatures`. Nothing is checked."""
+        """Return the ID, header, and encoded signatures of a coalition's first `count` governance records, unverified.
+
+        The records are in order of arrival, and the signatures are in the format of `encode_signatures`.
+        """
         rows = self._fetch_rows(sql_statements.FEED, coalition=coalition, after=0, limit=count)
         return [(row[1], row[2], row[3]) for row in rows]
 
     def list_own_record_ids(
         self, coalition: bytes, log: Log, first: int = 0, limit: int = QUERY_ROWS_MAX
     ) -> list[bytes]:
-        """Ids of this node's own records in one of its logs, from the index `first`."""
+        """List the IDs of this node's own records in one of its logs, starting at the index `first`."""
         rows = self._fetch_rows(
             sql_statements.OWN_LOG, coalition=coalition, log=log, first=first, limit=limit
         )
@@ -301,7 +314,7 @@ class Store(Database):
         return 0 if last is None else last + 1
 
     def read_leaves(self, first: int, end: int) -> list[bytes]:
-        """The ids in the node's logs, from one position to before another."""
+        """Return the record IDs in the node's Merkle logs from position `first` up to, but not including, `end`."""
         return [row[0] for row in self._fetch_rows(sql_statements.LEAVES, first=first, end=end)]
 
     def count_leaves(self) -> int:
@@ -309,12 +322,12 @@ class Store(Database):
         return 0 if last is None else last + 1
 
     def read_prune_cutoff(self) -> int:
-        """The time before which records were pruned, as the store notes it without a signature; 0 if none were."""
+        """Return the time before which records were pruned, or 0 if none were. The stored value is not signed."""
         return next(
             (int(row[0]) for row in self._fetch_rows(sql_statements.METADATA_VALUE, name=PRUNED_KEY)), 0
         )
 
-    # Records by asset (`asset_index`). The time of an answer does not grow with the records of other assets.
+    # Records by asset (see `node/store/asset_index.py`). These queries don't slow down as other assets gain records.
 
     def find_intent_ids(
         self,
@@ -329,10 +342,13 @@ class Store(Database):
         limit: int = QUERY_ROWS_MAX,
         by_arrival: bool = False,
     ) -> list[bytes]:
-        """Ids of all members' intents for an asset or of a run, in the order of `of_kind`. A limit of -1 is none.
+        """Return the IDs of all members' intents for an asset or a run, sorted by timestamp and ID, both descending.
 
-        An intent for several partitions counts for each `partition` from its first to its last.
-        With `by_arrival`, the last intent of a second comes first. `before` cannot continue that order.
+        An intent for several partitions matches any `partition` between its first and its last. A `limit` of -1 means
+        no limit.
+
+        With `by_arrival`, intents that have the same timestamp are ordered by arrival instead, latest first. `before`
+        can't be used to page through that order.
         """
         equal, conditions = {"asset": asset, "run": run, "member": member}, list[str]()
         if partition is not None:
@@ -347,37 +363,40 @@ class Store(Database):
         ]
 
     def find_runs_by_prefix(self, coalition: bytes, prefix: str) -> list[str]:
-        """The runs that intents name and that begin with a text, in their order. At most `QUERY_ROWS_MAX`."""
+        """Return the run IDs in stored intents that start with `prefix`, sorted and limited to `QUERY_ROWS_MAX`."""
         limits = {"first": prefix, "last": prefix + chr(sys.maxunicode), "limit": QUERY_ROWS_MAX}
         return [
             row[0] for row in self._fetch_rows(sql_statements.RUNS_BY_PREFIX, coalition=coalition, **limits)
         ]
 
     def list_versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[RecordRow]:
-        """The promoted actuations of an asset in all realms, after a place and in the order of `filed`."""
+        """List an asset's committed versions in all environments, in insertion order after the row number `after`."""
         return self._fetch_record_rows(
             sql_statements.VERSIONS, coalition=coalition, asset=asset, after=after, limit=limit
         )
 
     def list_versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[RecordRow]:
-        """As `versions`, those of all assets that name an index of subjects."""
+        """List all committed versions that have a data subject index, in insertion order after the row number `after`."""
         return self._fetch_record_rows(
             sql_statements.VERSIONS_WITH_SUBJECTS, coalition=coalition, after=after, limit=limit
         )
 
     def list_derived_versions(self, version: bytes, after: int, limit: int) -> list[RecordRow]:
-        """As `versions`, those that have a version among their inputs."""
+        """List the committed versions that have `version` as an input, in insertion order after the row number `after`."""
         return self._fetch_record_rows(
             sql_statements.DERIVED_VERSIONS, version=version, after=after, limit=limit
         )
 
     def add_input(self, version: bytes, actuation: bytes) -> None:
-        """Let `made_from(version)` find a held actuation whose body does not name the version."""
+        """Index `version` as an input of a stored materialization record whose body doesn't list it.
+
+        `list_derived_versions(version)` then finds that record.
+        """
         with self.open_batch():
             self._execute(sql_statements.ADD_INPUT, version=version, id=actuation)
 
     def find_reader_row_numbers(self, versions: Iterable[bytes]) -> set[int]:
-        """The places of the intents and actuations that read one of some versions."""
+        """Return the row numbers of the intents and materialization records that read any of the given versions."""
         return {
             row[0]
             for version in versions
@@ -385,7 +404,7 @@ class Store(Database):
         }
 
     def get_by_row_numbers(self, row_numbers: Iterable[int]) -> list[RecordRow]:
-        """The records that are held, in the order asked for."""
+        """Return the records with the given row numbers, in the same order. Missing rows are skipped."""
         with self._acquire_read_connection() as connection:
             rows = (
                 connection.execute(sql_statements.RECORD_BY_ROW_NUMBER, {"row": row_number}).fetchone()
@@ -393,10 +412,10 @@ class Store(Database):
             )
             return [RecordRow(*row) for row in rows if row is not None]
 
-    # The feeds of peers
+    # Read positions in peers' feeds
 
     def get_cursor(self, peer: str, coalition: bytes) -> FeedCursor | None:
-        """The position up to which the peer's feed of a coalition was read; None if it was never read."""
+        """Return how far this node has read a peer's record feed for a coalition, or `None` if it has never read it."""
         rows = self._fetch_rows(sql_statements.CURSOR, peer=peer, coalition=coalition)
         return FeedCursor(*rows[0]) if rows else None
 
@@ -406,12 +425,12 @@ class Store(Database):
     # Records that the node signs only once
 
     def put_vote_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
-        """Keep this node's vote on (coalition, intent, t), or return the vote that was kept before.
+        """Store this node's vote for a (coalition, intent, t) round unless one exists, and return the stored vote.
 
-        Only the returned vote may be sent.
+        Only the returned vote may be sent, so that the node never casts two different votes in one round.
 
         Raises:
-            LocalProtocolError: not a vote.
+            LocalProtocolError: if the record is not a vote.
         """
         require_kind(record, "vote")
         return self._put_once(
@@ -419,10 +438,10 @@ class Store(Database):
         )
 
     def put_vote_request_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
-        """Keep this node's ask for (coalition, intent, t), or return the ask that was kept before.
+        """Store this node's vote request for a (coalition, intent, t) round, or return the one already stored.
 
         Raises:
-            LocalProtocolError: not an ask.
+            LocalProtocolError: if the record is not a vote request.
         """
         require_kind(record, "ask")
         return self._put_once(
@@ -438,15 +457,16 @@ class Store(Database):
         record: SignedRecord,
         other_partitions: Sequence[str] = (),
     ) -> SignedRecord:
-        """Keep the start of an attempt under a permit, durably, or return the start that was kept before.
+        """Durably store the start record of an attempt under a permit unless one exists, and return the stored one.
 
-        Work begins only if the returned record is `record` itself.
+        Work may begin only if the returned record is `record` itself.
 
         Args:
-            also: further partitions that the start covers. It is kept for all partitions or for none.
+            other_partitions: additional partitions that the start record covers. The record is stored for all
+                partitions or for none.
 
         Raises:
-            LocalProtocolError: not a start.
+            LocalProtocolError: if the record is not a start record.
         """
         require_kind(record, "start")
         partitions, coalition = (partition, *other_partitions), get_coalition_id(record)
@@ -467,15 +487,18 @@ class Store(Database):
                 self._execute(sql_statements.INSERT_ONCE, slot=slot, row=row)
         return record
 
-    # Local data of this node
+    # This node's local data
 
     def save(self, row: TableRow) -> None:
-        """Keep one of the `notes`. It replaces the row with the same key."""
+        """Save a row in one of the node's local state tables, replacing any row with the same key.
+
+        The row classes are defined in `node/store/state_rows.py`.
+        """
         with self.open_batch():
             self._upsert_row(row.table, **asdict(row))
 
     def find(self, row_type: type[RowT], *key: object) -> RowT | None:
-        """The row with a key, which is the values of its first fields."""
+        """Return the row of type `row_type` whose leading fields equal `key`, or `None` if there is none."""
         with self._acquire_read_connection() as connection:
             rows = connection.execute(
                 sql_statements.build_keyed_statement("SELECT *", row_type, len(key)), key
@@ -483,7 +506,10 @@ class Store(Database):
         return row_type.from_columns(rows[0]) if rows else None
 
     def find_all(self, row_type: type[RowT], key: object, *, last: int = -1) -> list[RowT]:
-        """The rows whose first field is `key`, or the last few of them, in the order of their second field."""
+        """Return the rows of type `row_type` whose first field equals `key`, sorted by their second field.
+
+        If `last` is given, return only that many rows from the end.
+        """
         order = f" ORDER BY {row_type.__struct_fields__[1]} DESC LIMIT ?"
         with self._acquire_read_connection() as connection:
             rows = connection.execute(
@@ -492,7 +518,7 @@ class Store(Database):
         return [row_type.from_columns(row) for row in reversed(rows)]
 
     def find_assets_by_dataset(self, namespace: str, name: str) -> list[str]:
-        """The assets with a newest version in a place, in any realm."""
+        """Return the assets whose latest version, in any environment, was written to the given OpenLineage dataset."""
         return [
             asset
             for (asset,) in self._fetch_rows(sql_statements.ASSETS_BY_DATASET, namespace=namespace, name=name)
@@ -503,7 +529,7 @@ class Store(Database):
             self._writer.execute(sql_statements.build_keyed_statement("DELETE", row_type, len(key)), key)
 
     def save_intent(self, row: IntentRow) -> None:
-        """Keep the newest state of an intent of this node."""
+        """Save the current state of one of this node's intents."""
         self._save_row("intents", row)
 
     def get_intent(self, intent: bytes) -> IntentRow | None:
@@ -519,10 +545,10 @@ class Store(Database):
         step: str | None = None,
         limit: int = QUERY_ROWS_MAX,
     ) -> list[IntentRow]:
-        """Intents of this node that meet all given conditions, the last updated first.
+        """List this node's intents that match all of the given filters, most recently updated first.
 
         Raises:
-            LocalProtocolError: more than `STATUSES_MAX` statuses.
+            LocalProtocolError: if more than `STATUSES_MAX` statuses are given.
         """
         equal = {"dedup": dedup, "run": run, "step": step}
         status_filter = normalize_status_filter(status)
@@ -534,47 +560,49 @@ class Store(Database):
         return [IntentRow(*row) for row in rows]
 
     def count_intents_by_status(self) -> dict[str, int]:
-        """The number of this node's intents by status. It reads all of them: a quarter of a second for a million."""
+        """Count this node's intents by status. This scans every intent, which takes a quarter of a second per million."""
         return dict(self._fetch_rows(sql_statements.INTENT_COUNTS_BY_STATUS))
 
     def count_decisions_by_day(self, begin: int, end: int) -> dict[tuple[int, str], int]:
-        """The number of held permits and refusals by day and kind, from the time `begin` to before `end`.
+        """Count the stored permits and refusals by day and kind, from the time `begin` up to, but not including, `end`.
 
-        Days are counted since 1970, in UTC, by the time that the records state. Days without any are left out.
+        Days are numbered from 1970 in UTC, according to the records' own timestamps. Days with no decisions are
+        omitted.
         """
         rows = self._fetch_rows(sql_statements.DECISIONS_BY_DAY, begin=begin, end=end, day_s=DAY_S)
         return {(day, kind): count for day, kind, count in rows}
 
     def save_run(self, row: RunRow) -> None:
-        """Keep the newest state of a run, or of a run together with an intent."""
+        """Save the current state of a run, or of a run's link to one of its intents."""
         self._save_row("runs", row)
 
     def get_run(self, run: str) -> RunRow | None:
-        """The row of a run itself, without those of its intents; None if there is no row."""
+        """Return a run's own row, excluding the rows for its intents, or `None` if there is none."""
         return next((row for row in self.list_run_rows(run) if not row.intent), None)
 
     def list_run_rows(self, run: str) -> list[RunRow]:
-        """All rows of a run: the row of the run itself, and then the rows with an intent, in the order of its id."""
+        """List all rows for a run: first the run's own row, and then the rows for its intents, ordered by intent ID."""
         return [
             RunRow(*row) for row in self._fetch_rows(sql_statements.RUN_ROWS, run=run, limit=QUERY_ROWS_MAX)
         ]
 
     def list_runs(self, *, same: bytes | None = None, limit: int = QUERY_ROWS_MAX) -> list[RunRow]:
-        """The rows of runs themselves, without those of their intents, the last updated first."""
+        """List the runs' own rows, excluding the rows for their intents, most recently updated first."""
         return [
             RunRow(*row)
             for row in self._fetch_matching_rows(sql_statements.RUNS, {"same": same}, limit=limit)
         ]
 
     def delete_run(self, run: str) -> None:
-        """Delete the row of a run itself. The rows with an intent stay."""
+        """Delete a run's own row. The rows for its intents are retained."""
         with self.open_batch():
             self._execute(sql_statements.DELETE_RUN, run=run)
 
     def advance_head(self, head: Head) -> Head:
-        """Keep a slot's head if its generation is higher than that of the kept head. Returns the head in force.
+        """Store `head` as a partition's latest version if its generation is higher, and return the resulting head.
 
-        If both have the same generation, the first head stays: the caller has seen two actuations of one slot.
+        If the generations are equal, the existing head is retained. In that case, the caller has seen two
+        materialization records for the same generation of the partition.
         """
         with self.open_batch():
             self._execute(sql_statements.ADVANCE_HEAD, **get_column_values(head))
@@ -583,13 +611,13 @@ class Store(Database):
     def list_heads(
         self, asset: str, partition: str | None = None, *, coalition: bytes | None = None, limit: int = -1
     ) -> list[Head]:
-        """Heads of an asset in the order of coalition and partition, all of them without a limit."""
+        """List an asset's heads (latest versions), ordered by coalition and partition. By default, there is no limit."""
         equal = {"partition": partition, "coalition": coalition}
         rows = self._fetch_matching_rows(sql_statements.HEADS, equal, asset=asset, limit=limit)
         return [Head(*row) for row in rows]
 
     def list_partition_heads(self, asset: str, partitions: Collection[str], coalition: bytes) -> list[Head]:
-        """The heads of some partitions of an asset, by partition."""
+        """List the heads (latest versions) of the given partitions of an asset, ordered by partition."""
         names, heads = sorted(set(partitions)), list[Head]()
         for first in range(0, len(names), _PARTITIONS_PER_QUERY):
             page = {f"p{at}": name for at, name in enumerate(names[first : first + _PARTITIONS_PER_QUERY])}
@@ -601,8 +629,11 @@ class Store(Database):
         return heads
 
     def list_domain_heads(self, domain: str, coalition: bytes, *, limit: int, after: str = "") -> list[Head]:
-        """The first heads below a trust domain in one coalition, by asset and partition, after the asset `after`."""
-        # "0" follows "/" in ASCII, so all names that begin with the domain and a slash lie between the two limits.
+        """List up to `limit` heads (latest versions) of the assets in a member's domain, in one coalition.
+
+        The heads are ordered by asset and partition, and start after the asset `after`.
+        """
+        # "0" follows "/" in ASCII, so every name that starts with the domain and a slash lies between these bounds.
         first, last = max(f"{domain}/", after), f"{domain}0"
         rows = self._fetch_rows(
             sql_statements.DOMAIN_HEADS, first=first, last=last, coalition=coalition, limit=limit
@@ -610,10 +641,10 @@ class Store(Database):
         return [Head(*row) for row in rows]
 
     def save_withheld(self, rows: Iterable[WithheldRow]) -> None:
-        """Keep withheld data. A new row replaces the row with the same (intent, asset, partition, obligation, column).
+        """Save withheld data, replacing any row with the same intent, asset, partition, obligation, and column.
 
         Raises:
-            LocalProtocolError: more than `ITEMS_MAX` values, or more than `WITHHELD_BYTES_MAX` bytes.
+            LocalProtocolError: if a row has more than `ITEMS_MAX` values or more than `WITHHELD_BYTES_MAX` bytes.
         """
         with self.open_batch():
             for row in rows:
@@ -622,12 +653,12 @@ class Store(Database):
     def list_withheld(
         self, asset: str | None = None, *, skip: int, limit: int
     ) -> list[tuple[int, WithheldRow]]:
-        """Withheld data, each with the time when its intent last changed, the newest first."""
+        """List the rows of withheld data, each paired with the time its intent was last updated, newest first."""
         rows = self._fetch_matching_rows(sql_statements.WITHHELD, {"asset": asset}, skip=skip, limit=limit)
         return [(row[0], decode_withheld_row(row[1:])) for row in rows]
 
     def erase_withheld_values(self, before: int) -> None:
-        """Erase the withheld values of intents that last changed before a time. The numbers of rows stay."""
+        """Erase the withheld values of intents last updated before the time `before`, but keep the row counts."""
         with self.open_batch():
             erased = self._execute(
                 sql_statements.ERASE_WITHHELD_VALUES, before=before, none=pack([])
@@ -637,18 +668,18 @@ class Store(Database):
             self._truncate_wal()
 
     def save_observation(self, row: ObservationRow) -> None:
-        """Keep the newest state of an observation, by its asset and its reason."""
+        """Save the current state of an audit mode observation, keyed by its asset and reason."""
         self._save_row("observations", row)
 
     def list_observations(self, asset: str | None = None) -> list[ObservationRow]:
-        """The observations, the last updated first, at most `OBSERVATIONS_MAX`."""
+        """List up to `OBSERVATIONS_MAX` audit mode observations, most recently updated first."""
         rows = self._fetch_matching_rows(
             sql_statements.OBSERVATIONS, {"asset": asset}, limit=OBSERVATIONS_MAX
         )
         return [ObservationRow(*row) for row in rows]
 
     def delete_old_observations(self, before: int) -> None:
-        """Delete observations that were last updated before a time, and the oldest beyond `OBSERVATIONS_MAX`."""
+        """Delete the audit mode observations last updated before `before`, and the oldest beyond `OBSERVATIONS_MAX`."""
         with self.open_batch():
             self._execute(sql_statements.DELETE_OLD_OBSERVATIONS, before=before, most=OBSERVATIONS_MAX)
 
@@ -656,9 +687,9 @@ class Store(Database):
 def find_subject_records_per_member(
     store: Store, subject: bytes, members: Iterable[str], kind: str | None = None
 ) -> list[SignedRecord]:
-    """Records of the execution log that name a subject. If there are too many, the first ones of each member.
+    """Return the execution log's records about a subject, applying the query limit per member if there are too many.
 
-    So a member that writes many records about a subject does not hide the records of other members.
+    This prevents a member that writes many records about a subject from hiding other members' records.
     """
     records = store.find_by_subject(subject, kind, execution=True)
     if len(records) < QUERY_ROWS_MAX:
@@ -671,7 +702,7 @@ def find_subject_records_per_member(
 
 
 def iter_domain_assets(store: Store, domain: str, coalition: bytes) -> Iterator[str]:
-    """All names below a trust domain that have heads, in their order."""
+    """Yield, in sorted order, the name of every asset in a member's domain that has a head (latest version)."""
     after = ""
     while page := store.list_domain_heads(domain, coalition, limit=_HEADS_PAGE, after=after):
         yield from dict.fromkeys(head.asset for head in page)
@@ -679,7 +710,7 @@ def iter_domain_assets(store: Store, domain: str, coalition: bytes) -> Iterator[
 
 
 def iter_heads_by_asset(store: Store, domain: str, coalition: bytes) -> Iterator[list[Head]]:
-    """All heads of each asset below a trust domain."""
+    """Yield, for each asset in a member's domain, the list of its heads (the latest version of each partition)."""
     return (
         store.list_heads(name, coalition=coalition) for name in iter_domain_assets(store, domain, coalition)
     )

@@ -1,8 +1,7 @@
-"""Deletes old records and compacts a stopped node's store, for `comity node prune`.
+"""Deletes old records from a stopped node's store and compacts it, for `comity node prune`.
 
-While the node runs, the records can be counted.
-The callers decide which records go. Every transaction leaves a whole store behind. So the work may be interrupted at
-any time, and the next run removes the rest.
+While the node is running, records can only be counted. The caller decides which records to delete. Every transaction
+leaves the store consistent, so pruning can be interrupted at any time, and the next run removes the rest.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from comity.node.store.translated_errors import StoreErrorTranslator
 from comity.protocol.serialization.envelope import SignedRecord
 
 DELETE_BATCH_SIZE: Final = 2_000
-"""Records of one transaction: a few megabytes."""
+"""The number of records to delete in one transaction, which amounts to a few megabytes."""
 _SELECT_PAGE: Final = (
     "SELECT row, id, header, signatures, body FROM records WHERE row > ? ORDER BY row LIMIT 1000"
 )
@@ -32,25 +31,26 @@ _NEWEST: Final = (
     "SELECT max(row) FROM records",
     "SELECT row, max(own_index) FROM records WHERE own_index IS NOT NULL GROUP BY coalition, log",
 )
-"""The next record gets the number after these, so they stay."""
+"""Queries for the rows that must be retained, because new records are numbered after them."""
 _LEAVES: Final = """
 SELECT count(*), coalesce(max(position) + 1, 0) FROM leaves CROSS JOIN records USING (id)
 WHERE +row IN (SELECT value FROM json_each(?))
 """
 _KEY_RANGES: Final = list(pairwise([*(bytes([first]) for first in range(256)), b"\xff" * 64]))
-"""Ranges of keys, so that no transaction is large."""
+"""The key ranges in which rows are deleted, so that no transaction is large."""
 
 
 class StorePruner:
-    """A store as a context. If its node is stopped, no node can start meanwhile. Otherwise the store is only read.
+    """A context manager that opens a store for pruning, or read-only if its node is running.
 
-    The store of a stopped node is brought up to date first, as at a start.
+    If the node is stopped, the store is locked so that no node can start in the meantime. Its schema is also upgraded
+    first, as it would be at node startup.
 
     Attributes:
-        held: the store, if no node holds it. Records can be removed only then.
+        locked_store: the open store, or `None` if a node is using it. Records can be removed only if this is set.
 
     Raises:
-        StoreError: the disk failed.
+        StoreError: if the disk failed.
     """
 
     def __init__(self, path: Path) -> None:
@@ -82,9 +82,9 @@ class StorePruner:
         return decode_record_row(rows[0]) if rows else None
 
     def find_records_about_version(self, version: bytes, kind: str, member: str) -> list[SignedRecord]:
-        """The records of one kind by a member that speak of a version."""
+        """Return one member's records of the given kind that have `version` as a subject."""
         equal = {"kind": kind, "member": member}
-        # SQLite takes a negative limit for none.
+        # In SQLite, a negative limit means no limit.
         values = {**equal, "subject": version, "after": b"", "limit": -1}
         return [
             decode_record_row(row)
@@ -92,7 +92,7 @@ class StorePruner:
         ]
 
     def iter_records(self) -> Iterator[tuple[int, SignedRecord]]:
-        """All records, each with its row, in the order in which they were stored."""
+        """Yield every record with its row number, in insertion order."""
         last = 0
         while rows := self._fetch_rows(_SELECT_PAGE, (last,)):
             for row, *record in rows:
@@ -100,34 +100,34 @@ class StorePruner:
             last = rows[-1][0]
 
     def list_head_ids(self) -> list[bytes]:
-        """The newest version of every slot, in every realm."""
+        """Return the ID of the latest version of every asset partition, in every environment."""
         return [row[0] for row in self._fetch_rows("SELECT DISTINCT actuation FROM heads")]
 
     def find_latest_rows(self) -> frozenset[int]:
-        """The rows that have to stay, because the next records are numbered after them."""
+        """Return the row numbers that must be retained, because new records are numbered after them."""
         rows = [row[0] for statement in _NEWEST for row in self._fetch_rows(statement)]
         return frozenset(row for row in rows if row is not None)
 
     def count_leaves_for_rows(self, rows: Sequence[int]) -> tuple[int, int]:
-        """The number of leaves that stand for the records in some rows, and the position after the last of them."""
+        """Return how many log leaves belong to the records in `rows`, and the position just after the last of them."""
         count, end = self._fetch_rows(_LEAVES, (str(list(rows)),))[0]
         return count, end
 
     def count_missing_records(self, position: int) -> int:
-        """The number of leaves from a position on whose records are gone."""
+        """Count the log leaves from `position` onward whose records are no longer in the store."""
         statement = (
             "SELECT count(*) FROM leaves LEFT JOIN records USING (id) WHERE position >= ? AND row IS NULL"
         )
         return int(self._fetch_rows(statement, (position,))[0][0])
 
     def save_prune_cutoff(self, before: int) -> None:
-        """Note that records from before a time are removed, for the answers of `comity uses`."""
+        """Record that the records older than `before` have been pruned, so that `comity uses` can report this."""
         later = "max(CAST(value AS INTEGER), CAST(excluded.value AS INTEGER))"
         statement = f"INSERT INTO facts VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET value = {later}"  # noqa: S608
         self._fetch_rows(statement, (PRUNED_KEY, str(before)))
 
     def remove(self, rows: Sequence[int]) -> None:
-        """Remove records, a part in each transaction."""
+        """Delete the records with the given row numbers, using one transaction per batch."""
         for first in range(0, len(rows), DELETE_BATCH_SIZE):
             batch = [(row,) for row in rows[first : first + DELETE_BATCH_SIZE]]
             with self._error_translator, self._connection:
@@ -135,12 +135,12 @@ class StorePruner:
                 self._connection.executemany("DELETE FROM records WHERE row = ?", batch)
 
     def remove_orphans(self) -> None:
-        """Remove what the store keeps about records that are gone."""
+        """Delete the rows in other tables that refer to deleted records."""
         for name, table in TABLES.items():
             if table.pruning in ("stays", "unneeded"):
                 continue
             key = table.pruned_by
-            statement = f"DELETE FROM {name} AS pruned WHERE {table.pruning}"  # noqa: S608  our own text
+            statement = f"DELETE FROM {name} AS pruned WHERE {table.pruning}"  # noqa: S608  the SQL is not user input
             if key:
                 statement += f" AND {key} >= ? AND {key} < ? AND length({key}) > 0"
             ranges: Sequence[Sequence[bytes]] = [*_KEY_RANGES] if key else [()]
@@ -150,7 +150,7 @@ class StorePruner:
                     self._connection.execute(statement, bounds)
 
     def compact(self) -> bool:
-        """Give the free space back to the disk. Returns False if the disk has too little room for the copy."""
+        """Return unused space to the file system, or return `False` if the disk has no room for the temporary copy."""
         with self._error_translator:
             if shutil.disk_usage(self._path.parent).free < 2 * self._path.stat().st_size:
                 return False

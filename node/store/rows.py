@@ -1,4 +1,4 @@
-"""The values that a store takes and returns, its bounds and keys, and how a record is kept in a row."""
+"""Defines the value types, limits, and keys of a node's store, and converts between records and database rows."""
 
 from __future__ import annotations
 
@@ -23,19 +23,25 @@ from comity.protocol.serialization.kinds import Log
 from comity.protocol.serialization.name_escaping import add_indefinite_article
 
 INCARNATION_BYTES: Final = 16
-"""Random bytes of an incarnation. Two equal incarnations are practically impossible, without a registry."""
+"""The length of a store's random incarnation ID. It is long enough to make collisions practically impossible without a
+registry.
+"""
 QUERY_ROWS_MAX: Final = 1_000
-"""Rows of one answer: about 1 MiB of ordinary records, read in some 50 ms. Ask for the next page to get more."""
+"""The maximum number of rows that one query returns. That is about 1 MiB of typical records, which takes about 50 ms to
+read. To get more, request the next page.
+"""
 DAY_S: Final = 86_400
-"""Seconds of a day, by which `count_decisions_by_day` counts."""
+"""The number of seconds in a day, which is the interval that `Store.count_decisions_by_day` groups by."""
 STATUSES_MAX: Final = 16
-"""Statuses that one query may name: a node has fewer."""
+"""The maximum number of statuses that one query can filter on. A node uses fewer statuses than this."""
 OBSERVATIONS_MAX: Final = 10_000
-"""Observations that a store keeps: some ten reasons for each of a thousand assets."""
+"""The maximum number of audit mode observations in a store: about ten reasons for each of a thousand assets."""
 WITHHELD_BYTES_MAX: Final = 1_048_576
-"""Bytes of the values in one withheld row, in canonical form. The limit is that of a body: a row is read as a whole."""
+"""The maximum size of the canonically encoded values in one row of withheld data. It matches the limit for a record
+body, because a row is always read in full.
+"""
 PRUNED_KEY: Final = "pruned"
-"""The fact that says before which time records were removed."""
+"""The metadata key for the time before which records were pruned."""
 
 StructT = TypeVar("StructT", bound=CanonicalStruct)
 Row = tuple[Any, ...]
@@ -45,13 +51,13 @@ _WITHHELD_COLUMNS: Final = ("intent", "asset", "partition", "obligation", "colum
 
 @dataclass(frozen=True, slots=True)
 class FeedPage:
-    """A part of the feed.
+    """One page of the feed, which is the sequence of governance records that peers read from this node.
 
     Attributes:
-        records: in the order of their arrival here.
-        next: the position after which the next page begins.
-        end: the last position in the feed. If a cursor lies beyond it, the store has lost its newest records since:
-            go back to 0.
+        records: the records, in the order in which they arrived at this node.
+        next: the position after which the next page starts.
+        end: the last position in the feed. If a reader's cursor is beyond it, the store has since lost its newest
+            records, and the reader must restart from 0.
     """
 
     records: tuple[SignedRecord, ...]
@@ -61,7 +67,10 @@ class FeedPage:
 
 @dataclass(frozen=True, slots=True)
 class FeedCursor:
-    """The last position that was read in a peer's feed. If the incarnation of its store has changed, go back to 0."""
+    """The last position that this node has read in a peer's record feed.
+
+    If the incarnation ID of the peer's store changes, reading must restart from position 0.
+    """
 
     incarnation: bytes
     position: int
@@ -69,12 +78,12 @@ class FeedCursor:
 
 @dataclass(frozen=True, slots=True)
 class RecordRow:
-    """A record as the store keeps it. It was checked when it was stored, and is not checked again.
+    """A record as it is stored in the database. It was verified when it was stored, and is not verified again.
 
     Attributes:
-        place: grows in the order in which records were stored.
-        at: the time that the record states.
-        body: None if it was erased, or has not arrived.
+        row_number: a number that increases in the order in which records were stored.
+        at: the timestamp in the record's header.
+        body: the encoded body, or `None` if it was erased or has not arrived.
     """
 
     row_number: int
@@ -86,7 +95,7 @@ class RecordRow:
     body: bytes | None
 
     def read_body(self, struct_type: type[StructT]) -> StructT | None:
-        """The body; None if it is missing, sealed, or of another form."""
+        """Decode the record's body, or return `None` if it is missing, sealed, or not of type `struct_type`."""
         return _try_decode(self.body or b"", struct_type)
 
     def read_header(self) -> Header | None:
@@ -98,7 +107,7 @@ class RecordRow:
 
 
 def iter_pages(query: Callable[[int, int], list[RecordRow]], size: int) -> Iterator[list[RecordRow]]:
-    """All answers to a query of the store that takes a place and a limit."""
+    """Yield every page of results from a store query that takes a starting row number and a limit."""
     after = 0
     while page := query(after, size):
         yield page
@@ -116,14 +125,14 @@ def _try_decode(data: bytes, struct_type: type[StructT]) -> StructT | None:
 
 @dataclass(frozen=True, slots=True)
 class IntentRow:
-    """The state of one of this node's intents. It is not shared with other nodes.
+    """The local state of one of this node's intents. It is not shared with other nodes.
 
     Attributes:
-        run, step: the run and the step that asked for the intent.
-        dedup: equal for intents that ask for the same work. The node decides what is compared.
-        status: a word that the node chooses.
-        state: the node's working state, opaque here.
-        updated: whole seconds since 1970.
+        run, step: the run and the step that submitted the intent.
+        dedup: a key that is equal for intents that request the same work. The node decides what goes into the key.
+        status: a status name that the node defines.
+        state: the node's working state, which is opaque to the store.
+        updated: the Unix time of the last update, in whole seconds.
     """
 
     intent: bytes
@@ -137,13 +146,14 @@ class IntentRow:
 
 @dataclass(frozen=True, slots=True)
 class RunRow:
-    """The state of an orchestrator's run, or of a run together with an intent. It is not shared with other nodes.
+    """The local state of an orchestrator run, or of its link to one intent. It is not shared with other nodes.
 
     Attributes:
-        intent: id of the intent record; empty in the row of the run itself.
-        same: equal for runs that wait for the same decision. The node decides what is compared.
-        state: the node's working state, opaque here.
-        updated: whole seconds since 1970.
+        intent: the ID of the intent record, or empty in the run's own row.
+        same: a key that is equal for runs that are waiting for the same decision. The node decides what goes into the
+            key.
+        state: the node's working state, which is opaque to the store.
+        updated: the Unix time of the last update, in whole seconds.
     """
 
     run: str
@@ -155,7 +165,7 @@ class RunRow:
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """The newest promoted actuation of a slot that this node knows, its own or a partner's."""
+    """The latest committed version of an asset partition that this node knows of, whether its own or a partner's."""
 
     coalition: bytes
     asset: str
@@ -166,7 +176,10 @@ class Head:
 
 @dataclass(frozen=True, slots=True)
 class WithheldRow:
-    """Data that an obligation kept out of an output. It stays on this node: no record, feed or bundle contains it."""
+    """Data that an obligation removed from an output.
+
+    The data never leaves this node: it is not included in any record, feed, or bundle.
+    """
 
     intent: bytes
     asset: str
@@ -179,12 +192,12 @@ class WithheldRow:
 
 @dataclass(frozen=True, slots=True)
 class ObservationRow:
-    """How often one reason would have counted against an asset under observation. It stays on this node.
+    """How often one reason would have restricted or blocked an asset in audit mode. It never leaves this node.
 
     Attributes:
-        reason: the node decides what makes two reasons equal.
-        state: the node's working state, opaque here.
-        updated: whole seconds since 1970.
+        reason: a key for the reason. The node decides which reasons are considered equal.
+        state: the node's working state, which is opaque to the store.
+        updated: the Unix time of the last update, in whole seconds.
     """
 
     asset: str
@@ -194,42 +207,42 @@ class ObservationRow:
 
 
 def get_coalition_id(record: SignedRecord) -> bytes:
-    """The coalition that a record belongs to. The id of a genesis is also the id of its coalition."""
+    """Return the ID of the coalition that a record belongs to. For a genesis record, that is the record's own ID."""
     return record.header.coalition if record.header.coalition is not None else record.id
 
 
 def get_record_log(record: SignedRecord) -> Log:
-    """The log that a record is kept in. Adverse records of every kind are kept in the governance log."""
+    """Return which log a record belongs in. Adverse records, such as revocations, always go in the governance log."""
     return record.kind.select_log(record.header.outcome)
 
 
 def is_logged(record: SignedRecord, node_keys: Collection[bytes]) -> bool:
-    """Whether a record becomes a leaf of the node's log, however it has come into the store."""
+    """Check whether a record becomes a leaf of the node's Merkle log, regardless of how it reached the store."""
     return record.header.key in node_keys or "logged" in record.kind.traits
 
 
 def compute_round_key(kind: str, coalition: bytes, intent: bytes, t: int) -> bytes:
-    """The key for which the store keeps only one vote, or only one ask, of this node."""
+    """Compute the uniqueness key that limits this node to one vote, or one vote request, per voting round."""
     return sha256(pack([kind, coalition, intent, t]))
 
 
 def compute_start_key(coalition: bytes, permit: bytes, asset: str, partition: str, attempt: int) -> bytes:
-    """The key for which the store keeps only one start."""
+    """Compute the uniqueness key that limits the store to one start record per permit, partition, and attempt."""
     return sha256(pack(["start", coalition, permit, asset, partition, attempt]))
 
 
 def compute_slot_subject(coalition: bytes, member: str, asset: str, partition: str, generation: int) -> bytes:
-    """The subject under which the promoted actuations of a slot are filed.
+    """Compute the subject key that indexes the committed versions of one writer, asset, partition, and generation.
 
-    It is longer than any subject in a header.
+    The key is longer than any subject in a record header, so it can't collide with one.
     """
     return b"slot" + sha256(pack([coalition, member, asset, partition, generation]))
 
 
 def compute_launch_subject(coalition: bytes, member: str, ticket: bytes) -> bytes:
-    """The subject under which the first intents of the runs under a launch ticket are filed.
+    """Compute the subject key that indexes the first intent of each run under a launch ticket.
 
-    It is longer than any subject in a header.
+    The key is longer than any subject in a record header, so it can't collide with one.
     """
     return b"launch" + sha256(pack([coalition, member, ticket]))
 
@@ -242,16 +255,16 @@ def require_kind(record: SignedRecord, kind: str) -> None:
 
 
 def encode_signatures(record: SignedRecord) -> bytes:
-    """The signatures of a record as a store keeps them."""
+    """Encode a record's signatures in the format that the store uses."""
     return pack([[s.key, s.suite, s.value] for s in record.signatures])
 
 
 def build_feed_page(
     arrivals: Iterable[tuple[int, SignedRecord]], after: int, end: int, bytes_max: int
 ) -> FeedPage:
-    """A page with as many of the found records as fit into `bytes_max` bytes, but at least one if there is one.
+    """Build a feed page from as many records as fit in `bytes_max` bytes, and at least one if any is available.
 
-    It reads at most one record more than it returns.
+    This function consumes at most one more record from `arrivals` than it returns.
     """
     records: list[SignedRecord] = []
     position, size = after, 0
@@ -261,15 +274,16 @@ def build_feed_page(
             break
         records.append(record)
         position = arrival
-    # More records may have arrived since `end` was read. A cursor beyond the end does not change it.
+    # More records may have arrived since `end` was read. A cursor that is beyond the end must not change `end`.
     return FeedPage(records=tuple(records), next=position, end=max(end, position) if records else end)
 
 
 def encode_withheld_values(row: WithheldRow) -> bytes:
-    """The values of a withheld row, in canonical bytes.
+    """Encode the values in a row of withheld data as canonical bytes.
 
     Raises:
-        LocalProtocolError: more than `INTENT_PARTITIONS_MAX` values or `WITHHELD_BYTES_MAX` bytes, or one text too long.
+        LocalProtocolError: if there are more than `INTENT_PARTITIONS_MAX` values or `WITHHELD_BYTES_MAX` bytes, or a
+            string is too long.
     """
     packed = encode(list(row.values))
     if len(row.values) > INTENT_PARTITIONS_MAX or len(packed) > WITHHELD_BYTES_MAX:
@@ -281,10 +295,10 @@ def encode_withheld_values(row: WithheldRow) -> bytes:
 
 
 def normalize_status_filter(status: Collection[str] | None) -> tuple[str, ...] | None:
-    """The statuses of a query, each once.
+    """Deduplicate and sort the statuses that a query filters on.
 
     Raises:
-        LocalProtocolError: more than `STATUSES_MAX`.
+        LocalProtocolError: if there are more than `STATUSES_MAX` statuses.
     """
     if status is None:
         return None
@@ -299,7 +313,7 @@ def normalize_status_filter(status: Collection[str] | None) -> tuple[str, ...] |
 def build_record_columns(
     record: SignedRecord, row: int, arrival: int | None, own_index: int | None
 ) -> dict[str, Any]:
-    """A row of `records`."""
+    """Return the column values for inserting a record into the `records` table."""
     header = record.header
     return {
         "row": row,
@@ -330,10 +344,10 @@ def build_record_row(record: SignedRecord, row: int) -> RecordRow:
 
 
 def decode_record_row(row: Row) -> SignedRecord:
-    """The record in a row of id, header, signatures and body.
+    """Decode a signed record from a database row that contains its ID, header, signatures, and body.
 
     Raises:
-        StoreError: the row is damaged.
+        StoreError: if the row is corrupted.
     """
     record_id, header, signatures, body = row
     try:
@@ -350,15 +364,15 @@ def decode_record_row(row: Row) -> SignedRecord:
 
 
 def decode_withheld_row(row: Row) -> WithheldRow:
-    """The withheld data in a row of `withheld`, whose values are canonical bytes.
+    """Decode a row of the `withheld` table, in which the values are stored as canonical bytes.
 
     Raises:
-        StoreError: the row is damaged.
+        StoreError: if the row is corrupted.
     """
     *leading_columns, packed = row
     try:
         values: Any = decode_value(packed, WITHHELD_BYTES_MAX) if isinstance(packed, bytes) else None
-        # A column of SQLite holds a value of any type.
+        # Validate the types, because a SQLite column can contain a value of any type.
         return msgspec.convert(
             dict(zip(_WITHHELD_COLUMNS, (*leading_columns, values), strict=True)), WithheldRow
         )
@@ -367,5 +381,5 @@ def decode_withheld_row(row: Row) -> WithheldRow:
 
 
 def get_column_values(row: Any) -> dict[str, Any]:
-    """The fields of one of the dataclasses above, by name."""
+    """Return the fields of one of this module's row dataclasses as a dictionary, keyed by column name."""
     return {name: getattr(row, name) for name in row.__slots__}

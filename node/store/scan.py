@@ -1,7 +1,7 @@
-"""Scans a whole store for `comity audit`: finds rows that differ from their signed headers, and reads the logs.
+"""Scans a whole store for `comity audit`, finding rows that differ from their signed headers and reading the logs.
 
-It works from outside of the node.
-Anybody with the file can edit it, so no column is believed. The work is kept in temporary tables, and not in memory.
+The scan runs outside the node process. Anyone with access to the file can edit it, so no column is trusted.
+Intermediate results are stored in temporary tables instead of in memory.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from comity.protocol.serialization.identifiers import DIGEST_BYTES, sha256
 from comity.protocol.serialization.kinds import KINDS
 
 _PAGE_SIZE: Final = 1_000
-"""Headers of one read. No read stays open for long, so the node's housekeeping does not wait."""
+"""The number of headers to fetch in one read. Reads are kept short so that the node's housekeeping doesn't have to
+wait.
+"""
 _CREATE_TEMP_TABLES: Final = """
 CREATE TEMP TABLE places (place INTEGER PRIMARY KEY, position, id);
 CREATE TEMP TABLE filed (row INTEGER PRIMARY KEY, subjects);
@@ -59,14 +61,18 @@ ELSE (SELECT 1 FROM records WHERE id = places.id) END FROM places WHERE place >=
 
 
 class StoreScan:
-    """The logs of a store at one moment. A *place* counts the leaves of all logs, from 0.
+    """A point-in-time view of a store's logs, for an audit report.
+
+    A *leaf index* (the `place` column) numbers the leaves of all logs consecutively, starting at 0.
 
     Attributes:
-        logs: the number of leaves, by origin, the oldest first. Empty if no node of this release has run.
-        kept, witnessed: by origin, the checkpoints that date the period, and each witness's key and newest note.
-        is_set_back: whether the node has learned that its disk was set back.
-        places: the first and the last place whose record states a time in the period.
-        numbers: those of the node's own records of execution that the scan covers.
+        logs: the number of leaves in each log, by origin, oldest first. It is empty if no node of this release has used
+            the store.
+        checkpoints: by origin, the checkpoints that establish the dates of the period.
+        cosignatures: by origin, each witness's key and latest signed note.
+        is_rolled_back: whether the node has detected that its disk was reverted to an earlier state.
+        period_leaf_bounds: the first and last leaf index whose record has a timestamp in the period.
+        own_index_range: the indexes of the node's own execution records that the scan covers.
     """
 
     _SOURCE = "records"
@@ -92,7 +98,7 @@ class StoreScan:
         run("CREATE INDEX places_id ON places (id)")
 
     def _fill_temp_tables(self, log_starts: list[int]) -> list[int]:
-        """Fill the temporary tables. Returns the place of each log's first position, and the number of all leaves."""
+        """Fill the scan's temporary tables, and return each log's first leaf index followed by the total leaf count."""
         self._execute(_COPY_SUBJECT_INDEX)
         if log_starts:
             self._execute(_NUMBER_LEAVES, (log_starts[0],))
@@ -100,16 +106,19 @@ class StoreScan:
         return [self._execute(count, (end,)).fetchone()[0] for end in (*log_starts, INT_MAX)]
 
     def _select_checkpoints(self, checkpoints: list[tuple[bytes, int, int]]) -> list[bytes]:
-        """The notes that the report needs. Each checkpoint is a note, its time and its number of witnesses."""
+        """Return the signed checkpoint notes that the report needs, given `(note, time, witness count)` tuples."""
         return [note for note, _, _ in checkpoints]
 
     def iter_checked_records(
         self, add_finding: Callable[[str], None], progress: Callable[[str, int, int], object]
     ) -> Iterator[tuple[bytes, HeaderSummary, int | None, bool]]:
-        """Each record with a sound header: its id, its header, its first place, and whether it is numbered as own.
+        """Compare each stored row with its signed header, and yield the records whose headers are intact.
+
+        Each result contains the record's ID, its header, the index of its first leaf in the log, and whether it is
+        numbered as one of the node's own records.
 
         Args:
-            add: takes each difference between a row and its signed header.
+            add_finding: a callback that receives a message for each difference between a row and its signed header.
         """
         (first, last), (since, before) = self._row_bounds, self._period
         while first <= last:
@@ -157,11 +166,14 @@ class StoreScan:
         return ", ".join(name for name, a, b in zip(_COLUMNS, signed, columns, strict=True) if a != b)
 
     def add_report_candidate(self, record: bytes, at: int) -> None:
-        """Note a record that may have rows. The first time that is noted for it gives its order."""
+        """Register a record that may produce rows in the audit report.
+
+        The first timestamp that is registered for a record determines its position in the report.
+        """
         self._execute("INSERT INTO matters VALUES (?, ?) ON CONFLICT DO NOTHING", (record, at))
 
     def iter_report_candidates(self) -> Iterator[StoredRecord]:
-        """The records that were noted, the oldest first."""
+        """Yield the records that were registered with `add_report_candidate`, oldest first."""
         statement = "SELECT at, id FROM matters WHERE (at, id) > (?, ?) ORDER BY at, id LIMIT ?"
         page = [(-1, b"")]
         while page := self._execute(statement, (*page[-1], _PAGE_SIZE)).fetchall():
@@ -170,7 +182,11 @@ class StoreScan:
     def iter_leaves(
         self, first: int, end: int, header_range: range, progress: Callable[[str, int, int], object]
     ) -> Iterator[tuple[bytes, Any]]:
-        """The ids at some places, each with None if its record is gone, or else, within `shown`, with its header."""
+        """Yield a `(record ID, header)` pair for each log leaf from index `first` up to, but not including, `end`.
+
+        The header is `None` if the record is no longer stored. For leaves outside `header_range`, the header is not
+        read, and a placeholder shows only that the record exists.
+        """
         for begin in range(first, end, _PAGE_SIZE):
             progress("writing the log", begin, end)
             for record, header in self._execute(

@@ -1,6 +1,6 @@
-"""Read a node's store from outside of the node: a snapshot for a backup, a check of the file, and records by kind.
+"""Reads a node's store from outside the node, to take a backup, check the file's integrity, or list records.
 
-These functions read committed data, whether the node runs or not. They change nothing in the store.
+These functions read committed data whether or not the node is running, and never modify the store.
 """
 
 from __future__ import annotations
@@ -18,28 +18,30 @@ from comity.protocol.errors import StoreError
 from comity.protocol.serialization.envelope import SignedRecord
 
 _NOT_OPENED = "snapshot closed"
-"""The fact `opened` in a snapshot. It matches no file, so a program that opens the snapshot knows that it is a copy."""
+"""The value of the `opened` metadata key in a snapshot. It matches no file, so a program that opens the snapshot
+detects that it is a copy.
+"""
 
 
 def write_store_snapshot(store: Path, target: Path) -> None:
-    """Write all committed data of a store into a new file, without the erased data.
+    """Copy all of a store's committed data to a new file, leaving out erased data.
 
-    The file is as large as the store. Writers do not have to wait.
+    The new file is as large as the store. Writers are not blocked.
 
     Raises:
-        StoreError: there is no store, or the new file exists already or cannot be written.
+        StoreError: if the store doesn't exist, or the new file already exists or can't be written.
     """
     with open_read_only(store) as connection:
         connection.execute("VACUUM INTO ?", (str(target),))
     with StoreErrorTranslator(target), closing(sqlite3.connect(target)) as copy:
-        # The file with the requests of agents has no facts.
+        # The database of agent requests has no `facts` table.
         if copy.execute("PRAGMA table_info(facts)").fetchall():
             copy.execute("UPDATE facts SET value = ? WHERE name = 'opened'", (_NOT_OPENED,))
         copy.commit()
 
 
 def check_store_integrity(store: Path) -> None:
-    """Check every page of a file, and raise a `StoreError` if it is damaged or is not a store."""
+    """Check every page of a store's file, and raise `StoreError` if the file is corrupted or is not a store."""
     with open_read_only(store) as connection:
         findings = [str(row[0]) for row in connection.execute("PRAGMA quick_check(3)")]
     if findings != ["ok"]:
@@ -47,13 +49,13 @@ def check_store_integrity(store: Path) -> None:
 
 
 def read_records_of_kind(store: Path, kind: str, *, coalition: bytes, member: str) -> list[SignedRecord]:
-    """All records of a kind by one member, the newest first.
+    """Read all of one member's records of the given kind from a store file, newest first.
 
     Raises:
-        StoreError: there is no store, or it cannot be read.
+        StoreError: if the store doesn't exist or can't be read.
     """
     equal = {"coalition": coalition, "member": member}
-    # SQLite takes a negative limit for none.
+    # In SQLite, a negative limit means no limit.
     values = {**equal, "kind": kind, "limit": -1}
     with open_read_only(store) as connection:
         return [
@@ -64,7 +66,10 @@ def read_records_of_kind(store: Path, kind: str, *, coalition: bytes, member: st
 
 @contextmanager
 def open_read_only(store: Path) -> Generator[sqlite3.Connection, None, None]:
-    """A connection that cannot write. Errors of SQLite become `StoreError`, and others stay as they are."""
+    """Open a read-only connection to a store.
+
+    SQLite errors inside the `with` block are converted to `StoreError`. Other exceptions propagate unchanged.
+    """
     with StoreErrorTranslator(store):
         if not store.is_file():
             raise StoreError(

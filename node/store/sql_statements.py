@@ -1,6 +1,6 @@
-"""The SQL text of every statement that `Store` runs on its `tables`, with their filters and order.
+"""The SQL text of every statement that `Store` runs on the tables defined in `node/store/tables.py`.
 
-A parameter has the name of its column. `{}` is the place of optional conditions, which `narrowed` fills in.
+Each parameter is named after its column. `{}` marks where `add_conditions` inserts optional conditions.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ SELECT count(*) FROM (
     SELECT id FROM records WHERE kind = :kind AND at >= :since AND (at, id) < (:at, :id) LIMIT :limit
 ) AS counted
 """
-# The plus sign makes SQLite read the index alone.
+# The unary plus makes SQLite answer the query from the index alone.
 ROW_NUMBERS: Final = "SELECT row FROM records WHERE kind = :kind AND at >= :since AND +row > :after"
 DECISIONS_BY_DAY: Final = """
 SELECT at / :day_s AS day, kind, count(*) FROM records
@@ -77,7 +77,7 @@ ROWS_BY_SUBJECT: Final = (
 )
 RECORD_BY_ROW_NUMBER: Final = f"{_SELECT_RECORD_ROWS} records WHERE row = :row"
 
-# Records by asset. With CROSS JOIN, SQLite begins at the first table.
+# Records by asset. CROSS JOIN makes SQLite start with the first table.
 
 INTENT_IDS: Final = """
 SELECT DISTINCT id FROM outputs CROSS JOIN records USING (row, at, member)
@@ -103,7 +103,7 @@ ADD_INPUT: Final = "INSERT OR IGNORE INTO inputs SELECT :version, 1, row FROM re
 INSERT_ONCE: Final = "INSERT INTO once VALUES (:slot, :row)"
 ONCE: Final = "SELECT id, header, signatures, body FROM once JOIN records USING (row) WHERE slot = :slot"
 
-# Local data of this node
+# This node's local data
 
 INTENT: Final = "SELECT * FROM intents WHERE intent = :intent"
 INTENTS: Final = "SELECT * FROM intents WHERE TRUE{} ORDER BY updated DESC, intent LIMIT :limit"
@@ -153,23 +153,26 @@ CURSOR: Final = "SELECT incarnation, position FROM cursors WHERE peer = :peer AN
 
 
 def add_conditions(query: str, filters: Mapping[str, object], *conditions: str) -> str:
-    """The query with more conditions. Each column in `given` has to equal its parameter, unless the value is None."""
+    """Insert extra conditions into a query's `{}` placeholder.
+
+    In addition to `conditions`, each column in `filters` must equal its parameter, unless its value is `None`.
+    """
     equal = [f"{name} = :{name}" for name, value in filters.items() if value is not None]
     return query.format("".join(f" AND {condition}" for condition in (*equal, *conditions)))
 
 
 def upsert_row(connection: sqlite3.Connection, table: str, columns: Mapping[str, object]) -> None:
-    """Write a row, or replace the row with the same key."""
+    """Insert a row into a table, replacing any row with the same key."""
     connection.execute(_build_replace_statement(table, *columns), tuple(columns.values()))
 
 
 @cache
 def _build_replace_statement(table: str, *columns: str) -> str:
     names = ", ".join(f'"{name}"' for name in columns)
-    return f"REPLACE INTO {table} ({names}) VALUES ({', '.join('?' * len(columns))})"  # noqa: S608  # our names
+    return f"REPLACE INTO {table} ({names}) VALUES ({', '.join('?' * len(columns))})"  # noqa: S608  # the names are not user input
 
 
 def build_keyed_statement(verb: str, row_type: type[TableRow], key_length: int) -> str:
-    """A statement about the rows whose first columns equal the parameters."""
+    """Build a SELECT or DELETE statement for the rows whose first `key_length` columns equal the parameters."""
     equal = " AND ".join(f"{name} = ?" for name in row_type.__struct_fields__[:key_length])
     return f"{verb} FROM {row_type.table} WHERE {equal}"

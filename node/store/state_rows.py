@@ -1,8 +1,9 @@
-"""The row classes of a node's small tables: checkpoints, cosignatures, the OpenLineage outbox, lists of files.
+"""Defines the row classes for a node's small tables, such as checkpoints, cosignatures, and the OpenLineage outbox.
 
-They hold facts that a node keeps for itself, and that no record has. Each kind has a table of its own.
-A new kind needs a class here, and a table with the same columns in a new schema (`tables`). `Store.save`, `Store.find`
-and `Store.delete` serve all kinds.
+These tables contain the node's private state, which doesn't appear in any record. Each row class has its own table.
+
+To add a kind of row, define a class here, and add a table with the same columns in a new schema version (see
+`node/store/tables.py`). `Store.save`, `Store.find`, and `Store.delete` work with every row class.
 """
 
 from __future__ import annotations
@@ -15,20 +16,29 @@ _COLUMN_TYPES: Final[dict[str, type]] = {"int": int, "str": str, "bytes": bytes}
 
 
 class TableRow(msgspec.Struct, frozen=True, gc=False):
-    """A row of `table`. Its fields are the columns in their order, and the first ones are the key."""
+    """The base class for a row of the SQLite table named by `table`.
+
+    The fields correspond to the table's columns, in order, and the leading fields form the primary key.
+    """
 
     table: ClassVar[str]
 
     @classmethod
     def from_columns(cls, values: tuple[object, ...]) -> Self:
-        """A row from its columns. SQLite takes any type in any column: a value of a wrong type is read as empty."""
+        """Build a row from its column values.
+
+        SQLite allows a value of any type in any column, so a value of the wrong type is replaced with an empty value.
+        """
         kinds = (_COLUMN_TYPES.get(cls.__annotations__[name]) for name in cls.__struct_fields__)
         pairs = zip(values, kinds, strict=True)
         return cls(*(value if kind is None or isinstance(value, kind) else kind() for value, kind in pairs))
 
 
 class VerifiedProgressRow(TableRow, frozen=True):
-    """The number of governance records that this node has verified, and a digest of them (`core/verified_feed.py`)."""
+    """The number of governance records that this node has verified, and their digest.
+
+    See `node/core/verified_feed.py`.
+    """
 
     table = "verified_marks"
     coalition: bytes
@@ -37,7 +47,10 @@ class VerifiedProgressRow(TableRow, frozen=True):
 
 
 class RecordLossRow(TableRow, frozen=True):
-    """The time since which this incarnation of the store may lack records of its node (`core/lost_records.py`)."""
+    """The time from which this incarnation of the store may be missing the node's own records.
+
+    See `node/core/lost_records.py`.
+    """
 
     table = "losses"
     coalition: bytes
@@ -46,7 +59,10 @@ class RecordLossRow(TableRow, frozen=True):
 
 
 class RecoveryProgressRow(TableRow, frozen=True):
-    """The oldest lost record that a peer has sent back to this incarnation. `at` is 0 once it has sent all."""
+    """The progress of recovering lost records from one peer: the oldest record that the peer has sent back so far.
+
+    The row applies to one incarnation of the store. `at` is 0 once the peer has sent everything.
+    """
 
     table = "regained"
     coalition: bytes
@@ -57,7 +73,10 @@ class RecoveryProgressRow(TableRow, frozen=True):
 
 
 class BallotRecoveryRow(TableRow, frozen=True):
-    """The `Store.copied_at` after which this node has learned again what it had said in ballots (`core/next_epoch.py`)."""
+    """A marker that this node has relearned its own ballot votes since its store was detected to be a copy.
+
+    `copied` is the value of `Database.copied_at` for which the votes were recovered. See `node/core/next_epoch.py`.
+    """
 
     table = "ballots_recalled"
     coalition: bytes
@@ -65,7 +84,10 @@ class BallotRecoveryRow(TableRow, frozen=True):
 
 
 class RestoredCredentialRow(TableRow, frozen=True):
-    """The state that other coalitions give a credential after a restore (`core/restored_credentials.py`)."""
+    """The state of a credential, as carried over from the node's other coalitions after a restore.
+
+    See `node/core/restored_credentials.py`.
+    """
 
     table = "carried_over"
     credential: bytes
@@ -73,11 +95,12 @@ class RestoredCredentialRow(TableRow, frozen=True):
 
 
 class LineageOutboxRow(TableRow, frozen=True):
-    """The OpenLineage outbox (`notify/lineage_outbox.py`).
+    """The delivery progress of the OpenLineage outbox (see `node/notify/lineage_outbox.py`).
 
     Attributes:
-        records_sent, failures_sent: how many records of the node's own log, and how many failures, were sent.
-        failures: how many failures were noted.
+        records_sent, failures_sent: how many records from the node's own log, and how many step failures, have been
+            sent.
+        failures: how many step failures have been recorded.
     """
 
     table = "lineage_outbox"
@@ -88,11 +111,11 @@ class LineageOutboxRow(TableRow, frozen=True):
 
 
 class StepFailureRow(TableRow, frozen=True):
-    """A step that has failed, in the outbox.
+    """A failed step in the OpenLineage outbox.
 
     Attributes:
-        records_before: the size of the node's own log at that time.
-        starts, codes: the ids of the step's starts and the codes of the causes, each as a list in MessagePack.
+        records_before: the size of the node's own log when the step failed.
+        starts, codes: the IDs of the step's start records and the cause codes, each encoded as a MessagePack list.
     """
 
     table = "lineage_failures"
@@ -105,7 +128,7 @@ class StepFailureRow(TableRow, frozen=True):
 
 
 class DatasetRow(TableRow, frozen=True):
-    """The place in which the newest version of a slot was written, by the naming rules of OpenLineage."""
+    """The location where the latest version of an asset partition was written, as an OpenLineage dataset name."""
 
     table = "datasets"
     realm: str
@@ -116,7 +139,10 @@ class DatasetRow(TableRow, frozen=True):
 
 
 class ReturnedColumnsRow(TableRow, frozen=True):
-    """The columns that a step last returned for an export, as JSON (`derived_state/returned_columns.py`)."""
+    """The columns that a step most recently returned for an export, as JSON.
+
+    See `node/derived_state/returned_columns.py`.
+    """
 
     table = "returned"
     member: str
@@ -126,7 +152,10 @@ class ReturnedColumnsRow(TableRow, frozen=True):
 
 
 class SubtreeRootRow(TableRow, frozen=True):
-    """The root over `count` leaves from a position on (`log_tree`)."""
+    """The cached Merkle root of the `count` log leaves that start at position `first`.
+
+    See `node/store/log_tree.py`.
+    """
 
     table = "subtrees"
     first: int
@@ -135,11 +164,13 @@ class SubtreeRootRow(TableRow, frozen=True):
 
 
 class LogRow(TableRow, frozen=True):
-    """A log of this node (`core/own_log.py`). It has the leaves from the position `first` to those of the next log.
+    """One of this node's logs, which contains the leaves from position `first` up to the start of the next log.
+
+    See `node/core/own_log.py`.
 
     Attributes:
-        key: the id of the key that signs its checkpoints.
-        ahead: a note that the node has signed and that the store does not lead to, if one is known.
+        key: the ID of the key that signs the log's checkpoints.
+        ahead: a checkpoint note that the node has signed but that the store's leaves don't reproduce, if one is known.
     """
 
     table = "logs"
@@ -151,7 +182,11 @@ class LogRow(TableRow, frozen=True):
 
 
 class CheckpointRow(TableRow, frozen=True):
-    """A checkpoint of this node. Its note has the signature, the node's time, and the first line of each witness."""
+    """A checkpoint of this node's own log.
+
+    `note` is the signed checkpoint text. It includes the node's signature, the node's timestamp, and the first line
+    from each witness.
+    """
 
     table = "checkpoints"
     origin: str
@@ -162,7 +197,10 @@ class CheckpointRow(TableRow, frozen=True):
 
 
 class WitnessCosignatureRow(TableRow, frozen=True):
-    """The newest cosignature of a witness on a log of this node, in a note of its own. `key` is its verifier key."""
+    """A witness's latest cosignature on one of this node's logs.
+
+    The cosignature is stored in its own signed `note`, and `key` is the witness's verifier key.
+    """
 
     table = "witnessed"
     origin: str
@@ -174,7 +212,10 @@ class WitnessCosignatureRow(TableRow, frozen=True):
 
 
 class CosignedCheckpointRow(TableRow, frozen=True):
-    """The newest checkpoint of another node's log that this node has cosigned (`core/cosigning.py`)."""
+    """The latest checkpoint of another node's log that this node has cosigned.
+
+    See `node/core/cosigning.py`.
+    """
 
     table = "cosigned"
     node: str
@@ -185,7 +226,10 @@ class CosignedCheckpointRow(TableRow, frozen=True):
 
 
 class AssetSourceRow(TableRow, frozen=True):
-    """Code of an asset that a step or a reviewer has named. `lists` has digests, in JSON."""
+    """An asset's source code, as reported by a step or a reviewer.
+
+    `lists` contains the digests of the code's file lists, as JSON.
+    """
 
     table = "sources"
     asset: str
@@ -195,7 +239,7 @@ class AssetSourceRow(TableRow, frozen=True):
 
 
 class FileListRow(TableRow, frozen=True):
-    """The digests of some files by their paths, in JSON."""
+    """A mapping from file paths to file digests, stored as JSON."""
 
     table = "file_lists"
     digest: str

@@ -1,4 +1,4 @@
-"""The tables of a store and their indices. `sql_statements` has everything that is run on them."""
+"""Defines a store's tables and indexes. The statements that run on them are in `node/store/sql_statements.py`."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from collections.abc import Iterator
 from typing import Final
 
 SCHEMA_VERSION: Final = 8
-"""Version of the tables. A store with a higher version was written by a newer program, and is not opened."""
+"""The current schema version. A store with a higher version was written by a newer release, and is not opened."""
 SCHEMA_WITH_ENVIRONMENT_HEADS: Final = 3
-"""The first version whose heads are kept by realm (`upgrade`)."""
+"""The first schema version that stores heads separately for each environment (see `node/store/upgrade.py`)."""
 SCHEMA_WITH_ASSET_INDEX: Final = 5
-"""The first version with the tables of `asset_index` and of `notes`."""
+"""The first schema version with the tables for `node/store/asset_index.py` and `node/store/state_rows.py`."""
 SCHEMA_WITH_MERKLE_LOG: Final = 6
-"""The first version with a Merkle log."""
+"""The first schema version with a Merkle log."""
 
-# A table may have been made by any earlier version, so its columns keep their order.
+# Any earlier release may have created a table, so the order of its columns must not change.
 _TABLES: Final = {
     1: """
 CREATE TABLE facts (  -- about the store itself: schema, incarnation, the file and the boot in which it is open
@@ -119,7 +119,7 @@ CREATE TABLE observations (
     updated BIGINT NOT NULL,
     PRIMARY KEY (asset, reason)
 ) WITHOUT ROWID""",
-    # `asset_index` and `notes` say what the rows of these tables mean.
+    # The rows of these tables are described in `node/store/asset_index.py` and `node/store/state_rows.py`.
     5: """
 CREATE TABLE outputs (
     asset VARCHAR NOT NULL,
@@ -196,9 +196,11 @@ CREATE TABLE file_lists (digest VARCHAR PRIMARY KEY, files BLOB)""",
     8: """
 CREATE TABLE returned (member VARCHAR, asset VARCHAR, at BIGINT, note BLOB, PRIMARY KEY (member, asset))""",
 }
-"""The tables, by the schema version that introduced them. A statement ends with a semicolon at the end of a line."""
+"""The table definitions, by the schema version that introduced them. Statements are separated by a semicolon at the end
+of a line.
+"""
 
 
 def iter_schema_statements(since: int = 0) -> Iterator[str]:
-    """The statements that create the tables that are missing in a store of schema `since`. 0 is an empty store."""
+    """Yield the SQL statements that create the tables missing from schema version `since`, where 0 is an empty store."""
     return (sql for schema, text in _TABLES.items() if schema > since for sql in text.split(";\n"))

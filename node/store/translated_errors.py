@@ -1,4 +1,4 @@
-"""Turns errors of the disk and SQLite into a `StoreError`."""
+"""Converts disk and SQLite errors to `StoreError`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from comity.protocol.errors import StoreError
 
 
 class StoreErrorTranslator:
-    """A context that translates the errors of one store."""
+    """A context manager that reraises disk and SQLite errors as a `StoreError` that includes the store's path."""
 
     __slots__ = ("_path",)
 

@@ -1,4 +1,4 @@
-"""Bring the store of an older release up to date. Only this module knows how older releases kept their data."""
+"""Migrates a store written by an older release. Only this module knows how older releases stored their data."""
 
 from __future__ import annotations
 
@@ -31,28 +31,28 @@ from comity.protocol.serialization.kinds import list_kinds_with_trait
 
 PROGRESS_INTERVAL_S: Final = 5.0
 CACHE_KIB: Final = 65_536
-"""Memory for changed pages during an upgrade. Further pages wait in the WAL."""
+"""The memory available for modified pages during an upgrade. Additional pages spill to the WAL."""
 _FAILURE_RING_SIZE: Final = 10_000
-"""Schema 4 kept a failed step under its number modulo this."""
+"""Schema 4 stored each failed step under its number modulo this value."""
 
 _DELETE_HEAD: Final = 'DELETE FROM heads WHERE asset = ? AND coalition = ? AND "partition" = ?'
-# The plus keeps SQLite from the index by kind, so the file is read from its beginning to its end.
+# The unary plus stops SQLite from using the index on `kind`, so that the file is read sequentially.
 _RECORDS_TO_INDEX: Final = """
 SELECT coalition, row, id, kind, member, at, header, body FROM records
 WHERE +kind IN ('intent', 'actuation') ORDER BY row
 """
 _FROM_HASHED_SUBJECTS: Final = "FROM subjects WHERE substr(subject, 1, length(subject) - 32) = ?"
-"""Up to schema 4, records were also filed under the words `used` and `asset`, each followed by a digest."""
+"""Up to schema 4, records were also indexed under subjects made of the prefix `used` or `asset` and a digest."""
 _FIRST_LEAVES: Final = """
 INSERT INTO leaves SELECT row_number() OVER (ORDER BY row) - 1, id FROM records
 WHERE own_index IS NOT NULL OR kind IN (SELECT value FROM json_each(:kinds))
 OR key IN (SELECT key FROM records WHERE kind IN ('ask', 'vote') AND own_index IS NOT NULL)
 """
-"""The log begins with the records that `Store.put` would have appended, in the order in which they were stored."""
+"""Seeds the log with the records that `Store.put` would have appended, in the order in which they were stored."""
 
 
 def require_schema(path: Path, schema: str) -> None:
-    """Raise a `StoreError` unless this program reads the schema of a store."""
+    """Raise `StoreError` unless this version of Comity supports the store's schema version."""
     if schema not in map(str, range(1, SCHEMA_VERSION + 1)):
         raise StoreError(
             f"The store {path} uses schema version {schema}, but this version of Comity supports only 1 to"
@@ -63,12 +63,13 @@ def require_schema(path: Path, schema: str) -> None:
 def upgrade_schema(
     connection: sqlite3.Connection, schema: int, report_progress: Callable[[int], object]
 ) -> None:
-    """Add the tables that an older schema lacks, and fill them.
+    """Create and populate the tables that a store with an older schema is missing.
 
-    The caller has begun a transaction. If the process ends before the commit, the store stays as it was.
+    The caller must have started a transaction. If the process exits before the commit, the store is left unchanged.
 
     Args:
-        tell: receives the progress in percent: at the beginning, every `PROGRESS_INTERVAL_S` seconds, and at the end.
+        report_progress: a callback that receives the percentage completed at the start, every `PROGRESS_INTERVAL_S`
+            seconds, and at the end.
     """
     report_progress(0)
     (usual_cache,) = connection.execute("PRAGMA cache_size").fetchone()
@@ -88,13 +89,14 @@ def upgrade_schema(
     report_progress(100)
 
 
-# To schema 3
+# Upgrade to schema 3
 
 
 def _split_heads_by_environment(connection: sqlite3.Connection) -> None:
-    """Give each realm its own heads. Before, a preview replaced the head of production.
+    """Give each environment its own heads (latest versions).
 
-    The head of production is the version that the first preview replaced. A head whose record is not held stays.
+    In older schemas, a preview's version overwrote the production head. The production head is restored to the version
+    that the first preview replaced. A head whose record is not in the store is left unchanged.
     """
     rows = connection.execute('SELECT asset, coalition, "partition", actuation FROM heads').fetchall()
     for name, coalition, partition, newest in rows:
@@ -105,7 +107,7 @@ def _split_heads_by_environment(connection: sqlite3.Connection) -> None:
         if name == asset:
             connection.execute(_DELETE_HEAD, (name, coalition, partition))
         else:
-            # The version was made in one of the less harmful ways, and has replaced no other version.
+            # This version was written in a lower-impact execution mode, so it didn't replace any other version.
             del versions[1:]
         for generation, version, realm in versions:
             for head_name in list_head_names(asset, realm):
@@ -116,7 +118,10 @@ def _split_heads_by_environment(connection: sqlite3.Connection) -> None:
 def _walk_back_to_production(
     connection: sqlite3.Connection, newest: bytes | None
 ) -> Iterator[tuple[int, bytes, str]]:
-    """A version and the earlier ones, back to the first version of production: generation, id, realm."""
+    """Yield a version and its predecessors, stopping after the first production version that is reached.
+
+    Each result is a `(generation, ID, environment)` tuple.
+    """
     realm = ""
     while newest is not None and realm != PRODUCTION:
         row = connection.execute(sql_statements.RECORD, {"id": newest}).fetchone()
@@ -130,11 +135,11 @@ def _walk_back_to_production(
         newest = version.body.previous
 
 
-# To schema 5
+# Upgrade to schema 5
 
 
 def _build_asset_index(connection: sqlite3.Connection, report_progress: Callable[[int], object]) -> None:
-    """Fill the tables of `asset_index`, and remove the rows of `subjects` that stood in for them."""
+    """Populate the tables of `node/store/asset_index.py`, and delete the `subjects` rows that they replace."""
     (last,) = connection.execute("SELECT max(row) FROM records").fetchone()
     reported_at = time.monotonic()
     for coalition, *columns in connection.execute(_RECORDS_TO_INDEX):
@@ -147,7 +152,8 @@ def _build_asset_index(connection: sqlite3.Connection, report_progress: Callable
         if time.monotonic() - reported_at >= PROGRESS_INTERVAL_S:
             reported_at = time.monotonic()
             report_progress(99 * record.row_number // last)
-    # The remaining inputs are versions of other coalitions, which no body names. Their digest stays their key.
+    # The remaining inputs are versions from other coalitions, which no record body lists. They stay keyed by their
+    # digest.
     connection.execute(
         f"INSERT INTO inputs SELECT substr(subject, 5), 1, row {_FROM_HASHED_SUBJECTS}", (b"used",)
     )
@@ -162,7 +168,7 @@ class _LegacyFailure(msgspec.Struct):
 
 
 def _move_state_out_of_cursors(connection: sqlite3.Connection) -> None:
-    """Move all that is no cursor from `cursors` into the tables of `notes`."""
+    """Move the rows of the `cursors` table that aren't cursors into the tables of `node/store/state_rows.py`."""
     for name, coalition, value, position in connection.execute("SELECT * FROM cursors"):
         try:
             rows = _convert_legacy_cursor_row(connection, name, coalition, value, position)
@@ -170,14 +176,17 @@ def _move_state_out_of_cursors(connection: sqlite3.Connection) -> None:
             raise StoreError(f"The row {name!r} in the store's cursors table is corrupted: {exc}") from exc
         for row in rows:
             sql_statements.upsert_row(connection, row.table, asdict(row))
-    # The name of a peer is a URI, perhaps followed by a number.
+    # A real cursor is keyed by a peer's URI, optionally followed by a number.
     connection.execute("DELETE FROM cursors WHERE peer NOT LIKE 'spiffe://%' OR peer LIKE '% lost records'")
 
 
 def _convert_legacy_cursor_row(
     connection: sqlite3.Connection, name: str, coalition: bytes, value: bytes, position: int
 ) -> list[state_rows.TableRow]:
-    """The notes that a row of `cursors` stood for. `value` is its column `incarnation`."""
+    """Convert a row in which an older schema stored other state in the `cursors` table into dedicated table rows.
+
+    `value` is the content of the row's `incarnation` column.
+    """
     match name.split(" ", 4):
         case ["verified"]:
             return [state_rows.VerifiedProgressRow(coalition, position, value)]
@@ -220,7 +229,7 @@ def _convert_legacy_cursor_row(
 
 
 def _read_failure_count(connection: sqlite3.Connection, coalition: bytes) -> int:
-    """The number of failed steps that the outbox has ever had."""
+    """Return the total number of failed steps ever added to the OpenLineage outbox."""
     key = {"peer": "openlineage failures", "coalition": coalition}
     row = connection.execute(sql_statements.CURSOR, key).fetchone()
     return msgspec.json.decode(row[0], type=int) if row is not None else 0

@@ -1,4 +1,4 @@
-"""Log lines, metrics, and signs of life for systemd.
+"""Logging, Prometheus metrics, and systemd liveness notifications for the node.
 
-Begin with `instrumented_core`: it counts and logs around the machines.
+Start with `node/telemetry/instrumented_core.py`, which wraps the protocol's state machines with metrics and logging.
 """

@@ -1,7 +1,7 @@
-"""Logs and counts a core's decisions, votes, admitted or rejected records, and epochs. It changes nothing.
+"""Adds logging and metrics for a core's decisions, votes, admitted or rejected records, and epochs.
 
-The machines are pure and have no log. Their inputs and outputs are observed here, in the same thread and between the
-same commits.
+The core's behavior is unchanged. Its state machines are pure and do no logging, so their inputs and outputs are
+observed here instead, on the same thread and between the same commits.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ _OUTCOME_MARKERS: Final = tuple(
     (b"\xa4mode" + encode(str(mode)), str(mode)) for mode in sorted(OutcomeKind, key=lambda mode: mode.rank)
 )
 MALFORMED: Final = "malformed"
-"""The reason for records that cannot be decoded: such an error has a sentence and no code."""
+"""The rejection reason for records that can't be decoded. A decoding error has a message but no reason code."""
 
 
 class InstrumentedCore(CoalitionCore):
-    """A `CoalitionCore` that logs what it does, and counts it in `metrics`."""
+    """A `CoalitionCore` that logs its activity and counts it in `metrics`."""
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class InstrumentedCore(CoalitionCore):
         super().__init__(identity, store, clock, engines, epochs, callbacks=callbacks, catches_up=catches_up)
 
     def submit_intent(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **options: Any) -> None:
-        # If an intent is filed again, the requester repeats how it stands. That is not counted again.
+        # When an intent is resubmitted, the requester reports its status again, which must not be counted twice.
         self._is_resubmitting = self.requester.get_tracked_intent(intent.id) is not None
         try:
             super().submit_intent(intent, offered, **options)
@@ -138,7 +138,7 @@ class InstrumentedCore(CoalitionCore):
         admission = super()._admit_to_record_set(offered, source)
         for record in admission.admitted:
             self.metrics.admitted.add(record.header.kind)
-            # An epoch of a recognised coalition ends its older vouchers, and is no sign of trouble.
+            # A recognized coalition's new epoch expires its older vouchers, which doesn't indicate a problem.
             if record.is_adverse() and record.header.kind != "recognised_epoch":
                 self.metrics.adverse.add(record.header.kind)
                 log.warning(
@@ -173,9 +173,9 @@ class InstrumentedCore(CoalitionCore):
 
 
 def _get_decision_outcome(body: Permit | Refusal) -> str:
-    """Return the outcome of a decision in one word: `refuse`, or the lowest mode in the claims of a permit.
+    """Return a decision's outcome: `refuse` for a refusal, or the most restrictive outcome among a permit's claims.
 
-    It is `execute` if the permit leaves out nothing that it speaks of.
+    The outcome is `execute` only if the permit allows everything that it covers in full.
     """
     if not isinstance(body, Permit):
         return "refuse"
@@ -183,9 +183,10 @@ def _get_decision_outcome(body: Permit | Refusal) -> str:
 
 
 def sniff_vote_outcome(vote: SignedRecord) -> str:
-    """Return the lowest mode in a vote, found in its bytes. Decoding a vote costs a twentieth of judging it.
+    """Return the most restrictive outcome in a vote by searching its encoded bytes, without decoding it.
 
-    No text in a vote has these bytes: the byte before the word of a mode cannot begin a character.
+    Decoding a vote would cost a twentieth as much as evaluating the request. No string in a vote can produce a false
+    match, because the byte before an outcome's name can't start a UTF-8 character.
     """
     body = vote.body_bytes or b""
     return next((outcome for marker, outcome in _OUTCOME_MARKERS if marker in body), str(OutcomeKind.EXECUTE))

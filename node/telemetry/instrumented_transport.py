@@ -1,4 +1,4 @@
-"""Counts the traffic between this node and its peers: requests by kind and result, and their bytes."""
+"""Records metrics for the traffic between this node and its peers: requests by kind and result, and their bytes."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ from comity.node.telemetry.metrics import Metrics
 
 UNKNOWN: Final = "unknown"
 FILES_KIND: Final = "files"
-"""The kind of all requests on the stream for files."""
+"""The kind under which all requests on the file transfer stream are counted."""
 _KINDS_BY_PREFIX: Final = (
     (b"\xa3ask", "ask"),
-    # A list of shares continues after a slot, which is a map of up to three fields. A feed continues after a number.
+    # In a request for a list of shares, `after` is a slot, which is a map of up to three fields. In a feed request, it
+    # is a number.
     *((b"\xa5after" + slot, "ask_shares") for slot in (b"\x81", b"\x82", b"\x83")),
     (b"\xa5frame\xaaask_shares", "ask_shares"),
     (b"\xa5after", "feed"),
@@ -35,12 +36,14 @@ _KINDS_BY_PREFIX: Final = (
     (b"\xa5frame\xa5offer", "offer"),
     (b"\xa5frame\xa6cosign", "cosign"),
 )
-"""The bytes after the first byte of a request: its first key, in the order of canonical MessagePack."""
+"""The bytes that follow a request's first byte, for each kind of request. They encode the request's first key in
+canonical MessagePack order.
+"""
 _UNREADABLE: Final = b"\xa4code\xabframe_wrong"
 
 
 class RunnableTransport(Transport, InviteeServer, Protocol):
-    """A transport that can be run, and that says where it listens."""
+    """A transport that can be run as a task, and that reports the addresses on which it listens."""
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None: ...
 
@@ -51,17 +54,20 @@ class RunnableTransport(Transport, InviteeServer, Protocol):
     def gossip(self) -> Gossip | None: ...
 
     def with_coalition(self, coalition: bytes, handler: RequestHandler) -> RunnableTransport:
-        """The transport of another coalition of the same node, with peers of its own. It works while this one runs."""
+        """Return a transport for another of this node's coalitions, with its own peers.
+
+        The returned transport works only while this transport is running.
+        """
         ...
 
 
 def detect_request_kind(request: bytes) -> str:
-    """Return the kind of a request by its first bytes. Only the machines decode it."""
+    """Identify the kind of a peer request from its first bytes. Decoding is left to the protocol's state machines."""
     return next((kind for start, kind in _KINDS_BY_PREFIX if request.startswith(start, 1)), UNKNOWN)
 
 
 def instrument_handler(handler: RequestHandler, metrics: Metrics, kind: str = "") -> RequestHandler:
-    """Return a handler that counts the requests that it gets, under `kind` or else by their first bytes."""
+    """Wrap a request handler so that it counts its requests, under `kind` or else under the detected kind."""
 
     async def handle(peer: PeerName, payload: bytes) -> bytes:
         result = "failed"
@@ -78,13 +84,13 @@ def instrument_handler(handler: RequestHandler, metrics: Metrics, kind: str = ""
 
 
 class InstrumentedTransport:
-    """A transport that counts the requests to other nodes."""
+    """A transport wrapper that records metrics for the requests sent to other nodes."""
 
     def __init__(self, transport: RunnableTransport, metrics: Metrics) -> None:
         self._transport = transport
         self._metrics = metrics
         self.known_peer_count = 0
-        """How many peers are known, connected or not."""
+        """The number of known peers, whether or not they are connected."""
 
     @property
     def addresses(self) -> tuple[str, ...]:

@@ -1,6 +1,7 @@
-"""Loads `log_events.toml`: every event of the node's log, with its level, its fields and its meaning.
+"""Loads `log_events.toml`, which lists every event that the node logs, with its level, fields, and meaning.
 
-`log_lines` writes the lines. The manual's page is made from this catalogue, and a test compares it with the calls.
+`node/telemetry/log_lines.py` writes the log. The manual's page on log events is generated from this catalog, and a test
+checks the catalog against the logging calls.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from comity.node.node_dir.config import LogLevel
 
 @dataclass(frozen=True, slots=True)
 class LogEvent:
-    """One kind of line. `fields` are the names of its own fields, with spaces between them."""
+    """One type of log event. `fields` is a space-separated list of the fields that are specific to the event."""
 
     name: str
     level: LogLevel
@@ -30,4 +31,4 @@ EVENTS: Final[Mapping[str, tuple[LogEvent, ...]]] = {
     heading: tuple(LogEvent(name, **entry) for name, entry in events.items())
     for heading, events in _FILE["events"].items()
 }
-"""The events, by the heading under which the manual lists them."""
+"""The log events, grouped by the heading under which the manual lists them."""

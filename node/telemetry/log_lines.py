@@ -1,12 +1,13 @@
-"""Writes the node's log lines, as JSON or as text for a terminal: cuts them, limits their rate, follows rotation.
+"""Writes the node's log as JSON or terminal text, with truncation, rate limiting, and support for log rotation.
 
-Each event has one line.
-The log never has bodies of records, tokens or keys. Texts of others are cut, and their invisible characters are
-escaped. The length of a line is limited, and so is the number of lines that others can cause.
-`log_catalog` lists the events with their fields.
+Each event produces one line. `node/telemetry/log_catalog.py` lists the events and their fields.
 
-A peer that sends garbage, or that connects and disconnects, gets a line each time, as long as the lines are few.
-Further lines are dropped and counted. The next line that is written says how many like it were dropped.
+The log never contains record bodies, tokens, or keys. Text from other parties is truncated, and its invisible
+characters are escaped. Both the length of a line and the number of lines that other parties can trigger are limited.
+
+For example, a peer that sends garbage, or that keeps connecting and disconnecting, gets one line each time until it
+reaches the rate limit. Further lines are dropped and counted, and the next line that is written reports how many
+similar lines were dropped.
 """
 
 from __future__ import annotations
@@ -26,36 +27,45 @@ from comity.node.messages.escaping import escape_invisible, format_safe_json, qu
 from comity.node.node_dir.config import LogFormat, LogLevel
 
 TEXT_MAX: Final = 500
-"""Characters of one value. An error may quote what somebody sent."""
+"""The maximum number of characters in one field value. An error may quote what another party sent."""
 TRACEBACK_MAX: Final = 8_000
-"""Characters of the traces of a defect. Their end is kept, because it says what the defect was."""
+"""The maximum number of characters in a traceback. The end is retained, because it identifies the error."""
 LINE_BYTES_MAX: Final = 16_384
-"""Bytes of one event as it is written. An escape has up to twelve bytes for one character, and a value may be a list
-of many values. The trace of a defect fits in, and programs that collect logs take such a line whole."""
+"""The maximum size of one rendered event. Escaping can expand a character to twelve bytes, and a value may be a long
+list. This size fits a traceback, and log collectors accept a line of this size without splitting it.
+"""
 FIELD_BYTES_LARGE: Final = 1_024
-"""If a line is too long, fields with more bytes than this are left out first. No id or name has as many."""
+"""If a line is too long, fields that are larger than this are dropped first. No ID or name is this large."""
 TRACEBACK_MIN: Final = 500
-"""Characters of a trace that say what the defect was. Other fields are left out before the trace gets shorter than
-this."""
+"""The number of traceback characters that are needed to identify the error. Other fields are dropped before the
+traceback is shortened further.
+"""
 OMITTED_NAMES_MAX: Final = 16
-"""Names of missing fields that a line lists, each with at most forty characters, so that they fit in."""
+"""The maximum number of omitted fields that a line lists by name. Each name is truncated to 40 characters, so that the
+list fits.
+"""
 _LEVELS: Final = logging.getLevelNamesMapping()
 _NOISY_LIBRARIES: Final = ("hypercorn", "libp2p", "multiaddr", "zeroconf")
-"""Libraries that log every connection. Only their warnings are kept."""
+"""Libraries that log every connection. Only their warnings and errors are logged."""
 _LEADING_FIELDS: Final = ("at", "level", "event")
 
 EventDict = MutableMapping[str, Any]
 PEER_BURST_LINES: Final = 10
-"""Lines in a row of one event about one peer: enough to see what the peer does."""
+"""The number of lines that one event about one peer can log in a burst, which is enough to see what the peer is doing.
+"""
 PEER_LINE_EVERY_S: Final = 60.0
-"""Seconds for each further line: 1,440 lines a day, or about half a megabyte for each event and peer that never
-stops."""
+"""The interval between lines once the burst is used up. That allows 1,440 lines a day, or about half a megabyte, for
+each event and peer that never stops.
+"""
 EVENT_BURST_LINES: Final = 2_000
-"""Lines in a row of one event that is about no peer: a busy minute of decisions and of local calls."""
+"""The number of lines that an event unrelated to a peer can log in a burst, which covers a busy minute of decisions and
+local calls.
+"""
 EVENT_LINE_EVERY_S: Final = 0.05
 BUCKETS_MAX: Final = 4_096
-"""Pairs of event and peer that are counted separately: enough for the events of more than 256 peers. If there are
-more, the pair that was last seen longest ago is forgotten."""
+"""The number of (event, peer) pairs that are rate limited separately, which is enough for the events of more than 256
+peers. Beyond that, the least recently seen pair is evicted.
+"""
 PEER_FIELDS: Final = ("peer", "member", "accused")
 
 
@@ -67,7 +77,7 @@ class _TokenBucket:
 
 
 class RateLimitFilter(logging.Filter):
-    """Drops log lines if there are too many of one kind. `dropped` counts them since the process began."""
+    """A logging filter that rate limits each kind of log line. `dropped` counts the lines dropped since process start."""
 
     def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
         super().__init__()
@@ -99,9 +109,9 @@ class RateLimitFilter(logging.Filter):
 
 
 def _compute_rate_limit_key(record: logging.LogRecord) -> tuple[str, str]:
-    """Return what a line is counted by: its logger with the event, and the peer.
+    """Return the key by which a log record is rate limited: its logger and event, and the peer that it concerns.
 
-    For a line of a library, the event is the message without the values that are filled in.
+    For a record from a library, the event is the message template, before any values are substituted.
     """
     message: Any = record.msg
     if isinstance(message, Mapping):
@@ -121,16 +131,16 @@ def _attach_dropped_count(record: logging.LogRecord, count: int) -> None:
 
 
 def count_dropped_lines() -> int:
-    """Return how many lines this process has dropped. A process has one log, whatever runs in it."""
+    """Return how many log lines this process has dropped. Everything that runs in a process shares one log."""
     filters = (log_filter for handler in logging.getLogger().handlers for log_filter in handler.filters)
     return sum(log_filter.dropped for log_filter in filters if isinstance(log_filter, RateLimitFilter))
 
 
 class LogFileHandler(WatchedFileHandler):
-    """Appends the log to a file. If somebody renames or removes the file, the next line begins a new one.
+    """A log handler that appends to a file, and starts a new file if the current one is renamed or deleted.
 
     Raises:
-        OSError: the file cannot be opened at the start. Later errors go to the error output.
+        OSError: if the file can't be opened initially. Later errors are written to standard error.
     """
 
     def __init__(self, path: Path) -> None:
@@ -144,10 +154,10 @@ class LogFileHandler(WatchedFileHandler):
 
 
 def configure_log(level: LogLevel, to: TextIO | LogFileHandler, log_format: LogFormat = "auto") -> None:
-    """Send the log of the node and of its libraries to a stream or a file.
+    """Send the log output of the node and its libraries to a stream or a file.
 
     Args:
-        shape: `auto` is words if the log goes to a terminal, and JSON otherwise.
+        log_format: the output format. `auto` selects plain text if the log goes to a terminal, and JSON otherwise.
     """
     threshold = _LEVELS[level.upper()]
     common: list[Any] = [
@@ -190,7 +200,7 @@ def configure_log(level: LogLevel, to: TextIO | LogFileHandler, log_format: LogF
 
 
 def truncate_fields(_: Any, __: str, fields: EventDict) -> EventDict:
-    """Cut values that are too long for a line. Numbers and booleans stay as they are."""
+    """Truncate the field values that are too long for a log line. Numbers and booleans are left unchanged."""
     for name, value in fields.items():
         fields[name] = str(value)[-TRACEBACK_MAX:] if name == "exception" else _truncate_value(value)
     return fields
@@ -209,14 +219,14 @@ def _truncate_value(value: Any) -> Any:
 
 
 def render_json_line(_: Any, __: str, fields: EventDict) -> str:
-    """Write an event as one JSON object: first time, level and event, then the fields in the order of their names."""
+    """Render a log event as one JSON object: the time, level, and event first, and then the other fields by name."""
     return _render_within_size_limit(fields, _format_as_json)
 
 
 def render_text_line(_: Any, __: str, fields: EventDict) -> str:
-    """Write an event as text for people, in one line.
+    """Render a log event as one line of human-readable text.
 
-    Only the traces of a defect have lines of their own, which begin with blanks.
+    Only a traceback gets additional lines, which are indented.
     """
     return _render_within_size_limit(fields, _format_as_text)
 
@@ -241,10 +251,10 @@ def _format_as_text(fields: Mapping[str, Any]) -> str:
 
 
 def _render_within_size_limit(fields: EventDict, render: Callable[[Mapping[str, Any]], str]) -> str:
-    """Write an event as a line of at most `LINE_BYTES_MAX`. `left_out` names the fields that are missing or cut.
+    """Render a log event in at most `LINE_BYTES_MAX` bytes, listing any dropped or truncated fields in `left_out`.
 
-    Large fields are left out first, then the beginning of a trace, then the other fields, the longest first. Time,
-    level and event stay, because they are already cut to a length that fits.
+    Large fields are dropped first, then the beginning of the traceback, and then the other fields, longest first. The
+    time, level, and event are always included, because they have already been truncated to a length that fits.
     """
     line = render(fields)
     if _count_bytes(line) <= LINE_BYTES_MAX:
@@ -266,7 +276,7 @@ def _render_within_size_limit(fields: EventDict, render: Callable[[Mapping[str, 
         for name in names:
             del remaining[name]
             omitted.append(name)
-            # A field adds at most its own size to the line. The line is written again only when it may fit.
+            # Dropping a field saves at most the field's own size, so render the line again only when it might fit.
             excess -= sizes[name]
             if excess <= 0 and (excess := _count_bytes(render_remaining_fields()) - LINE_BYTES_MAX) <= 0:
                 return True
@@ -296,9 +306,10 @@ def _format_value(value: Any) -> str:
 
 
 def reconnect_libp2p_logger(level: LogLevel) -> None:
-    """Connect libp2p's log to the node's log again. Importing libp2p disconnects it, so call this after the import.
+    """Reconnect libp2p's logger to the node's log. Call this after importing libp2p, which disconnects it.
 
-    libp2p reports errors when a peer disconnects. The node's own lines say that better.
+    The logger is silenced except at debug level, because libp2p logs errors when a peer disconnects, and the node's own
+    log lines describe those events better.
     """
     logger = logging.getLogger("libp2p")
     logger.propagate = True

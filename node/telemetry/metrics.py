@@ -1,8 +1,9 @@
-"""Registers the Prometheus series of each node in its own registry, with histogram buckets and a limit on labels.
+"""Registers each node's Prometheus metrics in its own registry, with histogram buckets and a cap on label values.
 
-Series are counted and timed when something happens, or read from the node when somebody asks (`metrics_at_scrape`).
-Labels are words of the protocol or names of members and coalitions, so their number is limited. A record's id, a path
-or a text is never a label. `metrics_catalog` has the meaning and the labels of each series.
+Metrics are either updated when an event happens, or read from the node at scrape time (see
+`node/telemetry/metrics_at_scrape.py`). Label values are protocol terms or the names of members and coalitions, so their
+number is bounded. Record IDs, paths, and free text are never used as labels. `node/telemetry/metrics_catalog.py`
+provides the meaning and labels of each metric.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from comity import __version__
 from comity.node.telemetry.metrics_catalog import METRICS
 
 LABEL_VALUES_MAX: Final = 64
-"""Values of one label. Every one is a word of this version. Further values are counted as `other`."""
+"""The maximum number of values for one label. Each value is a term defined by this version of Comity. Additional values
+are counted as `other`.
+"""
 OTHER: Final = "other"
 
 _DECISION_BUCKETS_S: Final = (0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
@@ -25,9 +28,10 @@ _COMMIT_BUCKETS_S: Final = (0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0
 
 
 class LabeledCounter:
-    """A counter with a few labels. `add` takes a value for each, in their order.
+    """A Prometheus counter with a few labels. `add` takes one value for each label, in order.
 
-    It keeps the counter of each combination of values, because looking one up costs as much as counting.
+    The child counter for each combination of label values is cached, because looking it up costs as much as
+    incrementing it.
     """
 
     def __init__(self, registry: CollectorRegistry, name: str, text: str, labels: tuple[str, ...]) -> None:
@@ -46,7 +50,7 @@ class LabeledCounter:
 
 
 class LabeledGauge:
-    """A gauge with one label, whose values are set all at once. Values that are not set again are removed."""
+    """A Prometheus gauge with one label, whose values are all set at once. Values that aren't set again are removed."""
 
     def __init__(self, registry: CollectorRegistry, name: str, text: str, label: str) -> None:
         self._gauge = Gauge(name, text, (label,), registry=registry)
@@ -58,7 +62,7 @@ class LabeledGauge:
 
 
 class Metrics:
-    """All series of one node. Any thread may count."""
+    """All Prometheus metrics of one node. They can be updated from any thread."""
 
     def __init__(self) -> None:
         registry = self.registry = CollectorRegistry()
@@ -70,7 +74,7 @@ class Metrics:
         self.vote_requests_sent = self._register_counter("comity_asks_sent_total")
         self.votes = self._register_labeled_counter("comity_votes_total")
         self.declined = self._register_labeled_counter("comity_asks_declined_total")
-        # Prometheus sees an increase only if the series existed before.
+        # Prometheus detects an increase only if the series already existed.
         self.declined.add("clock", by=0.0)
         self.waiting = self._register_labeled_gauge("comity_intents_waiting")
         self.waiting_for = self._register_labeled_gauge("comity_intents_waiting_for")

@@ -1,4 +1,4 @@
-"""Reads a node's current state into gauges at each scrape, counts API requests, and notices that a node is idle."""
+"""Updates gauges from the node's state at each scrape, counts API requests, and detects when the node is idle."""
 
 from __future__ import annotations
 
@@ -32,18 +32,20 @@ from comity.node.views.member_problems import (
 )
 
 SCRAPE_CACHE_S: Final = 1.0
-"""Seconds for which one reading answers every request. So frequent scraping costs the node one reading a second."""
+"""How long one reading of the node's state is reused. However often the node is scraped, it is read at most once per
+second.
+"""
 COUNTED_NEEDS: Final = frozenset(
     {"approval", "consent", "corroboration", "credential", "epoch", "launch_ticket", "membership", "record"}
     | {"code_review", "tier", "transition"}
 )
-"""The needs that are counted separately. A policy's own words are counted as `other`."""
+"""The need codes that get their own label value. Codes that a policy defines itself are counted as `other`."""
 _SUFFIXES: Final = ("", "-wal", "-shm")
 
 
 @dataclass(frozen=True, slots=True)
 class _CoalitionSnapshot:
-    """The part of the node's state that only the worker's thread may read."""
+    """A snapshot of one coalition's state for metrics, taken on the worker thread, which alone may read that state."""
 
     members: dict[str, int]
     read_at: dict[str, int]
@@ -63,13 +65,13 @@ class _CoalitionSnapshot:
 
 
 class MetricsExporter:
-    """The metrics of one node, as text.
+    """The exporter that renders one node's metrics in the Prometheus text format.
 
     Args:
-        stores: returns the files of the stores.
-        queue: returns how many calls wait for the worker's thread.
-        known: returns how many nodes the other members have.
-        seen: returns what the transport of a coalition has seen of other nodes.
+        stores: a function that returns the paths of the store files.
+        queue: a function that returns how many calls are waiting for the worker thread.
+        known_peers: a function that returns how many nodes the other members have.
+        connections: a function that returns the connection state of other nodes, as seen by a coalition's transport.
     """
 
     def __init__(
@@ -95,12 +97,12 @@ class MetricsExporter:
         self._on_request: Callable[[], None] = lambda: None
 
     def count_request(self, role: str, status: int) -> None:
-        """Count a request to the local API. The role is empty if the request has no token."""
+        """Count a request to the local API. `role` is empty if the request has no token."""
         self._metrics.api.add(role or "none", str(status))
         self._on_request()
 
     async def wait_until_idle(self, idle_s: float, shutdown: trio.Event) -> None:
-        """Wait until the node has to end, or until it has had no request to the local API for so many seconds."""
+        """Wait until `shutdown` is set, or until the local API has received no request for `idle_s` seconds."""
         with trio.move_on_after(idle_s) as idle:
 
             def reset_idle_deadline() -> None:
@@ -113,7 +115,7 @@ class MetricsExporter:
         self._metrics.notifications.add(result)
 
     async def render_metrics(self) -> bytes:
-        """All series in Prometheus' text format, at most `SCRAPE_CACHE_S` old."""
+        """Return all metrics in the Prometheus text format, reusing a result that is under `SCRAPE_CACHE_S` old."""
         async with self._scrape_lock:
             if time.monotonic() - self._read_at >= SCRAPE_CACHE_S:
                 waiting = self._get_queue_length()
@@ -129,7 +131,7 @@ class MetricsExporter:
             return self._text
 
     def _set_gauges(self, snapshots: list[_CoalitionSnapshot], queue: int) -> None:
-        """Set the series over all coalitions: the sum of what is counted, and otherwise the worst value."""
+        """Set the gauges from all coalitions' snapshots, summing the counts and using the worst value for the rest."""
         metrics, core = self._metrics, self._service.core
         metrics.queue.set(queue)
         metrics.store_bytes.set(sum(map(_measure_store_size, self._stores())))
@@ -178,17 +180,17 @@ class MetricsExporter:
 
 
 def _measure_store_size(store: Path) -> int:
-    """Return the bytes of the store and of the existing files that belong to it."""
+    """Return the total size, in bytes, of a store's database file and its auxiliary SQLite files."""
     files = [store.with_name(store.name + suffix) for suffix in _SUFFIXES]
     return sum(file.stat().st_size for file in files if file.exists())
 
 
 def _read_disk_space(store: Path) -> tuple[int, int]:
-    """Return the free bytes on the store's disk for this user, and the disk's size. Both are 0 if it cannot be read."""
+    """Return the bytes available to this user on the store's disk and the disk's size, or zeros if unreadable."""
     try:
         disk = os.statvfs(store.parent)
     except OSError:
-        # The store reports problems with its disk. The other series must be readable all the same.
+        # The store reports its own disk problems, and the other metrics must remain available.
         return 0, 0
     return disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
 
@@ -201,7 +203,7 @@ def _snapshot_all_coalitions(
 
 
 def _min_by_key(values: Iterable[dict[str, int]]) -> dict[str, int]:
-    """The smallest value of each key."""
+    """Merge several dictionaries, keeping the smallest value for each key."""
     return dict(sorted((pair for by_key in values for pair in by_key.items()), reverse=True))
 
 
@@ -219,7 +221,7 @@ def _snapshot_coalition(
     has_quorum = len(reachable & find_voting_members(core)) >= epoch.quorum and not explain_why_undecidable(
         core, live_connections
     )
-    # A held run may have had several intents, or have none.
+    # Held runs are included separately, because a held run may have had several intents or none.
     since = [
         *(tracked.intent.header.at for tracked in undecided),
         *(run.since for run in list_held_runs(core)),
@@ -251,7 +253,10 @@ def _snapshot_coalition(
 
 
 def _count_intents_by_need(undecided: list[TrackedIntent]) -> Counter[str]:
-    """Count the intents by need. An intent that needs two approvals is counted once for `approval`."""
+    """Count the intents that are waiting for each need, such as an approval.
+
+    An intent that needs two approvals is counted only once for `approval`.
+    """
     counts: Counter[str] = Counter()
     for tracked in undecided:
         counts.update({need.code if need.code in COUNTED_NEEDS else OTHER for need in tracked.needs})

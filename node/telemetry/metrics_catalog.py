@@ -1,4 +1,7 @@
-"""Loads `metrics.toml`: each metric's meaning and labels. `metrics` and the manual's page are made from it."""
+"""Loads `metrics.toml`, which defines the meaning and labels of each metric.
+
+Both `node/telemetry/metrics.py` and the manual's page on metrics are built from this catalog.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,12 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One metric.
+    """The definition of one Prometheus metric.
 
     Attributes:
-        meaning: the help text that Prometheus gets.
-        labels: the names of its labels in their order, each with its values.
-        trouble: the sign of a problem, if the metric can show one.
+        meaning: the help text that is exported to Prometheus.
+        labels: the label names, in order, each with a description of its values.
+        trouble: what indicates a problem, if the metric can reveal one.
     """
 
     name: str
@@ -30,7 +33,7 @@ GROUPS: Final[Mapping[str, tuple[Metric, ...]]] = {
     heading: tuple(Metric(name, **entry) for name, entry in metrics.items())
     for heading, metrics in _FILE.items()
 }
-"""The metrics, by the heading under which the manual lists them."""
+"""The metrics, grouped by the heading under which the manual lists them."""
 METRICS: Final[Mapping[str, Metric]] = {metric.name: metric for group in GROUPS.values() for metric in group}
 PROCESS_METRICS: Final = ("process_cpu_seconds_total", "process_resident_memory_bytes", "process_open_fds")
-"""Some of the metrics that the library of Prometheus adds on Linux."""
+"""Some of the process metrics that the Prometheus client library adds on Linux."""

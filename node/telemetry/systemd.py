@@ -1,7 +1,7 @@
-"""Tells the service manager that started the node that the node is ready, alive or stopping.
+"""Notifies the service manager that started the node when the node is ready, alive, or stopping.
 
-The protocol is systemd's sd_notify(3): datagrams of `NAME=value` to the Unix socket that `NOTIFY_SOCKET` names. Without
-that variable, nothing is sent. `WATCHDOG_USEC` says how long the manager waits for a sign of life.
+The protocol is systemd's sd_notify(3): `NAME=value` datagrams are sent to the Unix socket specified by `NOTIFY_SOCKET`.
+If that variable is not set, nothing is sent. `WATCHDOG_USEC` specifies how long the manager waits for a watchdog ping.
 """
 
 from __future__ import annotations
@@ -20,20 +20,22 @@ log = structlog.get_logger("comity.node")
 SOCKET_VARIABLE: Final = "NOTIFY_SOCKET"
 WATCHDOG_VARIABLE: Final = "WATCHDOG_USEC"
 PATH_BYTES_MAX: Final = 107
-"""Bytes that fit into sun_path of a Unix socket, on Linux."""
+"""The maximum length of a Unix socket's `sun_path` on Linux."""
 WATCHDOG_S_MIN: Final = 0.5
-"""With a shorter timeout, the node would be busy with sending signs of life."""
+"""The shortest accepted watchdog timeout. A shorter one would keep the node busy sending pings."""
 WATCHDOG_S_MAX: Final = 86_400.0
 STARTUP_EXTENSION_S: Final = 180
-"""Seconds that a start may take after its last progress. The unit gives a start without progress as many."""
+"""How much longer startup may take after each progress report. The systemd unit allows the same time for a startup that
+reports no progress.
+"""
 
 
 class SystemdNotifier:
-    """The connection to the service manager, if there is one.
+    """A client for sending status notifications to the service manager, if there is one.
 
     Args:
-        address: the socket's path, or its abstract name with `@` before it; empty if nobody listens.
-        watchdog_s: how many seconds the manager waits for a sign of life; 0 if it does not wait for any.
+        address: the socket's path, or its abstract name prefixed with `@`. If empty, nothing is sent.
+        watchdog_s: how many seconds the manager waits for a watchdog ping, or 0 if it doesn't expect pings.
     """
 
     def __init__(self, address: str = "", watchdog_s: float = 0.0) -> None:
@@ -42,10 +44,10 @@ class SystemdNotifier:
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str]) -> SystemdNotifier:
-        """Read the manager's socket and timeout from environment variables.
+        """Create a notifier from the socket and watchdog timeout that the service manager set in the environment.
 
         Raises:
-            ConfigError: a variable has a value that no service manager sets.
+            ConfigError: if a variable has a value that no service manager would set.
         """
         address = environment.get(SOCKET_VARIABLE, "")
         if address and (address[0] not in "/@" or len(address.encode()) > PATH_BYTES_MAX):
@@ -66,20 +68,20 @@ class SystemdNotifier:
         return cls(address, seconds)
 
     def extend_startup_timeout(self, status: str) -> None:
-        """Tell the manager that a long start makes progress, so that it waits beyond its timeout."""
+        """Notify the service manager that a slow startup is making progress, so that it extends its timeout."""
         self._send_notification(f"EXTEND_TIMEOUT_USEC={STARTUP_EXTENSION_S * 1_000_000}\nSTATUS={status}")
 
     def notify_ready(self, status: str) -> None:
-        """Tell the manager that the node serves. The manager shows `status`, which is one line."""
+        """Notify the service manager that the node is ready. `status` is a single line that the manager displays."""
         self._send_notification(f"READY=1\nSTATUS={status}")
 
     def notify_stopping(self) -> None:
         self._send_notification("STOPPING=1")
 
     async def send_watchdog_pings(self) -> None:
-        """Send two signs of life in each timeout of the manager.
+        """Send two watchdog pings to the service manager in every timeout period, until canceled.
 
-        They come from the event loop: if it hangs, none is sent.
+        The pings are sent from the event loop, so they stop if the loop hangs.
         """
         if not self._watchdog_s:
             return
@@ -93,7 +95,7 @@ class SystemdNotifier:
         name = f"\0{self._address[1:]}" if self._address[0] == "@" else self._address
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-                # A manager that does not read must not hold up the event loop.
+                # A service manager that doesn't read its socket must not block the event loop.
                 sender.setblocking(False)
                 sender.sendto(text.encode(), name)
         except OSError as exc:

@@ -1,4 +1,4 @@
-"""Views of a node: its state, lineage, reasons, and what waits.
+"""Views of a node: its state, lineage, the reasons for decisions, and pending requests.
 
-Begin with `node_state`. Each other module answers one question.
+Start with `node/views/node_state.py`. Each of the other modules answers one question.
 """

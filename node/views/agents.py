@@ -1,4 +1,7 @@
-"""`comity agent list` and `show`: finds agents by name, with their credentials and calls. Functions of the core."""
+"""Implements `comity agent list` and `show`, which report agents with their credentials and tool calls.
+
+These functions run on the core's thread.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,10 @@ ACTIVE_STATES: Final = ("in force", "replaced")
 
 
 def list_agent_credentials(core: CoalitionCore, key: str = "") -> list[AgentCredential]:
-    """The credentials of agents in all coalitions, the newest first; with `key` only the own ones for that key."""
+    """List the agents' credentials in all coalitions, newest first.
+
+    If `key` is given, list only this organization's credentials for that public key.
+    """
     numbered: list[tuple[int, AgentCredential]] = []
     for coalition in core.coalitions.list_active_cores():
         rows = [
@@ -55,7 +61,7 @@ def list_agent_credentials(core: CoalitionCore, key: str = "") -> list[AgentCred
 
 
 def list_agents(core: CoalitionCore) -> list[AgentSummary]:
-    """All agents that have credentials, this organization's first."""
+    """List all agents that have a credential, starting with this organization's agents."""
     by_id: dict[str, AgentSummary] = {}
     for row in list_agent_credentials(core):
         name, state = row["subject"], row["state"]
@@ -75,10 +81,10 @@ def list_agents(core: CoalitionCore) -> list[AgentSummary]:
 
 
 def find_agent_by_name(summaries: list[AgentSummary], name: str, member: str) -> AgentSummary:
-    """The agent with a SPIFFE id, or with its end. An own agent comes before a partner's.
+    """Find an agent by its SPIFFE ID or a suffix of it, preferring this organization's agents to a partner's.
 
     Raises:
-        Refused: `not_found`.
+        `RequestRefusedError`: with the code `not_found`, if no agent or more than one agent matches.
     """
     matches = [agent for agent in summaries if agent["agent"] == name or agent["agent"].endswith(f"/{name}")]
     matches = [agent for agent in matches if agent["member"] == member] or matches
@@ -98,10 +104,10 @@ def find_agent_by_name(summaries: list[AgentSummary], name: str, member: str) ->
 def get_agent_details(
     core: CoalitionCore, name: str, before: str = "", since: int = 0, limit: int = DEFAULT_CALLS_LIMIT
 ) -> AgentDetails:
-    """An agent with one page of its calls.
+    """Return an agent's summary together with one page of its tool calls.
 
     Raises:
-        Refused: `not_found`.
+        `RequestRefusedError`: with the code `not_found`, if the name doesn't identify exactly one agent.
     """
     summary = find_agent_by_name(list_agents(core), name, core.identity.member)
     requests = get_agent_requests(core)

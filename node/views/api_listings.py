@@ -1,6 +1,7 @@
-"""Filters the API's lists of intents, decisions, waiting, credentials, revocations, transitions, releases and lineage.
+"""Applies the local API's filters and pagination to its lists.
 
-Functions of the core.
+The lists are intents, decisions, waiting requests, credentials, revocations, transitions, releases, and lineage. These
+functions run on the core's thread.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ _STATES: Final = ("in force", "not yet", "expired", "revoked", "suspended")
 
 
 def list_intents(core: CoalitionCore, selection: ListFilter) -> ListPage:
-    """Intents, the newest first."""
+    """List the intents that match `selection`, newest first."""
     row_filter = ResolvedFilter.from_selection(
         core, selection, (*_OUTCOMES, "defer", *get_args(IntentStatus))
     )
@@ -71,7 +72,10 @@ def list_intents(core: CoalitionCore, selection: ListFilter) -> ListPage:
 
 
 def _iter_outcome_labels(core: CoalitionCore, row: IntentSummary) -> Iterator[str]:
-    """The standing of an intent, and its outcome; for a partner's undecided intent, this organization's vote."""
+    """Yield the values that an outcome filter can match for an intent: its status, and its outcome if it has one.
+
+    For a partner's undecided intent, this organization's vote is used as the outcome.
+    """
     yield row["standing"]
     if row["standing"] == SEEN:
         yield row["own_vote"]
@@ -85,7 +89,7 @@ def _iter_outcome_labels(core: CoalitionCore, row: IntentSummary) -> Iterator[st
 
 
 def list_decisions(core: CoalitionCore, selection: ListFilter) -> ListPage:
-    """Permits and refusals, the newest first."""
+    """List the permits and refusals that match `selection`, newest first."""
     row_filter = ResolvedFilter.from_selection(core, selection, (*_OUTCOMES, "permitted", "refused"))
     only_by_record = ListFilter(
         selection.since, selection.before, member=selection.member, limit=selection.limit
@@ -113,7 +117,7 @@ def list_decisions(core: CoalitionCore, selection: ListFilter) -> ListPage:
 
 
 def _matches_asset_filter(intent: SignedRecord, row_filter: ResolvedFilter) -> bool:
-    """Whether an intent is about wanted assets. This reads the record without a check of its signature."""
+    """Check whether an intent has an output that matches the asset filter, without verifying its signature."""
     if not row_filter.pattern:
         return True
     intent_record = try_decode_record(intent, Intent)
@@ -128,7 +132,7 @@ def _matches_filter_at_decision_time(
     row_filter: ResolvedFilter,
     decision: Decision | None = None,
 ) -> bool:
-    """As `_matches_class_and_person_filters`, with the classes that the data had at the time of the decision."""
+    """Check whether an intent matches the data class and person filters, using the classes at decision time."""
     past_governance = get_intent_governance(core, intent, decision) if row_filter.wanted.data_class else None
     return _matches_class_and_person_filters(core, intent, row_filter, past_governance)
 
@@ -139,7 +143,7 @@ def _matches_class_and_person_filters(
     row_filter: ResolvedFilter,
     governance: Governance | None,
 ) -> bool:
-    """Whether an intent is about data of a wanted class, and of a wanted person: the requester or an approver."""
+    """Check whether an intent matches the data class filter, and its requester or an approver the person filter."""
     if row_filter.wanted.data_class:
         classes = get_output_data_classes(core, intent.body, governance).values()
         if not row_filter.matches_classes(name for names in classes for name in names):
@@ -156,7 +160,7 @@ def _iter_requester_and_approvers(core: CoalitionCore, intent: VerifiedRecord[In
 
 
 def list_waiting_requests(core: CoalitionCore, selection: ListFilter) -> ListPage:
-    """Everything that waits, the oldest first."""
+    """List the waiting requests that match `selection`, oldest first."""
     row_filter = ResolvedFilter.from_selection(
         core, selection, ("defer", *sorted(UNDECIDED_STATUSES), SEEN, "unasked")
     )
@@ -183,19 +187,19 @@ def list_waiting_requests(core: CoalitionCore, selection: ListFilter) -> ListPag
 
 
 def _iter_row_data_classes(core: CoalitionCore, row: Any) -> Iterator[str]:
-    """The data classes that the policies in force give the assets of a row without an intent."""
+    """Yield the data classes that the active policies assign to the assets of a waiting row that has no intent."""
     rules = (bundle.find_asset_rule(output["asset"]) for bundle in core.policies for output in row["assets"])
     return (rule.data_class for rule in rules if rule is not None)
 
 
 def _build_waiting_sort_key(row: Any) -> tuple[int, str]:
-    # A step of a held run may have no intent yet.
+    # A step in a held run may not have an intent yet.
     row_id = row["intent"] or row.get("version")
     return build_sort_key(row["at"], row_id or sha256(f"{row['run']} {row['step']}".encode()).hex())
 
 
 def list_revocations(core: CoalitionCore, selection: ListFilter) -> ListPage:
-    """Revocations and suspensions, the newest first."""
+    """List the revocations and suspensions that match `selection`, newest first."""
     row_filter = ResolvedFilter.from_selection(core, selection, ("revocation", "suspension"))
     records = [
         record
@@ -221,7 +225,7 @@ def _paginate_records(records: Iterable[AnyRecord], row_filter: ResolvedFilter) 
 def _matches_revocation_filter(
     core: CoalitionCore, revocation: AnyRecord, row_filter: ResolvedFilter
 ) -> bool:
-    """Whether a revocation names a record about the wanted person, assets and class of authority."""
+    """Check whether a revocation targets a record that matches the person, asset, and authority class filters."""
     for subject in revocation.header.subject:
         verified = core.record_set.get(subject)
         body: Any = verified.body if verified is not None else None
@@ -236,7 +240,10 @@ def _matches_revocation_filter(
 
 
 def list_credentials(core: CoalitionCore, selection: ListFilter) -> ListPage:
-    """Credentials, this organization's first. For a page, or for some time, the last that began are first."""
+    """List the credentials that match `selection`, starting with this organization's.
+
+    If `selection` specifies a page or a time range, they are sorted by start of validity instead, newest first.
+    """
     row_filter = ResolvedFilter.from_selection(core, selection, (*_STATES, "replaced", "void"))
     rows: list[Any] = [
         row
@@ -253,7 +260,7 @@ def list_credentials(core: CoalitionCore, selection: ListFilter) -> ListPage:
 
 
 def list_transitions(core: CoalitionCore, selection: ListFilter) -> ListPage:
-    """Statements of owners about their data, in the order of `credentials`."""
+    """List the owners' transitions that match `selection`, in the same order as `list_credentials`."""
     row_filter = ResolvedFilter.from_selection(core, selection, _STATES)
     rows: list[Any] = [
         row
@@ -270,7 +277,7 @@ def list_transitions(core: CoalitionCore, selection: ListFilter) -> ListPage:
 
 
 def _iter_pattern_data_classes(core: CoalitionCore, pattern: str, since: int) -> Iterator[str]:
-    """The data classes that assets matching a pattern have by the policies in force, or had at a time."""
+    """Yield the data classes of the assets that match a pattern, under both current policies and those at `since`."""
     governances = (core.record_set.get_governance(), get_governance_at_time(core, since))
     for bundle in (
         bundle for governance in governances if governance is not None for bundle in governance.policies
@@ -281,7 +288,10 @@ def _iter_pattern_data_classes(core: CoalitionCore, pattern: str, since: int) ->
 
 
 def list_releases(core: CoalitionCore, selection: ListFilter) -> ListPage:
-    """Agreements to copies for partners, and the copies that wait for one, by asset. A page has the newest first."""
+    """List the releases to partners that match `selection`, including the copies that are awaiting approval.
+
+    The list is ordered by asset. If `selection` specifies a page, it is ordered newest first instead.
+    """
     row_filter = ResolvedFilter.from_selection(
         core, selection, ("approved", "waiting", "declined", "outdated")
     )
@@ -296,7 +306,7 @@ def list_releases(core: CoalitionCore, selection: ListFilter) -> ListPage:
     ]
 
     def get_release_sort_key(row: Any) -> tuple[int, str]:
-        # A copy that waits has no record.
+        # A copy that is awaiting approval has no record.
         name = f"{row['asset']} {row['to']}{row.get('version', '')}"
         return build_sort_key(row["at"], row["record"] or sha256(name.encode()).hex())
 
@@ -306,17 +316,17 @@ def list_releases(core: CoalitionCore, selection: ListFilter) -> ListPage:
 def _paginate_if_requested(
     rows: list[Any], sort_key: Callable[[Any], tuple[int, str]], member_field: str, row_filter: ResolvedFilter
 ) -> ListPage:
-    """All entries in their own order; or, if a time or a number is chosen, a page with the newest first."""
+    """Return all rows in their existing order or, if the filter has a time range or limit, one page, newest first."""
     if not (row_filter.wanted.since or row_filter.wanted.before or row_filter.wanted.limit):
         return ListPage(rows)
     return paginate_rows(rows, sort_key, lambda row: str(row[member_field]), row_filter)
 
 
 def get_filtered_lineage(core: CoalitionCore, target: bytes, selection: ListFilter) -> Lineage:
-    """The lineage of a version. If the reader chooses versions, a page of them, the newest first.
+    """Return a version's lineage or, if `selection` has any filter, one page of the matching versions, newest first.
 
     Raises:
-        Refused: as `ancestry.lineage`, or `form_invalid`.
+        `RequestRefusedError`: with the code `form_invalid`, or for any reason that `ancestry.build_lineage` raises it.
     """
     if selection == ListFilter():
         return ancestry.build_lineage(core, target)

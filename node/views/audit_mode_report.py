@@ -1,4 +1,4 @@
-"""`comity audit-mode report`: how steps would have been decided, which columns lack a class, and what to do next."""
+"""Builds `comity audit-mode report`: how steps would have been decided, unclassified columns, and what to do next."""
 
 from __future__ import annotations
 
@@ -52,20 +52,21 @@ if TYPE_CHECKING:
     from comity.node.client.governance_responses import AuditModeEntry, AuditModeReport, ClassificationGap
 
 _OUTCOME_ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", UNGOVERNED)
-"""The outcomes in the order in which the report lists them: the worst first."""
+"""The outcomes in the order in which the report lists them, worst first."""
 _SAME_STEP: Final = "it is an input of the same step"
 _PASSING_OUTCOMES: Final = frozenset({"execute", "restrict"})
 
 
 def build_audit_mode_report(core: CoalitionCore, pattern: str = "", since: int = 0) -> AuditModeReport:
-    """How the steps of assets under observation would have been decided, by asset and reason.
+    """Report how the steps for assets in audit mode would have been decided, by asset and reason.
 
     Args:
-        pattern: only assets that match it. Own assets need no member.
-        since: only reasons that were seen since then.
+        pattern: include only the assets that match this pattern. The member may be omitted for this organization's
+            assets.
+        since: include only the reasons that were observed at or after this time.
 
     Raises:
-        Refused: `form_invalid`.
+        `RequestRefusedError`: with the code `form_invalid`, if the pattern is invalid.
     """
     try:
         member, domains = core.identity.member, core.coalitions.collect_writer_domains()
@@ -108,7 +109,7 @@ def build_audit_mode_report(core: CoalitionCore, pattern: str = "", since: int =
 def _iter_classification_gaps(
     core: CoalitionCore, assets: Iterable[str], latest_reasons: LatestReasons
 ) -> Iterator[ClassificationGap]:
-    """The columns of these assets that no class reaches, and the assets at which classes end."""
+    """Yield the gaps in classification: columns that have no class, and assets where classes stop propagating."""
     governance = core.record_set.get_governance()
     if governance is None:
         return
@@ -127,13 +128,14 @@ def _iter_classification_gaps(
 def _find_unclassified_personal_columns(
     core: CoalitionCore, governance: Governance, asset: str, observation: AuditModeOutcome
 ) -> dict[str, str]:
-    """The columns whose values look personal, and that neither have a class nor are called plain."""
+    """Find the columns whose values look like personal data, but that are neither classified nor marked as plain."""
     if not observation.contacts:
         return {}
     decided = find_plain_column_keys(governance, asset, ("", asset)).union(
         *get_policy_column_classes(governance, asset).values()
     )
-    # The state of an output lacks the declared columns that would be dropped. Those of its inputs have their names.
+    # An output's state omits the declared columns that would be dropped, but the states of its inputs include their
+    # names.
     for state in filter(
         None, (get_predicted_governance_state(core, name) for name in (asset, *observation.inputs))
     ):
@@ -146,7 +148,7 @@ def _find_unclassified_personal_columns(
 
 
 LatestReasons: TypeAlias = Mapping[str, list[AuditModeOutcome]]
-"""By asset that is not enforced: the reasons of its newest run."""
+"""For each asset that is not enforced, the reasons that were observed in its latest run."""
 
 
 def _collect_latest_reasons(core: CoalitionCore, rows: Iterable[ObservationRow]) -> LatestReasons:
@@ -169,14 +171,14 @@ def _collect_latest_reasons(core: CoalitionCore, rows: Iterable[ObservationRow])
 
 
 def _is_ungoverned(core: CoalitionCore, asset: str, latest_reasons: LatestReasons) -> bool:
-    """Whether no policy covers an asset, nor did one cover an input of its newest run."""
+    """Check whether no policy covers an asset, and none covered any input of its latest run."""
     governance = core.record_set.get_governance()
     is_governed = governance is not None and governance.is_governed(asset)
     return not is_governed and all(observation.outcome == UNGOVERNED for observation in latest_reasons[asset])
 
 
 def _map_downstream_assets(latest_reasons: LatestReasons) -> dict[str, list[str]]:
-    """By asset: the assets whose newest run read it."""
+    """Map each asset to the assets whose latest run read it."""
     readers: defaultdict[str, set[str]] = defaultdict(set)
     for asset, observations in latest_reasons.items():
         for name in {
@@ -235,9 +237,9 @@ def _build_report_entry(
 def _suggest_next_action(
     core: CoalitionCore, asset: str, observation: AuditModeOutcome, latest_reasons: LatestReasons
 ) -> tuple[str, str]:
-    """The next thing to do about a reason, and the command for it if there is one."""
+    """Return advice on what to do next about an observed reason, and the command to run, if there is one."""
     if get_default_environment(core) == LOCAL_REALM:
-        # Its rules are files of the project. Without them it has everything under observation.
+        # A local node gets its rules from the project's files. Without those files, every asset is in audit mode.
         advice = "write rules for the project, then run it again to see what would be withheld in production"
         return advice, "comity policy template comity --dagster ."
     if observation.hint:
@@ -279,7 +281,10 @@ def _suggest_next_action(
 def _suggest_enforcement(
     core: CoalitionCore, asset: str, observation: AuditModeOutcome, latest_reasons: LatestReasons
 ) -> tuple[str, str]:
-    """How to enforce an asset. Its inputs come first, because only enforced steps make versions with lineage."""
+    """Return advice and a command for switching an asset from audit mode to enforcement.
+
+    The asset's inputs must be enforced first, because only enforced steps produce versions with lineage.
+    """
     first, explanation = _find_first_asset_to_enforce(core, asset, observation, latest_reasons)
     if first == asset and (without_lineage := _find_input_without_lineage(core, observation)):
         return _suggest_lineage_fix(core, without_lineage, observation)
@@ -300,10 +305,10 @@ def _suggest_enforcement(
 def _find_first_asset_to_enforce(
     core: CoalitionCore, asset: str, observation: AuditModeOutcome, latest_reasons: LatestReasons
 ) -> tuple[str, str]:
-    """The first asset under observation on the way to this one, and why it comes first.
+    """Find the furthest upstream asset that is still in audit mode, and explain why it must be enforced first.
 
-    It is the asset itself if its inputs are enforced. A step is enforced as a whole. So its inputs come first also for
-    an asset that the step makes from none of them, such as a seed of dbt.
+    If all inputs are already enforced, the result is `asset` itself. A step is enforced as a whole, so its inputs come
+    first even for an asset that isn't derived from any of them, such as a dbt seed.
     """
     audit_scope, visited, explanation = core.read_audit_mode(), {asset}, ""
     while upstream := [
@@ -319,7 +324,10 @@ def _find_first_asset_to_enforce(
 
 
 def _suggest_lineage_fix(core: CoalitionCore, asset: str, observation: AuditModeOutcome) -> tuple[str, str]:
-    """How to give lineage to an input that has none. Its data need no record if each run makes them anew."""
+    """Return advice and a command for giving lineage to an input that has none.
+
+    The input's existing data doesn't need to be adopted if every run recreates it.
+    """
     display_name = format_local_asset_name(core, asset)
     if core.read_audit_mode().covers(asset):
         return (
@@ -341,7 +349,10 @@ def _suggest_lineage_fix(core: CoalitionCore, asset: str, observation: AuditMode
 
 
 def _find_input_without_lineage(core: CoalitionCore, observation: AuditModeOutcome) -> str:
-    """An input that was under observation, is enforced now, and has no version with lineage yet; empty if none is."""
+    """Find an input that has moved from audit mode to enforcement but has no version with lineage yet.
+
+    Return an empty string if there is no such input.
+    """
     realm = get_default_environment(core)
     without_lineage = (
         name for name in observation.inputs if not list_effective_heads(core, name, realm=realm)

@@ -1,6 +1,7 @@
-"""`comity code`: compares the code of a checkout or an intent with waiting requests, and says if a review would count.
+"""Compares the code in a checkout or an intent with pending requests, and reports if a review would be valid.
 
-It serves somebody who looks at the code, or is about to sign. Functions of the core.
+This is the node's side of `comity code`, for someone who is inspecting the code or is about to sign a review. These
+functions run on the core's thread.
 """
 
 from __future__ import annotations
@@ -40,11 +41,13 @@ from comity.protocol.serialization.name_escaping import AssetName, split_asset_n
 from comity.protocol.serialization.verified import VerifiedRecord
 
 REQUESTS_MAX: Final = 8
-"""The newest requests for an asset that are compared with a checkout: production, and a few previews."""
+"""How many of an asset's latest requests are compared with a checkout. This covers production and a few previews."""
 RECENT_MAX: Final = 64
-"""The newest requests that are searched for the whole name of an asset."""
+"""How many of the latest requests are searched for an asset's full name."""
 STATEMENTS_LISTED_MAX: Final = 1_000
-"""Statements in a list, the newest. With 64 digests each, they are a third of the longest answer."""
+"""The maximum number of code statements to list, newest first. At 64 digests each, they fill a third of the maximum
+response size.
+"""
 
 _AssetLister: TypeAlias = Callable[[str], set[str]]
 _PendingReview: TypeAlias = tuple[VerifiedRecord[Intent], bytes, CodedReason]
@@ -53,7 +56,10 @@ _PendingReview: TypeAlias = tuple[VerifiedRecord[Intent], bytes, CodedReason]
 def _resolve_asset_ids(
     core: CoalitionCore, request: CodeRequest, list_assets: _AssetLister
 ) -> dict[str, str]:
-    """The whole id for each name in the form's sources. Under a pattern, a name may lack its prefix."""
+    """Map each asset name in a request's sources to its full asset ID.
+
+    A name that was selected with a pattern may be missing its prefix, and is then matched against the known assets.
+    """
     ids: dict[str, str] = {}
     for name in request.sources.assets:
         asset, pattern, *_ = (*name.split(" "), "")
@@ -70,7 +76,7 @@ def _resolve_asset_ids(
 
 
 def _list_known_assets(core: CoalitionCore, domain: str) -> set[str]:
-    """The assets of a domain that have a version or a recent request."""
+    """Return the assets in a domain that have a version, plus the assets in recent requests."""
     newest = core.store.find_by_kind("intent", coalition=core.coalition, limit=RECENT_MAX)
     intents = core.record_set.get_all((record.id for record in newest), Intent)
     recent = {group.asset for intent in intents for group in intent.body.classes}
@@ -78,7 +84,7 @@ def _list_known_assets(core: CoalitionCore, domain: str) -> set[str]:
 
 
 def save_and_inspect_code(core: CoalitionCore, request: CodeRequest) -> list[AssetCodeDetails]:
-    """Keep the lists of a checkout, and answer as `inspect_code` does."""
+    """Save a checkout's file lists on the node, and return the same result as `inspect_code`."""
     results = inspect_code(core, request)
     store_file_lists(
         core, request.sources, _resolve_asset_ids(core, request, cache(partial(_list_known_assets, core)))
@@ -87,10 +93,10 @@ def save_and_inspect_code(core: CoalitionCore, request: CodeRequest) -> list[Ass
 
 
 def inspect_code(core: CoalitionCore, request: CodeRequest) -> list[AssetCodeDetails]:
-    """The code of each asset of a form, in its order.
+    """Return the review status of the code for each asset in a request, in the request's order.
 
     Raises:
-        Refused: `form_invalid`, `not_found`, `governance_missing`.
+        `RequestRefusedError`: with the code `form_invalid`, `not_found`, or `governance_missing`.
     """
     list_assets = cache(partial(_list_known_assets, core))
     assets = _resolve_asset_ids(core, request, list_assets)
@@ -125,7 +131,11 @@ def _inspect_asset_code(
     pending_reviews: dict[bytes, dict[str, list[_PendingReview]]],
     list_assets: _AssetLister,
 ) -> AssetCodeDetails:
-    """Look at one asset. `lacking` collects the outputs that wait for a review, by intent and asset."""
+    """Return the review status of one asset's code, compared with the pending requests for that asset.
+
+    `pending_reviews` is a cache, shared between calls, of the outputs that are waiting for a review, by intent and
+    asset.
+    """
     core, asset = code.core, code.asset
     intent_ids = core.store.find_intent_ids(core.coalition, asset=asset, limit=REQUESTS_MAX)
     for intent in core.record_set.get_all(
@@ -144,7 +154,7 @@ def _inspect_asset_code(
     problem = chain if isinstance(chain, str) else code.explain_invalid_statement(chain, claim)
     note = ""
     if isinstance(chain, CredentialChain) and claim == REVIEWED and same_code and not problem:
-        # A review that does not help a preview still counts in the environments of its credential.
+        # A review that doesn't apply to a preview is still valid in the environments that its credential covers.
         realms = {intent.header.realm for intent, source, _ in waiting if source == code.source}
         if uncovered := {
             realm

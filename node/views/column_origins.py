@@ -1,4 +1,4 @@
-"""The classes of one column of an output, each with the column that it came from. `comity why` shows them."""
+"""Finds the classes of an output's column and the upstream column that each class came from, for `comity why`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from comity.node.client.explanation_responses import ColumnOrigin, CopiedColumn
 
 VERSIONS_MAX: Final = 200
-"""The number of upstream versions among which the first column with a class is looked for."""
+"""The maximum number of upstream versions to search for the column in which a class originated."""
 
 
 def find_column_origins(
@@ -41,7 +41,10 @@ def find_column_origins(
     output: PermittedGroup,
     column: str,
 ) -> list[ColumnOrigin]:
-    """The classes of a column under a permit. The column has the spelling of records."""
+    """Return the classes of a column under a permit, each with the asset and column in which it originated.
+
+    `column` must be spelled as it is in signed records.
+    """
     group = output.group
     labels = _get_direct_labels(governance, group, column)
     if not group.columns or column in output.list_allowed_columns():
@@ -52,7 +55,7 @@ def find_column_origins(
             ).values()
         )
     elif column in group.columns and not _is_listed_by_all_policies(governance, group.asset, column):
-        # The state of an output leaves out the declared columns that were dropped.
+        # An output's state omits the declared columns that were dropped.
         labels |= _collect_input_labels(
             core, governance, list_permitted_groups(intent, permit.claims), output, column
         )
@@ -64,7 +67,10 @@ def find_column_origins(
 
 
 def list_column_copies(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[CopiedColumn]:
-    """The copies that a step has found. Only its own node knows the sources that lie in another coalition."""
+    """List the columns that a step found to be copies of other columns.
+
+    Only the step's own node knows about source columns that are in another coalition.
+    """
     copies = load_intent_state(core, intent.id).column_copies or [
         ColumnCopy(group.asset, unescape_column_name(note.name), unescape_column_name(source), [])
         for group in intent.body.classes
@@ -78,14 +84,14 @@ def list_column_copies(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> l
 
 
 def _is_listed_by_all_policies(governance: Governance, asset: str, column: str) -> bool:
-    """Whether every policy that lists columns for the asset has this one. No class follows into it then."""
+    """Check whether every policy explicitly lists a column for an asset, in which case it inherits no classes."""
     rules = (bundle.find_asset_rule(asset) for bundle in governance.policies)
     listed = [{entry.name for entry in rule.columns} if rule else set[str]() for rule in rules]
     return all(column in names for names in listed)
 
 
 def _get_direct_labels(governance: Governance, group: PartitionGroup, column: str) -> set[Label]:
-    """The classes that a policy or the definition gives to a column in this asset."""
+    """Return the classes that a policy or the asset's definition assigns directly to one of the asset's columns."""
     key = compute_column_key(column)
     declared = {
         name for note in group.column_notes if compute_column_key(note.name) == key for name in note.classes
@@ -97,7 +103,7 @@ def _get_direct_labels(governance: Governance, group: PartitionGroup, column: st
 
 
 def _find_source_names(group: PartitionGroup, names: Iterable[str]) -> frozenset[str]:
-    """The names that some columns of an output may have in its inputs."""
+    """Return the names that the given columns of an output may have in the output's inputs."""
     variants = {variant for name in names for variant in (name, *list_pre_join_names(name))}
     keys = set(map(compute_column_key, variants))
     return frozenset(variants).union(
@@ -130,7 +136,10 @@ def _collect_input_labels(
 def _find_origin_columns(
     core: CoalitionCore, governance: Governance, group: PartitionGroup, column: str
 ) -> dict[Label, str]:
-    """The column in which each class was given, as far as this node holds the versions in between."""
+    """Map each class of a column to the upstream column to which that class was originally assigned.
+
+    The search can follow only the intermediate versions that this node has records for.
+    """
     origins = dict.fromkeys(_get_direct_labels(governance, group, column), column)
     names = _find_source_names(group, [column])
     queue = deque((version, names) for version in sorted(group.collect_input_ids()))

@@ -1,6 +1,7 @@
-"""Explains in `comity node status` which members cannot meet or depend on a relay, by addresses and seen connections.
+"""Explains, for `comity node status`, which members can't connect to each other or depend on a relay.
 
-A node sees only its own connections. Other members may know addresses that it does not, so their votes count more.
+The analysis is based on the members' addresses and on observed connections. A node sees only its own connections, and
+other members may know addresses that it doesn't, so their votes are treated as stronger evidence.
 """
 
 from __future__ import annotations
@@ -23,19 +24,22 @@ from comity.protocol.serialization.identifiers import get_member_id
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 VERSIONS_WITHOUT_RELAY: Final = frozenset({"", "0.1.0", "0.2.0"})
-"""The versions that know no relay. The earliest releases do not say their version."""
+"""The Comity versions that don't support relays. The earliest releases don't report a version."""
 CATCHING_UP_S: Final = 20
-"""A node that meets a quorum usually votes some seconds after it has connected. Until then its decline is no fault."""
+"""How long a newly connected node may decline vote requests without this being a fault. A node that can reach a quorum
+usually starts voting within a few seconds.
+"""
 
 
 class ConnectionView:
-    """The connections of one coalition, as this node knows them. Runs in the worker's thread.
+    """This node's view of the connections between one coalition's members. It is used on the worker thread.
 
     Attributes:
-        met: the other members that were connected since this node started.
-        published: the members with an address. The loopback counts if no member has another address.
-        dialable: those of them whose address has not failed, and members that this node reaches in another way.
-        earlier: the members that run a release without relays.
+        seen_members: the other members that have been connected at any time since this node started.
+        published: the members that have an address. Loopback addresses count only if no member has any other address.
+        dialable: the members with an address that has not failed, plus the members that this node reaches in another
+            way.
+        without_relay_support: the members that run a release without relay support.
     """
 
     def __init__(self, core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> None:
@@ -54,7 +58,7 @@ class ConnectionView:
         direct = {member: peer.dialled for member, peer in self.seen_members.items() if not peer.relay}
         self.dialable = set(self.published) - (self.seen_members.keys() - direct.keys())
         if len(direct) < len(self.seen_members) and all(direct.values()):
-            # No member has dialled this node, although one needs a relay to reach it.
+            # No member has dialed this node, although one of them needs a relay to reach it.
             self.dialable.discard(self._own_member)
         self.dialable |= {
             m for m, dialed in direct.items() if dialed or self._own_member not in self.dialable
@@ -70,12 +74,15 @@ class ConnectionView:
         self._unreachable = self.dialable - {self._own_member, *self._connected}
 
     def find_relay(self, member: str) -> str:
-        """The member through which this node reaches another one now; empty if there is none."""
+        """Return the member that is currently relaying this node's traffic to `member`, or an empty string if none is."""
         peer = self.seen_members.get(member)
         return get_member_id(peer.relay) if peer is not None and peer.connected and peer.relay else ""
 
     def assess_connectivity(self) -> tuple[MemberConnectivity, list[str]]:
-        """Who meets while the members that this node does not reach stay away, and the same in sentences."""
+        """Determine which members can connect to each other while those that this node can't reach remain offline.
+
+        Return the result together with messages that describe any problems.
+        """
         mesh = compute_connectivity(
             self._members - self._unreachable, self.dialable, self.without_relay_support
         )
@@ -126,9 +133,9 @@ class ConnectionView:
         return mesh, lines
 
     def explain_missing_quorum(self) -> str:
-        """Say why too few members can vote, although their nodes may run; otherwise return nothing.
+        """Explain why too few members can vote even though their nodes may be running, or return an empty string.
 
-        A node votes after it has read the records of a quorum, so it has to meet that many members.
+        A node votes only after it has read the records of a quorum, so it must be able to connect to that many members.
         """
         core, count = self._core, len(self._members)
         epoch = core.record_set.epoch
@@ -186,7 +193,10 @@ class ConnectionView:
         )
 
     def _find_members_still_starting(self) -> tuple[int, list[str]]:
-        """The time of the newest held request, and the members that were connected long before it and not ready."""
+        """Return the time of the latest held request, and the members that declined it because they were starting.
+
+        Only members that had been connected well before the request, and that haven't voted since, are included.
+        """
         held = (tracked for tracked in self._core.requester.list_active_intents() if tracked.status == "held")
         newest = max(held, key=lambda tracked: tracked.requested_at, default=None)
         if newest is None:

@@ -1,6 +1,6 @@
-"""Counts the data, consent, credentials and open intents that are affected here when a member leaves or is dismissed.
+"""Counts the data, consents, credentials, and open intents affected when a member leaves or is dismissed.
 
-These are functions of the core, and run in its thread. They read what this node knows.
+These functions run on the core's thread, and use only the records that this node has.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ if TYPE_CHECKING:
     from comity.node.client.governance_responses import DepartureImpact
 
 LISTED_MAX: Final = 8
-"""Assets that the answer names."""
+"""The maximum number of assets that the response lists by name."""
 
 
 def assess_member_departure(core: CoalitionCore, member: str) -> DepartureImpact:
-    """List everything that ends or cannot be used any more when a member has left.
+    """Summarize everything that would expire or become unusable if a member left the coalition.
 
     Raises:
-        Refused: it is no member.
+        `RequestRefusedError`: if `member` is not a member of the coalition.
     """
     epoch, coalition = core.record_set.epoch, core.coalition
     if member not in epoch.members:
@@ -42,7 +42,8 @@ def assess_member_departure(core: CoalitionCore, member: str) -> DepartureImpact
         name for namespace in namespaces for name in iter_domain_assets(core.store, namespace, coalition)
     }
     own_member = core.identity.member
-    # A member that leaves has a say over data of the others. If another member leaves, this organization's data count.
+    # A departing member is an owner of data that others have written. If this organization leaves, count the other
+    # members' assets. If another member leaves, count this organization's assets.
     affected_writers = [
         writer for writer in epoch.members.values() if (writer.id == own_member) is not (member == own_member)
     ]
@@ -78,7 +79,7 @@ def assess_member_departure(core: CoalitionCore, member: str) -> DepartureImpact
 
 
 def _iter_stored_records(core: CoalitionCore, ids: Iterable[bytes]) -> Iterator[SignedRecord]:
-    """The records with these ids that are held, a few at a time."""
+    """Yield the stored records with the given IDs, reading them in batches."""
     remaining_ids = iter(ids)
     while batch := list(islice(remaining_ids, QUERY_ROWS_MAX)):
         yield from core.store.get(batch)

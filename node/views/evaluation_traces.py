@@ -1,10 +1,10 @@
-"""`comity decision show --trace`: computes votes again from the records that they rest on, and shows each part.
+"""Implements `comity decision show --trace`, which recomputes votes from their records and shows each stage.
 
-The judgement is a pure function of the records that a vote names, and the store keeps them all. So the working is
-not stored. It is computed when somebody asks for it, and compared with the signed vote. These are functions of the
-core, and run in its thread.
+Evaluation is a pure function of the records that a vote references, and the store retains all of them. The evaluation
+trace is therefore not stored, but computed on request and compared with the signed vote. These functions run on the
+core's thread.
 
-The reasons, and how long this is possible: docs/spec/rationale.md.
+For the rationale, and for how long votes can be recomputed, see docs/spec/rationale.md.
 """
 
 from __future__ import annotations
@@ -93,17 +93,19 @@ if TYPE_CHECKING:
 VoteRecord: TypeAlias = VerifiedRecord[Vote]
 
 MISSING_LISTED_MAX: Final = 64
-"""The number of missing records that an answer names, and that are fetched at once."""
+"""The maximum number of missing records that a response lists, and that are fetched at a time."""
 
 
 @dataclass(frozen=True, slots=True)
 class VotingRound:
-    """The votes on one ask.
+    """The votes on one vote request.
 
     Attributes:
-        decision: the permit or refusal that they carry; None if there is none, or if somebody asked for one vote.
-        groups: the ids of votes. Votes with the same ask and the same adverse records share one working, and one group.
-        lost: the ids of votes that the decision names and this node does not hold.
+        decision: the ID of the permit or refusal that the votes support, or `None` if there is none or a single vote
+            was requested.
+        groups: the vote IDs, grouped by evaluation trace. Votes with the same vote request and the same adverse records
+            share a trace.
+        missing_votes: the IDs of the votes that the decision lists but this node doesn't have.
     """
 
     intent: bytes
@@ -113,10 +115,12 @@ class VotingRound:
 
 
 def find_voting_round(core: CoalitionCore, target_id: bytes) -> VotingRound:
-    """The votes of a decision, or of an intent's newest decision or ask; or one vote.
+    """Find the votes to trace, given the ID of a decision, an intent, or a single vote.
+
+    For an intent, these are the votes of its latest decision or, if it has none, of its latest vote request.
 
     Raises:
-        Refused: `not_found`.
+        `RequestRefusedError`: with the code `not_found`, if there are no matching votes.
     """
     record = core.record_set.get(target_id)
     decision = find_latest_decision(core, record) if has_body_type(record, Intent) else record
@@ -150,7 +154,10 @@ def _group_votes(votes: Iterable[VoteRecord]) -> tuple[tuple[bytes, ...], ...]:
 
 
 def list_records_to_fetch(core: CoalitionCore, target_id: bytes) -> tuple[bytes, ...]:
-    """The records to fetch before the working can be shown. Records that were erased here are not fetched again."""
+    """List the IDs of the records that must be fetched before an evaluation trace can be shown.
+
+    Records that were erased on this node are not fetched again.
+    """
     if core.record_set.get(target_id) is None:
         missing_ids: set[bytes] = {target_id}
     else:
@@ -166,7 +173,7 @@ def list_records_to_fetch(core: CoalitionCore, target_id: bytes) -> tuple[bytes,
 
 
 def find_missing_vote_dependencies(core: CoalitionCore, vote: VoteRecord) -> tuple[bytes, ...]:
-    """The ids of missing records that a vote rests on."""
+    """Return the IDs of the records that a vote depends on and that this node doesn't have."""
     vote_request = core.record_set.get(vote.body.ask, VoteRequest)
     if vote_request is None:
         return (vote.body.ask,)
@@ -178,11 +185,11 @@ def find_missing_vote_dependencies(core: CoalitionCore, vote: VoteRecord) -> tup
     )
 
 
-# One working
+# Building one evaluation trace
 
 
 def build_evaluation_trace(core: CoalitionCore, votes: tuple[bytes, ...]) -> VoteTrace:
-    """The working of one group of a `VotingRound`: judged again, and compared with each vote."""
+    """Reevaluate one group of votes from a `VotingRound`, and return the trace with a comparison for each vote."""
     signed = core.record_set.get_all(votes, Vote)
     first = signed[0]
     trace: VoteTrace = {
@@ -226,7 +233,10 @@ def _describe_missing_record(core: CoalitionCore, record_id: bytes) -> MissingRe
 
 
 def _build_vote_comparison(vote: VoteRecord, differing_fields: tuple[str, ...] | None) -> VoteComparison:
-    """A vote, and whether it equals the computed one to the byte; None if none could be computed."""
+    """Summarize a vote and whether it is byte-for-byte equal to the recomputed vote.
+
+    `differing_fields` is `None` if the vote couldn't be recomputed.
+    """
     return {
         "vote": vote.id.hex(),
         "member": vote.member,
@@ -238,7 +248,7 @@ def _build_vote_comparison(vote: VoteRecord, differing_fields: tuple[str, ...] |
 
 
 def rebuild_evaluation_context(core: CoalitionCore, vote: VoteRecord) -> EvaluationContext | None:
-    """The case that a vote judged, under the epoch of that time."""
+    """Reconstruct the context that a vote evaluated, under the epoch that was active at the time."""
     epoch = core.record_set.epochs.get(vote.body.epoch)
     governance = core.record_set.compile_governance(epoch) if epoch is not None else None
     vote_request = core.record_set.get(vote.body.ask, VoteRequest)
@@ -272,9 +282,9 @@ def _build_trace_details(
         for i, r in {**context.dependency_records, **adverse.replacements}.items()
         if i not in adverse.voided
     }
-    # The same case without adverse records.
+    # Evaluate the same context without its adverse records, for comparison.
     baseline = evaluate_vote_request(replace(context, candidates=())) if adverse.has_effect() else evaluation
-    # The body of the vote. It shortens the judgement if that is too long for a vote.
+    # Build the vote's body, which shortens the evaluation if it is too long to fit in a vote.
     body = build_vote_body(context, evaluation)
     baseline_traces = baseline.trace.classes if isinstance(baseline, Evaluation) else evaluation.trace.classes
     return {
@@ -307,7 +317,7 @@ def _build_trace_details(
     }
 
 
-# Authority, evidence, approvals and adverse records
+# Authority, evidence, approvals, and adverse records
 
 
 def _build_authority_section(
@@ -387,7 +397,7 @@ def _build_evidence_section(
 def _build_approvals_section(
     context: EvaluationContext, valid_records: Mapping[bytes, AnyRecord]
 ) -> list[TraceApproval]:
-    """Every approval that the ask names, with its authority classes, or why it does not count."""
+    """List each approval that the vote request references, with its authority classes or the reason it is invalid."""
     governance, t = context.governance, context.vote_request.body.t
     chain = verify_credential_chain(
         context.intent.body.credential, valid_records, governance.epoch, governance.taxonomy, t
@@ -444,7 +454,7 @@ def _describe_finding(finding: Finding) -> EvaluationFinding:
     }
 
 
-# One class of items
+# Describing one partition group
 
 
 def _describe_partition_group(
@@ -456,7 +466,11 @@ def _describe_partition_group(
     group_trace: GroupTrace,
     trace_without_adverse: GroupTrace | None,
 ) -> EvaluatedAsset:
-    """`before` is the working without adverse records, if there are any. The answer then has its weight."""
+    """Build the part of an evaluation trace that describes one group of an asset's partitions.
+
+    If adverse records, such as revocations, affected the evaluation, `trace_without_adverse` is the trace without them,
+    and the reported weight is taken from it.
+    """
     compared: OutcomeWithoutAdverse = {}
     if trace_without_adverse is not None:
         compared = {"without_adverse": _describe_outcome(trace_without_adverse.judgement.outcome, group)}
@@ -527,7 +541,7 @@ def _describe_applied_policy(
 def _list_applied_transitions(
     context: EvaluationContext, valid_records: Mapping[bytes, AnyRecord], group: PartitionGroup
 ) -> list[AppliedTransition]:
-    """Statements by which owners release the output, or allow a lower trust tier for it."""
+    """List the transitions in which owners release an output or allow it a lower trust tier."""
     intent, t = context.intent, context.vote_request.body.t
     transitions = find_applicable_transitions(
         group.asset, intent.body.purpose, valid_records, context.governance.epoch, t
@@ -547,7 +561,7 @@ def _list_applied_transitions(
 def _describe_input(
     context: EvaluationContext, valid_records: Mapping[bytes, AnyRecord], actuation_id: bytes
 ) -> EvaluatedInput:
-    """One input with its governance state, or why its lineage is not sound."""
+    """Describe one input version with its governance state, or with the reason why its lineage is invalid."""
     source = verify_input(
         actuation_id, PermitCheckCache(valid_records), context.governance.epochs, context.governance.edition
     )

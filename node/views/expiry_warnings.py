@@ -1,4 +1,7 @@
-"""Warns a step, in its log, of everything that it needs and that ends within two weeks. Functions of the core."""
+"""Builds the warnings, shown in a step's log, about anything that the step needs and that expires within two weeks.
+
+These functions run on the core's thread.
+"""
 
 from __future__ import annotations
 
@@ -36,11 +39,14 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, has_body_type
 
 WARNINGS_MAX: Final = 5
-"""Endings that one step names, the earliest first."""
+"""The maximum number of expiry warnings for one step. Those that expire first are shown."""
 
 
 def list_expiry_warnings(core: CoalitionCore, intent: str, worker: WorkerToken | None) -> list[str]:
-    """The warnings for a step, in all coalitions that decide on it. `intent` is empty if it has none."""
+    """Return the expiry warnings for a step, across all coalitions that vote on it.
+
+    `intent` is empty if the step has no intent.
+    """
     now = core.clock.now()
     expiries = [(core, build_expiring_token_item(worker, core.identity.member))] if worker is not None else []
     if intent:
@@ -67,7 +73,7 @@ def _iter_expiring_dependencies(core: CoalitionCore, intent_id: bytes) -> Iterat
         return
     names = {compute_release_subject(group.asset): group.asset for group in intent.body.classes}
     names |= {group.source: group.asset for group in intent.body.classes if group.source}
-    # A successor has the same kind, and an observation's has the same subject.
+    # A renewal has the same record kind, and the renewal of an observation also has the same subject.
     body_types = {type(record.body) for record in expiring.values()}
     others: list[AnyRecord] = [
         record
@@ -100,7 +106,10 @@ def _iter_expiring_dependencies(core: CoalitionCore, intent_id: bytes) -> Iterat
 def _iter_cross_coalition_expiries(
     core: CoalitionCore, intent_id: bytes
 ) -> Iterator[tuple[CoalitionCore, ExpiringItem]]:
-    """If data cross into a coalition: its recognitions, and the owners' agreements in the other coalitions."""
+    """Yield the expiring items that an intent's cross-coalition inputs depend on, each with its coalition's core.
+
+    These are this coalition's recognitions of other coalitions, and the owners' transitions in the other coalitions.
+    """
     intent = core.record_set.get(intent_id, Intent)
     assets = (
         {group.asset for group in intent.body.classes if group.crossings}
@@ -117,7 +126,7 @@ def _iter_cross_coalition_expiries(
         covering = [
             record for record in inbound if any(matches_pattern(record.body.asset, asset) for asset in assets)
         ]
-        # The step runs, so it does not need an agreement that has ended.
+        # The step is running, so it can't depend on a transition that has already expired.
         yield from (
             (other, latest)
             for latest in find_expiring_items(other, covering)
@@ -126,7 +135,11 @@ def _iter_cross_coalition_expiries(
 
 
 def _iter_required_records(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Iterator[AnyRecord]:
-    """The records that the ask relies on, the members' certificates, and what lets the outputs leave."""
+    """Yield the records that an intent depends on to keep running.
+
+    These are its credential chain, the evidence in its vote request, the members' certificates, and the releases and
+    offers that allow its outputs to be exported.
+    """
     record_set, tracked = core.record_set, core.requester.peek(intent.id)
     yield from get_credential_chain(intent.body.credential, record_set)
     dependency_ids = tracked.ask.body.relied if tracked is not None and tracked.ask is not None else ()

@@ -1,4 +1,4 @@
-"""Lists an organization's exports with the state of each column, for the review, the page and the doctor."""
+"""Lists an organization's exports and the state of each column, for the export review, web UI, and doctor."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 @dataclass(frozen=True, slots=True)
 class _InputTable:
-    """The newest version of an asset: its name for people, its columns by folded name, and the personal ones."""
+    """The latest version of an input asset: its display name, its columns by folded name, and its personal columns."""
 
     name: str
     columns: dict[str, str]
@@ -53,10 +53,12 @@ class _InputTable:
 
 
 def list_exports(core: CoalitionCore) -> ExportsResponse:
-    """The own assets that leave or seem to: those that a step has noted, and those with a version.
+    """List the organization's assets that are exported or appear to be, with the state of each column.
+
+    The candidates are the assets whose columns a step has reported, and the assets that have a version.
 
     Raises:
-        Refused: `governance_missing`.
+        `RequestRefusedError`: with the code `governance_missing`, if the node hasn't received the current policies.
     """
     governance = require_governance(core)
     exports = list(_find_exports(core, governance))
@@ -70,9 +72,9 @@ def list_exports(core: CoalitionCore) -> ExportsResponse:
 
 
 def _is_export_inactive(core: CoalitionCore, governance: Governance, export: ExportState) -> bool:
-    """Return whether an export appears to be deleted or renamed.
+    """Check whether an export appears to have been deleted or renamed.
 
-    The node cannot see the project, so it assumes this only for assets whose table the policy would refuse to store.
+    The node can't see the project, so it assumes this only for assets whose table the policy would refuse to store.
     """
     if list_sharing_coalitions(core, export.asset):
         return False
@@ -87,7 +89,10 @@ def _is_export_inactive(core: CoalitionCore, governance: Governance, export: Exp
 def _iter_unclassified_assets(
     core: CoalitionCore, exports: set[str], input_assets: set[str]
 ) -> Iterator[tuple[str, list[str]]]:
-    """Yield the unclassified assets with their personal columns. `read` are the assets that records show as inputs."""
+    """Yield each unclassified asset that has personal columns, together with those columns.
+
+    `input_assets` contains the assets that appear as inputs in records.
+    """
     if not has_closed_policy(core):
         return
     notes, governance = load_all_returned_columns(core), require_governance(core)
@@ -95,7 +100,7 @@ def _iter_unclassified_assets(
         _, note = notes.get(asset, (0, ReturnedColumns(asset, [])))
         if not _is_responsible_coalition(core, governance, asset) or not may_be_unclassified(core, asset):
             continue
-        # Releases up to 0.5.0 did not track readers.
+        # Releases up to 0.5.0 didn't track readers.
         if note.reader == "unknown" and asset in input_assets:
             continue
         version = _get_latest_version(core, asset)
@@ -146,14 +151,17 @@ def _determine_export_kind(
 
 
 def _is_responsible_coalition(core: CoalitionCore, governance: Governance, asset: str) -> bool:
-    """An asset without an entry belongs to the organization's own coalition, or to its only one."""
+    """Check whether this coalition is responsible for an asset.
+
+    An asset that has no policy entry belongs to the organization's single-member coalition, or to its only coalition.
+    """
     return (
         core.is_sole_member or len(core.coalitions.list_active_cores()) == 1 or governance.is_governed(asset)
     )
 
 
 def _get_latest_version(core: CoalitionCore, asset: str) -> VerifiedRecord[MaterializationRecord] | None:
-    """The newest version of any partition."""
+    """Return the latest version of one of an asset's partitions, or `None` if the asset has no version."""
     versions = core.record_set.get_all(
         [head.actuation for head in list_effective_heads(core, asset)[-1:]], MaterializationRecord
     )
@@ -161,7 +169,7 @@ def _get_latest_version(core: CoalitionCore, asset: str) -> VerifiedRecord[Mater
 
 
 def _read_columns_from_version(core: CoalitionCore, asset: str) -> ReturnedColumns:
-    """The columns of an asset that no step has noted, from its newest record."""
+    """Read an asset's columns and inputs from its latest record, for when no step has reported them."""
     version = _get_latest_version(core, asset)
     if version is None:
         return ReturnedColumns(asset, [])
@@ -177,7 +185,7 @@ def _read_columns_from_version(core: CoalitionCore, asset: str) -> ReturnedColum
 
 
 def _load_input_table(core: CoalitionCore, asset: str) -> _InputTable | None:
-    """An input as the first coalition has it that holds a version."""
+    """Describe an input asset's columns, using the first of the node's coalitions that has a version of it."""
     for coalition_core in (core, *core.coalitions.list_other_cores(core)):
         if (version := _get_latest_version(coalition_core, asset)) is None:
             continue
@@ -234,7 +242,10 @@ def _determine_column_state(
 def _iter_unread_personal_assets(
     core: CoalitionCore, governance: Governance, assets: Iterable[str]
 ) -> Iterator[tuple[str, list[str]]]:
-    """The assets with personal columns that no step has read. Somebody outside of Comity may use them."""
+    """Yield each governed asset in `assets` that has personal columns, together with those columns.
+
+    The caller passes the assets that no step has read, because someone outside Comity may be using them.
+    """
     for asset in assets:
         if not governance.is_governed(asset):
             continue
@@ -244,7 +255,7 @@ def _iter_unread_personal_assets(
 
 
 def _collect_input_assets(core: CoalitionCore) -> set[str]:
-    """The inputs of the newest own versions and of the noted exports, in all coalitions."""
+    """Return the inputs of the organization's latest versions in all coalitions, and of the reported exports."""
     input_assets = {asset for _, note in load_all_returned_columns(core).values() for asset in note.inputs}
     for coalition in core.coalitions.list_active_cores():
         versions = (

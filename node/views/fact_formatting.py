@@ -1,4 +1,7 @@
-"""Joins and shortens the names and lines in an approver's facts, and keeps others' names apart from Comity's words."""
+"""Formats the names, lists, and lines in the summary that an approver reads.
+
+Names that other people supplied are delimited, so that they can be displayed differently from Comity's own text.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,12 @@ from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.serialization.name_escaping import AssetName, unescape_column_name
 
 NAMES_MAX: Final = 12
-"""Names in a row: about two lines on a screen."""
+"""The maximum number of names in one list, which fills about two lines on a screen."""
 ASSETS_MAX: Final = 3
-"""Assets that are named in a row, or described one by one. More of them are described together."""
+"""The maximum number of assets that are listed by name or described individually. Larger sets are described together.
+"""
 LINES_MAX: Final = 20
-"""Lines of one fact, so that the buttons stay near."""
+"""The maximum number of lines in one fact, so that the approval buttons stay close by."""
 _NAME_DELIMITER: Final = "\0"
 
 
@@ -24,7 +28,10 @@ def mark_name(text: str) -> str:
 
 
 def join_items(items: Iterable[str], most: int = NAMES_MAX) -> str:
-    """Things in a row, each once: `a, b, and c`, or the first ones and the number of the others."""
+    """Join the distinct items into an English list, such as `a, b, and c`.
+
+    A long list is shortened to its first `limit` items and a count of the rest.
+    """
     shown = list(dict.fromkeys(filter(None, items)))
     if len(shown) > most + 1:
         shown[most:] = [f"{len(shown) - most} more"]
@@ -37,20 +44,30 @@ def format_columns(column_names: Iterable[str]) -> str:
 
 
 def format_assets(ids: Iterable[str]) -> str:
-    """Assets without the names of their writers. An extract has the name of its source."""
+    """Format asset IDs as an English list, omitting each writer's name.
+
+    An extract is shown under the name of its source asset.
+    """
     return join_items(
         (mark_name(AssetName.from_id(get_extract_source(asset) or asset).path) for asset in ids), ASSETS_MAX
     )
 
 
 def format_subject(spiffe: str) -> str:
-    """A SPIFFE id. A review can name any text as an author, and such a text stays a name."""
+    """Format a SPIFFE ID as `NAME at DOMAIN`.
+
+    A code review can specify any string as an author, so a string that is not a SPIFFE ID is marked as a name in its
+    entirety.
+    """
     match = re.fullmatch(r"spiffe://([a-z0-9.-]+)/(.+)", spiffe)
     return f"{mark_name(match[2])} at {match[1]}" if match else mark_name(spiffe)
 
 
 def merge_asset_lines(asset_lines: Sequence[tuple[str, Iterable[str]]]) -> list[str]:
-    """The lines about some assets, each once. A line names its assets, unless it holds for all."""
+    """Merge the lines that describe several assets, removing duplicates.
+
+    A line that doesn't apply to every asset is prefixed with the assets that it applies to.
+    """
     assets_by_line: Mapping[str, dict[str, None]] = defaultdict(dict)
     for asset, lines in asset_lines:
         for line in lines:
@@ -63,7 +80,10 @@ def merge_asset_lines(asset_lines: Sequence[tuple[str, Iterable[str]]]) -> list[
 
 
 def to_api_segments(lines: Sequence[str]) -> list[list[Any]]:
-    """Lines as the API has them: lists of Comity's words, and of objects with a `name`."""
+    """Convert lines to the API's format, in which each line is a list of strings and `{"name": ...}` objects.
+
+    The strings are Comity's own text, and the objects contain the names that were marked with `mark_name`.
+    """
     if len(lines) > LINES_MAX + 1:
         lines = [*lines[:LINES_MAX], f"{len(lines) - LINES_MAX} more lines are not shown."]
     return [

@@ -1,6 +1,6 @@
-"""Derives a node's health: the one list of problems that status, page, metrics, webhook and doctor show.
+"""Computes a node's health: the single list of problems shown by the status, web UI, metrics, webhook, and doctor.
 
-Functions of the core.
+These functions run on the core's thread.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from comity.node.client.responses import NodeStatus
 
 EXPIRIES_LISTED_MAX: Final = 10
-"""Endings that are a problem of their own. The others are only counted."""
+"""The maximum number of expiring items that are reported as separate problems. The rest are only counted."""
 CHECKS: Final = (
     *EXPIRY_CHECKS,
     "quorum",
@@ -60,7 +60,7 @@ def build_status_with_health(
     addresses: tuple[str, ...],
     connections: Mapping[str, PeerConnection],
 ) -> NodeStatus:
-    """As `node_state.build_node_status`, with the problems."""
+    """Return the node's status from `node_state.build_node_status`, with its health problems added."""
     status = node_state.build_node_status(core, connected, addresses, connections)
     is_present = core in core.coalitions.list_active_cores()
     status["problems"] = (
@@ -79,7 +79,7 @@ def build_status_with_health(
 def list_health_problems(
     core: CoalitionCore, connected: frozenset[str], connections: Mapping[str, PeerConnection]
 ) -> list[HealthProblem]:
-    """The problems of the node in one coalition. A coalition that the organization has left has none."""
+    """List the node's health problems in one coalition. A coalition that the organization has left has none."""
     return build_status_with_health(core, connected, (), connections).get("problems", [])
 
 
@@ -108,7 +108,10 @@ def _iter_expiry_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
 
 
 def _iter_partner_certificate_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
-    """The partners' certificates that end soon. After its end, a certificate is the problem of its member."""
+    """Yield a problem for each partner's node certificate that expires soon.
+
+    A certificate that has already expired is reported as a problem with that member instead.
+    """
     now = core.clock.now()
     for member, nodes in get_node_certificates_by_member(core.record_set, now).items():
         items = find_expiring_items(core, nodes.values()) if member != core.identity.member else ()

@@ -1,6 +1,7 @@
-"""Lists for `comity why --subject` the own versions that hold decisions about single people, from their records.
+"""Lists the organization's versions that contain decisions about individuals, for `comity why --subject`.
 
-The list comes from the records and not from the indexes, so a lost index is noticed. These are functions of the core.
+The list is built from the records instead of from the data subject indexes, so that a lost index is noticed. These
+functions run on the core's thread.
 """
 
 from __future__ import annotations
@@ -18,11 +19,15 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 PAGE_RECORDS: Final = 200
 PAGE_INPUTS: Final = 2_000
-"""A page ends after so many records, or after so many inputs. Other work of the node waits meanwhile."""
+"""A page ends after `PAGE_RECORDS` records or this many inputs, because the node's other work waits while it is built.
+"""
 
 
 def list_indexed_versions_page(core: CoalitionCore, asset: str, after: int) -> IndexedPage:
-    """The versions with an index that were filed after a place, of one asset or of all."""
+    """Return one page of the versions that have a data subject index, for one asset or for all assets.
+
+    The page starts after the store row number `after`.
+    """
     asset_filter, inputs = resolve_asset_id(core, asset) if asset else "", 0
     versions: list[IndexedVersion] = []
     rows = core.store.list_versions_with_subjects(core.coalition, after, PAGE_RECORDS)

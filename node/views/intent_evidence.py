@@ -1,4 +1,4 @@
-"""Shows an intent's evidence, the check that limits its trust tier, and whether publishers recognise its code."""
+"""Describes an intent's evidence, the check that limits its trust tier, and whether publishers approve its code."""
 
 from __future__ import annotations
 
@@ -19,15 +19,19 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, fi
 
 
 def list_appraisal_checks(appraisal: EvidenceResult) -> list[dict[str, Any]]:
-    """The checks of an appraisal. The first one that allows no more than the tier decides, unless the tier is 3."""
+    """List the checks that were applied to a step's evidence, and mark the check that determined its trust tier.
+
+    That is the first check whose tier equals the final tier. No check is marked if the tier is 3, the maximum.
+    """
     limiting = next((line for line in appraisal.lines if line.tier == appraisal.tier < TIER_MAX), None)
     return [{**asdict(line), "deciding": line is limiting} for line in appraisal.lines]
 
 
 def describe_intent_evidence(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[dict[str, Any]]:
-    """The evidence on which an intent was decided, or else its newest; empty if this node holds none.
+    """Describe the evidence on which an intent was decided or, if it is undecided, its latest evidence.
 
-    If the epoch has publishers, it says whether their reference values name its code, and its packages.
+    Return an empty list if this node has no evidence. If the epoch has publishers, the result also shows whether their
+    reference values include the intent's code and its packages.
     """
     record_set, decision = core.record_set, find_latest_decision(core, intent)
     tracked = core.requester.peek(intent.id)
@@ -55,7 +59,8 @@ def describe_intent_evidence(core: CoalitionCore, intent: VerifiedRecord[Intent]
     if vote_request is not None:
         t = vote_request.body.t
     else:
-        # An intent that this node pursues is appraised as its next ask would be.
+        # If this node is still seeking a decision on the intent, appraise it as its next vote request would be
+        # appraised.
         t = core.clock.now() if tracked is not None else newest.header.at
         dependencies = gather_supporting_records(intent, record_set, t, (newest,)).listed
     appraisal, _ = appraise_evidence(intent, dependencies, governance.epoch, t, governance.edition)

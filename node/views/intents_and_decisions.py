@@ -1,4 +1,4 @@
-"""Builds the JSON of `comity intent show`, `decision show` and `record show`, and the rows of their lists."""
+"""Builds the JSON for `comity intent show`, `decision show`, and `record show`, and the rows of their lists."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ if TYPE_CHECKING:
     )
 
 PARTITIONS_LISTED_MAX: Final = 8
-"""The number of partitions of one asset that a list names."""
+"""The maximum number of one asset's partitions that a list row shows."""
 
 
 def build_intent_summary(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentSummary:
@@ -106,10 +106,10 @@ def _list_requested_assets(body: Intent) -> list[RequestedAsset]:
 
 
 def build_intent_details(core: CoalitionCore, intent_id: bytes) -> IntentDetails:
-    """One intent with its standing, votes, causes, needs and record.
+    """Return an intent's details, including its status, votes, causes, needs, and signed record.
 
     Raises:
-        Refused: `not_found`.
+        `RequestRefusedError`: with the code `not_found`, if the node has no intent with this ID.
     """
     record = core.record_set.get(intent_id)
     if not has_body_type(record, Intent):
@@ -139,7 +139,7 @@ def build_intent_details(core: CoalitionCore, intent_id: bytes) -> IntentDetails
         ],
         "record": _encode_base64(record),
         **voting_details,
-        **requester_details,  # type: ignore[typeddict-item]  # the route adds `statement`
+        **requester_details,  # type: ignore[typeddict-item]  # the route handler adds `statement`
     }
     _explain_unwanted_approvals(core, details)
     return details
@@ -148,7 +148,10 @@ def build_intent_details(core: CoalitionCore, intent_id: bytes) -> IntentDetails
 def _summarize_voting(
     core: CoalitionCore, record: VerifiedRecord[Intent]
 ) -> tuple[IntentVotesAndDeclines, OwnIntentFields]:
-    """The votes on an intent and their result. For an own intent also what only its own node knows."""
+    """Return the votes on an intent and their result.
+
+    For one of this node's own intents, also return the details that only the requesting node knows.
+    """
     tracked = core.requester.get_tracked_intent(record.id)
     if tracked is None:
         decision = find_latest_decision(core, record)
@@ -178,7 +181,7 @@ def _summarize_voting(
 
 
 def _explain_unwanted_approvals(core: CoalitionCore, details: IntentDetails) -> None:
-    """Say for each valid approval that does not help whose approval is wanted instead."""
+    """Annotate each valid approval from the wrong authority class with the class that is required instead."""
     required_classes = (
         get_required_approval_classes(details["needs"]) if details["open"] else frozenset[str]()
     )
@@ -195,7 +198,7 @@ def _explain_unwanted_approvals(core: CoalitionCore, details: IntentDetails) -> 
 
 
 def list_recent_decisions(core: CoalitionCore, most: int = LISTED_MAX) -> list[DecisionSummary]:
-    """The newest permits and refusals that this node holds."""
+    """List the most recent permits and refusals that this node has."""
     stored = list_recent_records(core, ("permit", "refusal"), most)
     return [
         build_decision_summary(core, verified)
@@ -207,7 +210,7 @@ def list_recent_decisions(core: CoalitionCore, most: int = LISTED_MAX) -> list[D
 def get_decision_outcome(
     decision: Permit | Refusal, intent: Intent | None = None
 ) -> Literal["execute", "restrict", "refuse"]:
-    """The outcome of a decision: a permit for a part of the intent restricts."""
+    """Return a decision's outcome. A permit that covers only part of the intent counts as `restrict`."""
     if isinstance(decision, Refusal):
         return "refuse"
     is_partial = intent is not None and len(decision.claims) < len(intent.classes)
@@ -236,10 +239,12 @@ def build_decision_summary(core: CoalitionCore, record: Decision) -> DecisionSum
 
 
 def build_decision_details(core: CoalitionCore, decision_id: bytes) -> DecisionDetails:
-    """One permit or refusal with every vote that carries it. The id of an intent finds its newest decision.
+    """Return the details of a permit or refusal, including every vote that supports it.
+
+    If `decision_id` is the ID of an intent, its latest decision is returned.
 
     Raises:
-        Refused: `not_found`.
+        `RequestRefusedError`: with the code `not_found`, if the node has no matching decision.
     """
     record = core.record_set.get(decision_id)
     if has_body_type(record, Intent):
@@ -309,10 +314,10 @@ def _describe_vote(core: CoalitionCore, record: VerifiedRecord[Vote]) -> CastVot
 
 
 def build_record_details(core: CoalitionCore, record_id: bytes) -> RecordDetails:
-    """Any record that this node holds, decoded.
+    """Return a stored record of any kind, with its header and body decoded.
 
     Raises:
-        Refused: `not_found`.
+        `RequestRefusedError`: with the code `not_found`, if the node has no record with this ID.
     """
     stored = core.store.get([record_id])
     if not stored:

@@ -1,6 +1,6 @@
-"""Versions that were found wrong, for people: what happened, who reported it, what is used instead, and what to do.
+"""Describes invalidated versions for users: what happened, who reported it, what is used instead, and what to do.
 
-These are functions of the core. `comity.node.core.invalidation` has what the node does by itself.
+These functions run on the core's thread. For the node's automatic response, see `comity.node.core.invalidation`.
 """
 
 from __future__ import annotations
@@ -44,18 +44,20 @@ if TYPE_CHECKING:
 VersionRecord: TypeAlias = VerifiedRecord[MaterializationRecord]
 
 INVALID_STATES: Final[tuple[InvalidationState, ...]] = ("barred", "marked", "quarantined", "rolled_back")
-"""The states of a version that is wrong, or whose input is. An own version stays `barred` only if it is out of date."""
+"""The states of a version that is invalidated or has an invalidated input. One of the organization's own versions
+remains `barred` only if it is out of date.
+"""
 REPORTS_EXAMINED_MAX: Final = 200
-"""The number of newest reports of each kind to look at. Each takes some milliseconds of the worker's thread."""
+"""How many of the latest reports of each kind to examine. Each takes a few milliseconds on the worker thread."""
 
 
 @dataclass(frozen=True, slots=True)
 class InvalidatedVersion:
-    """An own version that was found wrong.
+    """One of the organization's own versions that is invalidated or tainted.
 
     Attributes:
-        newest: whether there is no newer version of the same partition. False for the versions of a question,
-            which nobody has to replace.
+        newest: whether this is the latest version of its partition. It is always false for the versions of a pooled
+            query, which don't need to be replaced.
     """
 
     actuation: bytes
@@ -64,7 +66,11 @@ class InvalidatedVersion:
 
 
 def list_own_invalidated_versions(core: CoalitionCore) -> list[InvalidatedVersion]:
-    """The own versions that were taken back, then those that are marked or out of date, the newest first."""
+    """List the organization's own versions that are invalidated or tainted.
+
+    Versions that were rolled back or quarantined come first, followed by those that are tainted or out of date, each
+    newest first.
+    """
     record_set, member = core.record_set, core.identity.member
     retractions = [
         r
@@ -92,7 +98,8 @@ def list_own_invalidated_versions(core: CoalitionCore) -> list[InvalidatedVersio
                 continue
             if is_site_response_asset(own_version.body.asset):
                 continue
-            # Weigh it as a voter does: a member without a say can neither mark a version nor hide a mark.
+            # Evaluate the reports as a voter would: a member with no authority over a version can neither taint it nor
+            # hide a taint.
             findings = get_version_findings(core.record_set, own_version, core.clock.now())
             if findings is not None and (findings.tainted or OUT_OF_DATE in findings.codes):
                 state = "barred" if OUT_OF_DATE in findings.codes else "marked"
@@ -103,7 +110,11 @@ def list_own_invalidated_versions(core: CoalitionCore) -> list[InvalidatedVersio
 
 
 def _select_latest_reports(core: CoalitionCore, reports: Sequence[AnyRecord]) -> Sequence[AnyRecord]:
-    """The newest reports. One withdrawal outdates all answers, and their reports must not hide that on the table."""
+    """Select the latest reports about versions, leaving out those on pooled query results if there are too many.
+
+    A single withdrawal of consent makes every query result out of date, and those reports must not crowd out the report
+    on the underlying table.
+    """
     if len(reports) > REPORTS_EXAMINED_MAX:
         assets = iter_heads_by_asset(core.store, f"{core.identity.member}/{SITE_RESPONSES}", core.coalition)
         query_results = {head.actuation for heads in assets for head in heads}
@@ -114,10 +125,10 @@ def _select_latest_reports(core: CoalitionCore, reports: Sequence[AnyRecord]) ->
 def _is_latest_version(
     core: CoalitionCore, record: VerifiedRecord[MaterializationRecord], version: bytes
 ) -> bool:
-    """Whether a version is the newest of its partition. `record` is a record with the body of the version.
+    """Check whether a version is the latest of its partition. `record` is any record that has the version's body.
 
-    For results that are kept apart this also looks at production, because such work reads production's newer
-    versions.
+    For a result of a non-production execution mode, production is checked too, because such steps read production's
+    newer versions.
     """
     body, realm = record.body, record.header.realm
     if is_pooled_query_pattern(body.asset):
@@ -131,9 +142,9 @@ def _is_latest_version(
 
 
 def describe_invalidated_version(core: CoalitionCore, version: AnyRecord) -> InvalidatedVersionDetails | None:
-    """Everything to tell people about a version that was found wrong; None if no valid report speaks against it."""
+    """Return the details to show users about an invalidated version, or `None` if no valid report invalidates it."""
     if not has_body_type(version, MaterializationRecord) or version.header.outcome != "promoted":
-        # A staged result that was discarded is not a version. Its failed verification says why.
+        # A staged result that was discarded never became a version. Its failed verification explains why.
         return None
     if not core.record_set.list_adverse_records({version.id}):
         return None
@@ -187,7 +198,7 @@ def _find_replacement_version(core: CoalitionCore, version: VersionRecord) -> Fa
 
 
 def _is_directly_invalidated(core: CoalitionCore, version: bytes) -> bool:
-    """Whether the version itself was found wrong, so that it cannot replace another."""
+    """Check whether a version itself has been invalidated, in which case it can't replace another version."""
     if not core.record_set.list_adverse_records({version}):
         return False
     versions = core.record_set.get_all([version], MaterializationRecord)
@@ -229,7 +240,7 @@ def _build_report_cause(core: CoalitionCore, version: VersionRecord, row: Versio
 
 
 def _describe_input(core: CoalitionCore, version: VersionRecord, id_prefix: str) -> str:
-    """An input in words. A mark names it by the beginning of its id."""
+    """Describe an input of a version for a message, given the ID prefix by which a taint report identifies it."""
     input_id = next((i for i in version.body.inputs if id_prefix and shorten_record_id(i) == id_prefix), None)
     source = core.record_set.get(input_id, MaterializationRecord)
     if source is None:

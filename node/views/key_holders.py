@@ -1,4 +1,7 @@
-"""Lists for `comity uses` everybody who got a key of a sealed asset, by its writer's records. Functions of the core."""
+"""Lists everyone who received a sealed asset's key, according to its writer's records, for `comity uses`.
+
+This code runs on the core's thread.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,10 @@ if TYPE_CHECKING:
 
 
 class KeyHolderCollector:
-    """The holders of keys, as the versions of an asset and then the records of its keys are read."""
+    """A collector that determines who received the keys of a sealed asset.
+
+    Add the asset's versions first, and then the records of its key releases.
+    """
 
     def __init__(self, in_period: Callable[[int], bool]) -> None:
         self._in_period = in_period
@@ -21,13 +27,16 @@ class KeyHolderCollector:
         self._rows: dict[tuple[str, str, str], tuple[KeyHolder, set[bytes]]] = {}
 
     def add_version(self, row: RecordRow, version: MaterializationRecord, who: str) -> None:
-        """Read a version that is asked about. The step that wrote it sealed had its key."""
+        """Add a version to the report. If the version is sealed, the step that wrote it counts as a key holder."""
         self._writers[row.id] = row.member
         if version.seal:
             self._record_key_access(who, "write", "", row.at, [row.id])
 
     def add_key_release(self, row: RecordRow, grant: ShareRelease) -> None:
-        """Read a record of keys. Only the writer of a version can know who got its key."""
+        """Add a record of a key release. It counts only for versions that the record's author wrote.
+
+        Only a version's writer can know who received its key.
+        """
         versions = [version for version in grant.versions if self._writers.get(version) == row.member]
         self._record_key_access(grant.to or "", grant.role or "permit", grant.worker, row.at, versions)
 
@@ -43,7 +52,7 @@ class KeyHolderCollector:
         holder["first"], holder["last"] = min(holder["first"], at), max(holder["last"], at)
 
     def list_holders(self) -> list[KeyHolder]:
-        """The holders, the last first."""
+        """List the key holders, starting with the one that received a key most recently."""
         return sorted(
             (row for row, _ in self._rows.values()), key=lambda row: (-row["last"], row["who"], row["role"])
         )

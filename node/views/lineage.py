@@ -1,6 +1,6 @@
-"""`comity lineage show` and `export`: lists a version and its ancestors, and builds the bundle that proves them.
+"""Implements `comity lineage show` and `export`: lists a version's ancestors, and builds a bundle to prove them.
 
-These are functions of the core, and run in its thread. They name missing records of other members, so that the
+These functions run on the core's thread. They report which of the other members' records are missing, so that the
 service can fetch them.
 """
 
@@ -63,17 +63,19 @@ if TYPE_CHECKING:
     )
 
 ANCESTORS_MAX: Final = 2_000
-"""The number of actuations in one answer. A bundle has all of them."""
+"""The maximum number of materialization records in one response. A bundle always includes all of them."""
 READ_BATCH_SIZE: Final = 256
-"""The number of records to read before other work gets its turn: a tenth of a second of the worker's thread."""
+"""The number of records to read before yielding to other work. They take about a tenth of a second on the worker
+thread.
+"""
 FOREIGN_LINEAGE_CLAIM: Final = "foreign_lineage"
-"""The claim of the note that names a version of an old coalition with the same content."""
+"""The claim of an observation that links a version to one with the same content in a previous coalition."""
 
 PageSelector: TypeAlias = Callable[[list[VerifiedRecord[MaterializationRecord]]], ListPage]
 
 
 def list_partition_versions(core: CoalitionCore, heads: list[Head]) -> PartitionList:
-    """The newest version of each partition of an asset."""
+    """List the latest version of each partition of an asset."""
     rows: list[PartitionVersion] = []
     for head in heads:
         version = core.record_set.get(head.actuation, MaterializationRecord)
@@ -89,9 +91,10 @@ def list_partition_versions(core: CoalitionCore, heads: list[Head]) -> Partition
 
 
 def prefetch_dependencies(core: CoalitionCore, target: bytes) -> Iterator[None]:
-    """Read all records that a target depends on into memory, a part at each step.
+    """Load every record that `target` depends on into memory, yielding after each batch.
 
-    A version may have ten thousand ancestors. Asks of other members are answered between the steps.
+    A version may have ten thousand ancestors, so yielding lets the node respond to other members' vote requests in
+    between.
     """
     queue, seen = [target], {target}
     for count in itertools.count(1):
@@ -106,15 +109,16 @@ def prefetch_dependencies(core: CoalitionCore, target: bytes) -> Iterator[None]:
 
 
 def find_missing_ancestors(core: CoalitionCore, target: bytes) -> tuple[bytes, ...]:
-    """The ids of records that a proof of the target needs and that are missing here."""
+    """Return the IDs of the records that are needed to verify `target` but are missing from this node."""
     return collect_with_dependencies((target,), core.record_set.get)[1]
 
 
 def build_lineage(core: CoalitionCore, target: bytes, select_page: PageSelector | None = None) -> Lineage:
-    """The versions that a target was made from: the nearest first, or the page that `choose` selects.
+    """Return a version and the versions it was derived from, nearest first or as paged by `select_page`.
 
     Raises:
-        Refused: `not_found`: this node holds no such actuation.
+        `RequestRefusedError`: with the code `not_found`, if this node has no materialization record with the ID
+            `target`.
     """
     first = core.record_set.get(target)
     if not has_body_type(first, MaterializationRecord):
@@ -156,7 +160,10 @@ def build_lineage(core: CoalitionCore, target: bytes, select_page: PageSelector 
 def _find_cross_coalition_sources(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> dict[bytes, dict[bytes, CoalitionCore]]:
-    """For each crossing into a version of this organization, the records behind it, each with its core."""
+    """Find the source records of each cross-coalition input of one of this organization's versions.
+
+    The result maps each input's origin to its record IDs, each with the core of the coalition that has the record.
+    """
     by_origin: dict[bytes, dict[bytes, CoalitionCore]] = {}
     for origin, slot in iter_cross_coalition_inputs(core, version):
         records = sorted(
@@ -178,7 +185,7 @@ def _build_row_with_coalition(
 
 
 def build_version_row(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> LineageVersion:
-    """One version with its governance state, its permit, and what speaks against it."""
+    """Describe one version for a lineage listing, with its governance state, permit, and any reasons not to use it."""
     record_set = core.record_set
     body, state = version.body, version.header.governance
     permit, intent = record_set.get(body.permit, Permit), record_set.get(body.intent, Intent)
@@ -236,7 +243,7 @@ def build_version_row(core: CoalitionCore, version: VerifiedRecord[Materializati
 def list_permit_vouchers(
     core: CoalitionCore, permit: Permit, asset: str = "", partition: str | None = None
 ) -> list[VouchedData]:
-    """The vouchers that a permit rests on: for all its outputs, for one asset, or for one partition of it."""
+    """List the vouchers that a permit depends on, for all of its outputs or for one asset or partition."""
     record_set = core.record_set
     epoch, intent = record_set.epochs.get(permit.epoch), record_set.get(permit.intent, Intent)
     vote_request = (
@@ -301,7 +308,7 @@ def _describe_governance_state(state: GovernanceState) -> VersionGovernance:
 def _list_blocking_codes(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> frozenset[str]:
-    """Why a version may not be used, as codes; empty if nobody reported anything."""
+    """Return the cause codes that explain why a version may not be used, or an empty set if none was reported."""
     if not core.record_set.list_adverse_records(
         {version.id}
     ) and not core.record_set.find_conflicting_versions(version):
@@ -331,16 +338,18 @@ def _describe_permit_terms(record_set: RecordSet, version: MaterializationRecord
 
 
 def build_record_bundle(core: CoalitionCore, target: bytes) -> bytes:
-    """The bundle with which anybody can verify a target.
+    """Build the encoded bundle with which anyone can verify the record `target` offline.
 
     Raises:
-        Refused: `not_found`, or `lineage_incomplete` if a record is missing that the target depends on.
+        `RequestRefusedError`: with the code `not_found` if the record is unknown, or `lineage_incomplete` if a record
+            that it depends on is missing.
     """
     if core.record_set.get(target) is None:
         raise RequestRefusedError(
             "not_found", f"This node has no record with the ID {target.hex()[:16]}.", 404
         )
-    # A proof of two histories is checked with the certificate of the accused node, which the proof does not name.
+    # Verifying a proof of conflicting log histories requires the accused node's certificate, which the proof doesn't
+    # reference.
     accused = [conflict.certificate for proof, conflict in list_log_fork_proofs(core) if proof.id == target]
     certificate_ids = (
         record.id for record in core.record_set.list_by_type(NodeCertificate) if record.body in accused

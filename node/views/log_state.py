@@ -1,4 +1,7 @@
-"""How far a node's log is witnessed. The status, the doctor and the metrics read this. It runs in the core's thread."""
+"""Reports how much of a node's log has been cosigned by witnesses, for the status, doctor, and metrics.
+
+This code runs on the core's thread.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def build_log_status(core: CoalitionCore) -> LogStatus | None:
-    """The state of the log in one coalition; None if the node's key has begun no log there."""
+    """Return the status of the node's log in one coalition, or `None` if its key hasn't started a log there."""
     log, store = core.log, core.store
     if not log.origin:
         return None
@@ -23,7 +26,7 @@ def build_log_status(core: CoalitionCore) -> LogStatus | None:
     cosignatures = {row.witness: (row.size, row.at) for row in log.list_cosignatures()}
     witnessed, cosigned_at = max(cosignatures.values(), default=(0, 0))
     position = log.logs[-1].first + witnessed
-    # A record can arrive late with an old time. It was not in the log at the last cosignature.
+    # A record can arrive late with an old timestamp, but it can't have been in the log before the last cosignature.
     times = (cosigned_at, *(leaf.header.at for leaf in store.get(store.read_leaves(position, position + 1))))
     since = (max(times) or core.clock.started) if witnessed < size else 0
     remainder_text = f"; the rest were added on or after {format_utc_timestamp(since)}" if since else ""
@@ -48,7 +51,8 @@ def build_log_status(core: CoalitionCore) -> LogStatus | None:
         else summary,
         "set_back": core.is_disk_reverted,
         "witnesses": [
-            # A witness that has cosigned all records is not asked again, so its last problem may be over.
+            # A witness that has cosigned every record isn't contacted again, so its last problem may already be
+            # resolved.
             {"witness": name, "size": cosigned, "at": at, "problem": "" if cosigned == size else problem}
             for name, problem in witnesses.items()
             for cosigned, at in (cosignatures.get(name, (0, 0)),)

@@ -1,6 +1,7 @@
-"""Explains a member's problem in the status, with its cure: certificates, duplicate nodes, connections, misbehaviour.
+"""Explains a member's problem in the node status, and suggests a fix.
 
-These are functions of the core.
+The problems concern certificates, duplicate nodes, connections, and misbehavior. These functions run on the core's
+thread.
 """
 
 from __future__ import annotations
@@ -34,14 +35,20 @@ RENEW_COMMAND: Final = "comity renew"
 KEY_RENEW_COMMAND: Final = "comity key renew --organization-key FILE"
 
 TIMESTAMP_MAX: Final = 253_402_300_799
-"""The last second of the year 9999. A holder of the node's key can claim a ballot that no date can name."""
+"""The last second of the year 9999. Someone who has the node's key can claim a ballot time too large to format as a
+date.
+"""
 PROOFS_SHOWN_MAX: Final = 3
-"""Proofs against one member that its status names."""
+"""The maximum number of misbehavior proofs that the status lists for one member."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberProblem:
-    """`cure` is a command that helps here, or that the other member needs; empty if there is none."""
+    """A problem with a member's node, as shown in the node status.
+
+    `fix_command` is a command that fixes the problem, to be run on this node or by the other member. It is empty if
+    there is none.
+    """
 
     message: str = ""
     fix_command: str = ""
@@ -50,7 +57,7 @@ class MemberProblem:
 def find_member_problem(
     core: CoalitionCore, member: str, connections: Mapping[str, PeerConnection], *, connected: bool
 ) -> MemberProblem:
-    """The problem of a member, or of this node itself; without a sentence if there is none."""
+    """Diagnose a member, or this node itself. The returned problem has an empty message if nothing is wrong."""
     if member == core.identity.member:
         problem = _find_own_node_problem(core, connections)
         return problem if problem.message else _find_multiple_nodes_problem(core, member)
@@ -71,9 +78,9 @@ def find_member_problem(
 
 
 def find_voting_members(core: CoalitionCore) -> frozenset[str]:
-    """The members whose votes count in the newest epoch, if their nodes give any.
+    """Return the members whose votes would be valid in the latest epoch.
 
-    The vote of a node counts if a present key of its organization has signed the certificate of the node.
+    A node's vote is valid if the node's certificate was signed by one of its organization's current keys.
     """
     record_set, identity = core.record_set, core.identity
     voting = {
@@ -83,13 +90,16 @@ def find_voting_members(core: CoalitionCore) -> frozenset[str]:
     }
     current_certificate = record_set.get(identity.signing_identity.authority)
     if current_certificate is not None and not is_signed_by_current_key(current_certificate, record_set):
-        # The node uses a newer certificate after its next start.
+        # Even if a newer certificate exists, the node doesn't use it until it restarts.
         voting.discard(identity.member)
     return frozenset(voting) - record_set.find_double_voters(record_set.epoch.id)
 
 
 def explain_why_undecidable(core: CoalitionCore, connections: Mapping[str, PeerConnection]) -> str:
-    """Say why no decision is possible, if the disk was set back or members cannot meet; otherwise return nothing."""
+    """Explain why no decision can be made, or return an empty string if nothing prevents one.
+
+    This covers a disk that was reverted to an earlier state, and members that can't connect to each other.
+    """
     if core.is_disk_reverted:
         return (
             "this node's disk was reverted to an earlier state, or its store was modified. It will not sign"
@@ -99,7 +109,7 @@ def explain_why_undecidable(core: CoalitionCore, connections: Mapping[str, PeerC
 
 
 def list_unavailable_coalitions(core: CoalitionCore) -> list[UnavailableCoalition]:
-    """The other coalitions of the node in which it decides nothing, except those that it has left by a command."""
+    """List the node's other coalitions in which it can't make decisions, except those that it left deliberately."""
     coalitions = core.coalitions
     rows = [
         (unavailable.name, unavailable.coalition, unavailable.problem)
@@ -122,7 +132,10 @@ def list_unavailable_coalitions(core: CoalitionCore) -> list[UnavailableCoalitio
 
 
 def _find_removed_key_problem(core: CoalitionCore, member: str) -> MemberProblem:
-    """A problem if dropped keys signed all of a member's certificates in force; else `_find_multiple_nodes_problem`."""
+    """Report a problem if all of a member's active certificates were signed by keys that have been removed.
+
+    Otherwise, fall back to `_find_multiple_nodes_problem`.
+    """
     certificates = [
         r for r in list_valid_certificates(core.record_set, core.clock.now()) if r.member == member
     ]
@@ -136,10 +149,10 @@ def _find_removed_key_problem(core: CoalitionCore, member: str) -> MemberProblem
 
 
 def _find_multiple_nodes_problem(core: CoalitionCore, member: str) -> MemberProblem:
-    """The problem of a member with several nodes that can vote (docs/spec/decision.md section 5.5).
+    """Report a problem if a member has several nodes that can vote (docs/spec/decision.md section 5.5).
 
-    The cure keeps the node that speaks in ballots, or else the one that was certified first. A node keeps its name when
-    it gets a new key or is restored.
+    The suggested fix keeps the node that represents the member in ballots, or else the node that was certified first. A
+    node keeps its name when it gets a new key or is restored.
     """
     record_set = core.record_set
     in_force = [r for r in list_valid_certificates(record_set, core.clock.now()) if r.member == member]
@@ -253,7 +266,11 @@ def _find_connection_problem(member: str, faults: Mapping[str, PeerFault]) -> Me
 
 
 def summarize_misbehavior_proofs(core: CoalitionCore) -> dict[str, MemberMisbehavior]:
-    """The valid proofs against each member: their number, and the first `PROOFS_SHOWN_MAX`, those about logs first."""
+    """Summarize the valid proofs of misbehavior against each member.
+
+    Each summary has the number of proofs and the first `PROOFS_SHOWN_MAX` of them, starting with proofs of conflicting
+    logs.
+    """
     accused, log_proofs = core.record_set.accusations.get_proof_ids_by_member(), dict[str, dict[bytes, str]]()
     for proof, conflict in list_log_fork_proofs(core):
         log_proofs.setdefault(get_member_id(conflict.certificate.node), {})[proof.id] = (

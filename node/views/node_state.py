@@ -1,7 +1,7 @@
-"""Builds the JSON of `comity node status`, the coalition, its credentials, and the governed assets' patterns.
+"""Builds the JSON for `comity node status`, the coalition, its credentials, and the governed asset patterns.
 
-These are functions of the core, and run in its thread.
-Lists are bounded, and begin with the newest entry. `comity.node.client.responses` describes each field.
+These functions run on the core's thread. Lists are limited in length and start with the newest entry.
+`comity.node.client.responses` documents each field.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ if TYPE_CHECKING:
     )
 
 STATUS_WAITING_MAX: Final = 5
-"""The number of waiting intents in the status, so that it fits on one screen. `waiting_list` has all of them."""
+"""The maximum number of waiting intents in the status, so that it fits on one screen. `waiting_list` lists all of them.
+"""
 
 
 # The node and its coalition
@@ -66,9 +67,12 @@ def build_node_status(
     addresses: tuple[str, ...],
     connections: Mapping[str, PeerConnection],
 ) -> NodeStatus:
-    """The state of the node: its connections, whether a decision is possible, and what waits.
+    """Return the node's status: its connections, whether decisions can be made, and which intents are waiting.
 
-    `connected` has members, `seen` is by node name, and `addresses` are those on which this node listens.
+    Args:
+        connected: the names of the connected members.
+        addresses: the addresses on which this node listens.
+        connections: the connection state of each peer, by node name.
     """
     epoch, identity = core.record_set.epoch, core.identity
     reachable = (connected | {identity.member}) & set(epoch.members)
@@ -94,7 +98,7 @@ def build_node_status(
         "listens": list(addresses),
         "started": core.clock.started,
         "now": core.clock.now(),
-        # The node does not know what it was asked before it started, so it does not vote on older asks.
+        # The node doesn't know which vote requests it received before it started, so it doesn't vote on older ones.
         "votes": core.voter.is_ready_to_vote(core.clock.now()) and not core.is_disk_reverted,
         "members": [
             {
@@ -147,7 +151,7 @@ def _list_peer_nodes(
 def _find_connection_change_time(
     member: str, reachable: AbstractSet[str], connections: Mapping[str, PeerConnection]
 ) -> int:
-    """Since when a member is connected or not; 0 if it was never connected since this node started."""
+    """Return when a member last connected or disconnected, or 0 if it hasn't connected since this node started."""
     is_connected = member in reachable
     times = [
         s.since
@@ -164,7 +168,10 @@ def _list_comity_versions(core: CoalitionCore, member: str) -> list[str]:
 
 
 def _list_recent_waiting_intents(core: CoalitionCore) -> list[WaitingIntentBrief]:
-    """The newest intents that wait, in short. `comity.node.views.waiting_list` has all details."""
+    """Return a brief summary of the most recent waiting intents.
+
+    For full details, see `comity.node.views.waiting_list`.
+    """
     tracked_intents = [
         tracked for tracked in core.requester.list_active_intents() if tracked.status in UNDECIDED_STATUSES
     ]
@@ -182,7 +189,10 @@ def _list_recent_waiting_intents(core: CoalitionCore) -> list[WaitingIntentBrief
 
 
 def describe_coalition(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> Coalition:
-    """The members, the rules, and how many faults the coalition tolerates. `addresses` are by node name."""
+    """Return the coalition's members and policies, and how many faulty members it tolerates.
+
+    `addresses` is keyed by node name.
+    """
     epoch = core.record_set.epoch
     governance = core.record_set.get_governance()
     return {
@@ -264,7 +274,7 @@ def _describe_asset_rule(rule: AssetRule) -> GovernedAssets:
 
 
 def collect_governed_patterns(core: CoalitionCore) -> dict[str, Any] | None:
-    """The patterns of the assets that any coalition of the node governs. None until every policy has arrived."""
+    """Return the asset patterns that any of the node's coalitions governs, or `None` until all policies have arrived."""
     member, patterns, namespaces = core.identity.member, set[str](), set[str]()
     for coalition in core.coalitions:
         governance = coalition.record_set.get_governance()
@@ -279,10 +289,11 @@ def collect_governed_patterns(core: CoalitionCore) -> dict[str, Any] | None:
 
 
 def build_governed_assets_response(core: CoalitionCore) -> GovernedAssetsResponse:
-    """`governed` for workers, who cannot read the home, with the assets under observation.
+    """Return the governed asset patterns and those in audit mode, for workers that can't read the node directory.
 
     Raises:
-        Refused: `governance_missing`.
+        `RequestRefusedError`: with the code `governance_missing`, if the node hasn't received the current taxonomy or
+            policies.
     """
     fields = collect_governed_patterns(core)
     if fields is None:
@@ -293,7 +304,7 @@ def build_governed_assets_response(core: CoalitionCore) -> GovernedAssetsRespons
 
 
 def list_credential_entries(core: CoalitionCore) -> list[CredentialEntry]:
-    """The credentials that this node holds, this organization's first."""
+    """List all credentials that this node has, starting with this organization's."""
     rows: list[CredentialEntry] = []
     now = core.clock.now()
     replaced = compute_replacement_times(core, now)
@@ -316,9 +327,3 @@ def list_credential_entries(core: CoalitionCore) -> list[CredentialEntry]:
         )
     own_member = core.identity.member
     return sorted(rows, key=lambda row: (row["member"] != own_member, row["subject"], -row["not_before"]))
-
-
-# Intents and decisions
-
-
-# Records

@@ -1,4 +1,4 @@
-"""Finds own assets with a column or a partner's copy that a policy, in force or drafted, would withhold."""
+"""Finds the organization's assets with a column or a partner's copy that an active or draft policy would withhold."""
 
 from __future__ import annotations
 
@@ -20,14 +20,16 @@ from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.pooling.records import is_pooled_query_pattern
 
 PARTITIONS_SAMPLED: Final = 16
-"""Partitions of one asset to look at. Each takes about half a millisecond, and votes wait meanwhile. One of them is
-enough to name the asset."""
+"""How many of an asset's partitions to examine. Each takes about half a millisecond, during which votes have to wait.
+One outdated partition is enough to report the asset.
+"""
 
 
 def find_outdated_assets(core: CoalitionCore, governance: Governance) -> list[OutdatedAsset]:
-    """The own assets with a column or a copy that a governance, in force or drafted, would withhold.
+    """Find the organization's assets that have a column or a partner's copy that `governance` would withhold.
 
-    If an asset has many partitions, evenly spaced ones are examined.
+    `governance` may contain the active policies or a draft. If an asset has many partitions, an evenly spaced sample is
+    examined.
     """
     if (own_member := core.record_set.epoch.members.get(core.identity.member)) is None:
         return []
@@ -60,7 +62,8 @@ def _check_version_against_policies(
         find_newly_withheld_columns(core.record_set, governance, version)
         + find_newly_masked_columns(core.record_set, governance, version)
     )
-    # A fetch leaves no copy that the writer could remove, and the node refuses the next one.
+    # Only copies in an exchange count. A direct fetch leaves no copy that the writer could remove, and the node refuses
+    # the next fetch.
     copied = [
         member
         for member in governance.epoch.members

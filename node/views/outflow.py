@@ -1,8 +1,10 @@
-"""Lists for the web page the data that left lately: exports, copies, answers, partners' uses, agents' queries, effects.
+"""Lists, for the web UI, the data that has recently left the organization.
 
-It knows only what records tell. Functions of the core.
-The page asks again after each change, so each record is read only once after the start of the node. It is read without
-another check, because it was verified when it was stored.
+This covers exports, copies, pooled query results, partners' uses, agents' queries, and external effects, as far as the
+records show them. This code runs on the core's thread.
+
+The web UI requests the list again after every change, so each record is read only once per node process. Records are
+not verified again, because they were verified when they were stored.
 """
 
 from __future__ import annotations
@@ -25,11 +27,14 @@ from comity.protocol.pooling.records import EXTRACT_TYPE, is_pooled_query_patter
 from comity.protocol.serialization.name_escaping import AssetName
 
 BATCH_SIZE: Final = 200
-"""The number of records to read before other work gets its turn: about a hundredth of a second."""
+"""The number of records to read before yielding to other work. They take about a hundredth of a second."""
 
 
 class EgressPath(NamedTuple):
-    """One way on which an asset has left. `to` is a member or an agent; empty for an export or an effect."""
+    """One route by which an asset's data left the organization.
+
+    `to` is the receiving member or agent. It is empty for an export or an external effect.
+    """
 
     asset: str
     how: Literal["export", "copy", "answer", "use", "agent", "effect"]
@@ -37,19 +42,24 @@ class EgressPath(NamedTuple):
 
 
 class EgressTracker:
-    """The exits of one coalition."""
+    """An incrementally updated index of how and when data left the organization, in one coalition."""
 
     def __init__(self) -> None:
         self._last_rows = {"intent": 0, "observation": 0, "actuation": 0}
-        """By kind: the place of the last record that was read."""
+        """The row number of the last record that was read, by record kind."""
         self._candidates = defaultdict[EgressPath, list[tuple[int, int, str]]](list)
-        """The records that may show an exit, each with its time, its place, and the output that has to begin."""
+        """For each egress path, the records that may show that it was used. Each entry has the record's time, its row
+        number, and the output whose work must have started.
+        """
 
     def find_egress_since(
         self, core: CoalitionCore, since: int
     ) -> Generator[None, None, dict[EgressPath, int]]:
-        """The last time of each exit from a time on. Yields between two portions of the records."""
-        # A step can begin days after its request.
+        """Return the latest time that data left by each egress path, for the paths used at or after `since`.
+
+        This is a generator that yields between batches of records, so that other work can run.
+        """
+        # A step can start days after it was requested.
         requested_since = since - VOTE_REQUEST_AGE_S_MAX
         for kind, after in self._last_rows.items():
             row_numbers, assets = (
@@ -82,7 +92,10 @@ class EgressTracker:
     def _collect_candidates(
         self, core: CoalitionCore, row: RecordRow, assets: dict[bytes, str]
     ) -> Iterator[None]:
-        """Note the exits that a record may show. `assets` caches the asset of each own version."""
+        """Index the ways in which a record may show data leaving the organization.
+
+        `assets` caches the asset name of each of the organization's own versions.
+        """
         is_own, paths = row.member == core.identity.member, set[tuple[EgressPath, str]]()
         if row.kind == "observation":
             body, header = row.read_body(Observation), row.read_header()
@@ -112,7 +125,7 @@ class EgressTracker:
 
 
 def _get_exported_asset(row: RecordRow) -> str:
-    """The asset of a record if that is a version of an export, and no preview; else empty."""
+    """Return a record's asset if the record is a committed, non-preview version of an export, or else an empty string."""
     header = row.read_header()
     if header is None or header.governance is None or header.outcome != "promoted":
         return ""
@@ -125,7 +138,10 @@ def _get_exported_asset(row: RecordRow) -> str:
 
 
 def _build_copy_egress_path(asset: str, to: str) -> EgressPath:
-    """All answers about a table are one exit, under the table's name."""
+    """Build the egress path for a copy sent to a partner.
+
+    All pooled query results for one table share a single path, under the table's name.
+    """
     return (
         EgressPath(AssetName.from_id(asset).parts[1], "answer", to)
         if is_site_response_asset(asset)
@@ -134,7 +150,10 @@ def _build_copy_egress_path(asset: str, to: str) -> EgressPath:
 
 
 def _iter_own_egress_paths(intent: Intent) -> Iterator[tuple[EgressPath, str]]:
-    """A crossing into another coalition is no exit: partners get only records, until a copy is made."""
+    """Yield the agent queries and external effects in one of the organization's intents, each with its output asset.
+
+    A transfer to another coalition is not included, because partners receive only records until a copy is made.
+    """
     for group in intent.classes:
         if group.media_type == EXTRACT_TYPE:
             continue
@@ -145,7 +164,7 @@ def _iter_own_egress_paths(intent: Intent) -> Iterator[tuple[EgressPath, str]]:
 
 
 def _find_own_asset(core: CoalitionCore, version: bytes) -> str:
-    """The asset of a version; empty unless this organization has made it."""
+    """Return the asset of a version that this organization wrote, or an empty string for any other version."""
     own = (record for record in core.store.get([version]) if record.header.member == core.identity.member)
     return next(
         (
@@ -158,7 +177,11 @@ def _find_own_asset(core: CoalitionCore, version: bytes) -> str:
 
 
 def _find_egress_time(core: CoalitionCore, row: RecordRow, output: str) -> int:
-    """The time of a copy or an export, of the start of an own output, or of a partner's request that may have run."""
+    """Return the time at which data left according to a record, or 0 if the record doesn't show that it left.
+
+    This is the time of the copy or export, the time at which work on `output` started, or the time of a partner's
+    request that may have run.
+    """
     if not output:
         return row.at if row.kind != "intent" or may_have_read_inputs(core, row) else 0
     permits = (filed.id for filed in core.store.list_rows_by_subject(row.id) if filed.kind == "permit")

@@ -1,4 +1,7 @@
-"""Lists owners' transitions and waivers (`comity transition list`), and their consents. Functions of the core."""
+"""Lists owners' transitions and waivers, for `comity transition list`, and their consents.
+
+These functions run on the core's thread.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def list_transition_entries(core: CoalitionCore) -> list[TransitionEntry]:
-    """The transitions that this node holds, this organization's first, each with its state."""
+    """List the transitions that this node has, each with its state, starting with this organization's."""
     rows: list[TransitionEntry] = []
     now = core.clock.now()
     for record in core.record_set.list_by_type(Transition):
@@ -39,7 +42,7 @@ def list_transition_entries(core: CoalitionCore) -> list[TransitionEntry]:
 
 
 def list_owner_policies(core: CoalitionCore) -> list[OwnerPolicyEntry]:
-    """The newest owner policy of each member, this organization's first."""
+    """List each member's latest owner policy, which contains its consents, starting with this organization's."""
     known_classes = {rule.data_class for bundle in core.policies for rule in bundle.policy.assets}
     newest: dict[str, VerifiedRecord[OwnerPolicy]] = {}
     for record in core.record_set.list_by_type(OwnerPolicy):

@@ -1,7 +1,8 @@
-"""Cuts the API's lists into pages, the newest first, and matches entries by time, asset, class, person and outcome.
+"""Paginates the API's lists, newest first, and filters their entries by time, asset, class, person, and outcome.
 
-If nothing is chosen and there are very many entries, each member gets an equal share. So no member can hide the records
-of another. The time of a record is what its author says, and may lie years ahead.
+If there is no filter and there are too many entries, each member gets an equal share of the first page, so that no
+member can crowd out another's records. This matters because a record's timestamp is chosen by its author, and may be
+years in the future.
 """
 
 from __future__ import annotations
@@ -30,26 +31,31 @@ from comity.protocol.serialization.identifiers import DIGEST_BYTES, is_pattern_w
 from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 LISTED_MAX: Final = 200
-"""The number of rows in a list: as many as a person looks through, and a few hundred kilobytes at most."""
+"""The default number of rows in a list. It is about as many as a person would read, and a few hundred kilobytes at
+most.
+"""
 SCANNED_MAX: Final = 2_000
-"""The number of records that one request looks through for wanted entries: a tenth of a second of the worker."""
+"""The maximum number of records that one request scans for matches. They take about a tenth of a second on the worker
+thread.
+"""
 SORT_KEY_DIGITS: Final = 16
-"""Digits of an id that tell entries of one second apart."""
+"""The number of ID digits that are used to order entries with the same timestamp."""
 
 T = TypeVar("T")
 SortKey: TypeAlias = tuple[int, str]
-"""The place of an entry in a list: its time, and the beginning of an id in hex. The newest is the first."""
+"""An entry's position in a list: its timestamp and the hex prefix of its ID. Lists are sorted newest first."""
 _LATEST: Final[SortKey] = (INT_MAX, "ff" * DIGEST_BYTES)
-"""No entry has a later place."""
+"""A sort key that is later than that of any entry."""
 
 
 def list_recent_records(core: CoalitionCore, kinds: Sequence[str], limit: int) -> list[SignedRecord]:
-    """The newest stored records of some kinds, at most `most` of them."""
+    """List up to `limit` of the most recent stored records of the given kinds, with a fair share for each member."""
 
     def read_latest_records(member: str | None, count: int) -> list[SignedRecord]:
         coalition = core.coalition
         by_kind = (core.store.find_by_kind(k, coalition=coalition, member=member, limit=count) for k in kinds)
-        # Without a gap: of one kind there may be older records among them than of another.
+        # Truncate the merged list so that it has no gaps, because the results for one kind may reach further back than
+        # those for another.
         return list(islice(heapq.merge(*by_kind, key=get_time_sort_key, reverse=True), count))
 
     records = read_latest_records(None, limit)
@@ -64,15 +70,15 @@ def list_recent_records(core: CoalitionCore, kinds: Sequence[str], limit: int) -
     return select_latest_per_member({record.id: record for record in records}.values(), limit)
 
 
-# Pages
+# Pagination
 
 
 @dataclass(frozen=True, slots=True)
 class PageCursor:
-    """The place where a page begins, and the places of members whose entries begin further back.
+    """The position at which a page starts, with separate positions for members whose entries start further back.
 
-    The first page shows more of the past of one member than of another. `members` says how much, so that the next pages
-    have each of the other entries once.
+    The first page may reach further into the past for one member than for another. `members` records how far, so that
+    the following pages contain each remaining entry exactly once.
     """
 
     place: SortKey
@@ -80,7 +86,11 @@ class PageCursor:
 
     @classmethod
     def parse(cls, text: str) -> PageCursor:
-        """Raises: ValueError: the text is not what `__str__` writes."""
+        """Parse a page cursor from the string that `__str__` produces.
+
+        Raises:
+            ValueError: if the string is not a valid cursor.
+        """
         sort_key, *others = text.split(",")
         return cls(
             _parse_sort_key(sort_key),
@@ -96,27 +106,27 @@ class PageCursor:
         )
 
     def includes(self, member: str, sort_key: SortKey) -> bool:
-        """Whether an entry is on this page or on a later one."""
+        """Check whether a member's entry belongs on the page that starts at this cursor, or on a later page."""
         return sort_key < min(self.place, self.members.get(member, self.place))
 
     def advance_past(self, sort_key: SortKey) -> PageCursor:
-        """The start of the page that follows an entry."""
+        """Return the cursor for the page that starts just after the entry with the given sort key."""
         return PageCursor(sort_key, {member: at for member, at in self.members.items() if at < sort_key})
 
 
 def _build_second_page_cursor(shown: Iterable[tuple[str, SortKey]]) -> PageCursor:
-    """The start of the second page. `shown` has the entries of the first page, the newest first."""
+    """Build the cursor for the second page from the `(member, sort key)` pairs on the first page, newest first."""
     last = dict(shown)
     return PageCursor(max(last.values()), last).advance_past(max(last.values()))
 
 
 @dataclass(frozen=True, slots=True)
 class ResolvedFilter:
-    """Compares entries with a selection, each by the facts that are known of it.
+    """A parsed list filter, with one `matches_` method for each property of an entry that can be filtered.
 
     Attributes:
-        pattern: the pattern of whole asset ids; empty for every asset.
-        start: where the page begins; None for the newest entry.
+        pattern: a pattern for fully qualified asset IDs, or an empty string to match every asset.
+        start: the cursor at which the page starts, or `None` to start at the newest entry.
     """
 
     wanted: ListFilter
@@ -131,10 +141,10 @@ class ResolvedFilter:
     def from_selection(
         cls, core: CoalitionCore, selection: ListFilter, outcomes: Sequence[str] = ()
     ) -> ResolvedFilter:
-        """Read a selection for a list whose entries can have these `outcomes` or states.
+        """Validate and parse a selection, for a list whose entries can have the given outcomes or states.
 
         Raises:
-            Refused: `form_invalid`.
+            `RequestRefusedError`: with the code `form_invalid`, if the selection is invalid.
         """
         if selection.outcome and selection.outcome not in outcomes:
             message = f"{selection.outcome!r:.80} is not a valid outcome or status for this list."
@@ -153,7 +163,7 @@ class ResolvedFilter:
         return not self.pattern or any(matches_pattern(self.pattern, asset) for asset in assets)
 
     def matches_patterns(self, patterns: Iterable[str]) -> bool:
-        """Whether a pattern in an entry matches some of the wanted assets."""
+        """Check whether any of an entry's asset patterns contains, or is contained in, the filter's asset pattern."""
         return not self.pattern or any(
             is_pattern_within(self.pattern, other) or is_pattern_within(other, self.pattern)
             for other in patterns
@@ -182,12 +192,13 @@ def paginate_stored_records(
     row_filter: ResolvedFilter,
     build_row: Callable[[SignedRecord], object],
 ) -> ListPage:
-    """One page of stored records, the newest first.
+    """Return one page of the stored records of the given kinds, newest first.
 
-    Without a selection the page has fair shares, like `list_recent_records`. The next pages have every other record once.
+    Without a filter, the first page gives each member a fair share, as `list_recent_records` does. The following pages
+    contain each remaining record exactly once.
 
     Args:
-        row: returns the entry for a record; None if it is not wanted.
+        build_row: a function that returns the list entry for a record, or `None` if the record doesn't match.
     """
     selection = row_filter.wanted
     if selection == ListFilter():
@@ -224,7 +235,7 @@ def paginate_stored_records(
 def _count_remaining_records(
     core: CoalitionCore, kinds: Sequence[str], since: int, start: SortKey, shown: int = 0
 ) -> int:
-    """How many stored records are left out from a place on, without those that are `shown`."""
+    """Count the stored records from the position `start` onward, minus the `shown` records that are on the page."""
     before, limit = (start[0], bytes.fromhex(start[1])), REMAINING_COUNT_MAX + 1
     count = sum(core.store.count(k, since=since, before=before, limit=limit + shown) for k in kinds)
     return min(limit, count - shown)
@@ -236,7 +247,7 @@ def paginate_rows(
     get_member: Callable[[T], str],
     row_filter: ResolvedFilter,
 ) -> ListPage:
-    """One page of entries that are all in memory, the newest first. Otherwise like `paginate_stored_records`."""
+    """Return one page of in-memory entries, newest first, using the same rules as `paginate_stored_records`."""
     start = row_filter.start or PageCursor(_LATEST)
     eligible = [
         e
@@ -258,9 +269,10 @@ def paginate_rows(
 def _iter_candidate_records(
     core: CoalitionCore, kinds: Sequence[str], row_filter: ResolvedFilter, start: SortKey
 ) -> Iterator[SignedRecord]:
-    """The intents, or the decisions, that may be wanted, from a place on and the newest first.
+    """Yield the intents or decisions that may match a filter, newest first from the position `start`.
 
-    The store finds the intents for one asset. Decisions are found through them, unless they are too many to read.
+    For a single asset, the store's index finds the intents. Decisions are then found through those intents, unless
+    there are too many intents to read.
     """
     store, member = core.store, row_filter.wanted.member
     if not row_filter.pattern or "*" in row_filter.pattern:
@@ -287,7 +299,7 @@ def _iter_candidate_records(
 def _iter_stored_records(
     core: CoalitionCore, kinds: Sequence[str], member: str, start: SortKey
 ) -> Iterator[SignedRecord]:
-    """The stored records of some kinds from a place on, the newest first."""
+    """Yield the stored records of the given kinds, newest first from the position `start`."""
     of_kind = partial(core.store.find_by_kind, coalition=core.coalition, member=member or None)
     return heapq.merge(
         *(_iter_query_results(partial(of_kind, kind), start) for kind in kinds),
@@ -297,7 +309,7 @@ def _iter_stored_records(
 
 
 def _iter_query_results(query: Callable[..., list[SignedRecord]], start: SortKey) -> Iterator[SignedRecord]:
-    """All answers from a place on to a query of the store that takes `before` and `limit`."""
+    """Yield every result from the position `start` onward, by paging a store query that takes `before` and `limit`."""
     before = (start[0], bytes.fromhex(start[1]))
     while True:
         page = query(before=before, limit=LISTED_MAX + 1)
@@ -312,12 +324,12 @@ def _get_record_sort_key(record: SignedRecord) -> SortKey:
 
 
 def build_sort_key(at: int, record: str) -> SortKey:
-    """The place of an entry in its list, by its time and the id of its record in hex."""
+    """Build a list entry's sort key from its timestamp and the hex ID of its record."""
     return at, record[:SORT_KEY_DIGITS]
 
 
 def _format_sort_key(sort_key: SortKey) -> str:
-    """A place as `ListFilter.before` names it."""
+    """Format a sort key in the syntax that `ResolvedFilter.before` uses."""
     return f"{sort_key[0]}-{sort_key[1]}"
 
 

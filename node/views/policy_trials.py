@@ -1,7 +1,7 @@
-"""`comity policy test`: tries a draft's policies before anybody signs them, on a step to come and on past decisions.
+"""Implements `comity policy test`, which tries unsigned draft policies on a future step and on past decisions.
 
-A draft takes the place of the policies in force, and everything else stays: the code that votes judges. Nothing is
-stored or sent. These are functions of the core, and run in its thread.
+The draft replaces the active policies and nothing else changes, so it is evaluated by the same code that votes. Nothing
+is stored or sent. These functions run on the core's thread.
 """
 
 from __future__ import annotations
@@ -52,17 +52,17 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord, is_decision
 
 PAGE_DECISIONS: Final = 10
-"""Decisions of one page. Votes wait while a page is judged."""
+"""The number of decisions on one page. Votes have to wait while a page is evaluated."""
 _KINDS: Final = ("permit", "refusal")
 
 F = TypeVar("F", bound=CanonicalStruct)
 
 
 def build_draft_governance(core: CoalitionCore, draft: DraftPolicies) -> Governance:
-    """The governance in force with the policies of a draft.
+    """Return the active governance with its policies, and optionally its taxonomy, replaced by those of a draft.
 
     Raises:
-        Refused: the draft is malformed, or the governance in force has not arrived.
+        `RequestRefusedError`: if the draft is malformed, or the node hasn't received the active governance.
     """
     current = require_governance(core)
     bundles: list[CompiledPolicy] = []
@@ -90,10 +90,10 @@ def _decode_draft_body(text: str, body_type: type[F]) -> tuple[bytes, F]:
 
 
 def copy_core_with_draft(core: CoalitionCore, draft: DraftPolicies) -> CoalitionCore:
-    """The core as if a draft were in force. Use it for dry runs only.
+    """Return a shallow copy of the core that behaves as if a draft were active. Use it only for dry runs.
 
     Raises:
-        Refused: as `drafted`.
+        `RequestRefusedError`: if the draft is malformed, or the node hasn't received the active governance.
     """
     draft_core = copy(core)
     draft_core.record_set = core.record_set.with_governance(build_draft_governance(core, draft))
@@ -104,12 +104,13 @@ def copy_core_with_draft(core: CoalitionCore, draft: DraftPolicies) -> Coalition
 
 
 def replay_decisions(core: CoalitionCore, request: DecisionTrialRequest) -> DecisionTrialResponse:
-    """Judge a page of past decisions again, and name those that would have been others under a draft.
+    """Reevaluate a page of past decisions under a draft, and report those that would have been different.
 
-    Each is judged on the records that its votes rested on, under the epoch of its time.
+    Each decision is evaluated with the records that its votes depended on, under the epoch that was active at the time.
 
     Raises:
-        Refused: as `drafted`, or the page is unknown.
+        `RequestRefusedError`: if the draft is malformed, the node hasn't received the active governance, or the page
+            cursor is invalid.
     """
     draft_core = copy_core_with_draft(core, request.draft)
     decisions, next_cursor = _read_decision_page(core, request)
@@ -129,7 +130,10 @@ def replay_decisions(core: CoalitionCore, request: DecisionTrialRequest) -> Deci
 
 
 def _read_decision_page(core: CoalitionCore, request: DecisionTrialRequest) -> tuple[list[SignedRecord], str]:
-    """The newest decisions before a place, permits first, and the place of the next page."""
+    """Return one page of past decisions and the cursor for the next page.
+
+    All permits are listed before the refusals, each newest first.
+    """
     kind, before = _KINDS[0], None
     if request.before:
         kind, _, position = request.before.partition(" ")
@@ -154,7 +158,7 @@ def _read_decision_page(core: CoalitionCore, request: DecisionTrialRequest) -> t
 def _replay_decision(
     core: CoalitionCore, record: SignedRecord, draft_core: CoalitionCore
 ) -> list[ChangedDecision] | UnevaluatedDecision:
-    """The outputs that the draft in `supposed` would decide otherwise, or why the decision cannot be judged."""
+    """Return the outputs of a past decision that a draft would decide differently, or why it can't be reevaluated."""
     decision, decision_id = core.record_set.get(record.id), record.id.hex()
     if not is_decision(decision):
         return UnevaluatedDecision(
@@ -217,10 +221,10 @@ def _replay_decision(
 
 
 def _adapt_context_to_governance(context: EvaluationContext, governance: Governance) -> EvaluationContext:
-    """The case as the same step would ask under another governance.
+    """Return the evaluation context that the same step would have produced under different policies.
 
-    If a definition declares no columns, the node asks for those that the policy lists. An intent does not tell where
-    its columns are from: they count as the policy's if they are the same.
+    If an asset's definition declares no columns, the node requests the columns that the policy lists. An intent doesn't
+    record where its columns came from, so they are assumed to come from the policy if they match the policy's list.
     """
 
     def adapt_group(group: PartitionGroup) -> PartitionGroup:
@@ -239,7 +243,7 @@ def _adapt_context_to_governance(context: EvaluationContext, governance: Governa
 
 
 def _pick_representative_vote(core: CoalitionCore, votes: Iterable[bytes]) -> VerifiedRecord[Vote] | None:
-    """This organization's own vote among those that carry a decision, or else the first that is held."""
+    """Return this organization's vote from a decision's votes, or else the first vote that this node has."""
     first: VerifiedRecord[Vote] | None = None
     for vote_id in votes:
         vote = core.record_set.get(vote_id, Vote)
@@ -253,7 +257,7 @@ def _pick_representative_vote(core: CoalitionCore, votes: Iterable[bytes]) -> Ve
 def _list_newly_withheld_columns(
     old_outcome: Outcome, old_group: PartitionGroup, new_outcome: Outcome, new_group: PartitionGroup
 ) -> list[str]:
-    """The columns that only the second outcome withholds, or whose class alone does not list them."""
+    """List the columns that `new_outcome` withholds and `old_outcome` doesn't, or that only `old_group` declares."""
     unlisted = {name for name in old_group.columns if new_group.columns and name not in new_group.columns}
     withheld = (_find_withheld_columns(new_outcome, new_group) | unlisted) - _find_withheld_columns(
         old_outcome, old_group
@@ -266,7 +270,10 @@ def _list_newly_withheld_columns(
 
 
 def _find_withheld_columns(outcome: Outcome, group: PartitionGroup) -> set[str]:
-    """The declared columns that an outcome withholds. If nothing may be made, its causes name them."""
+    """Return the declared columns that an outcome withholds.
+
+    If the outcome allows nothing to be written, the columns are taken from its causes.
+    """
     outside = list_columns_outside_extent(outcome.extent, group.columns) if outcome.extent.items else []
     cause_columns = {
         name for cause in outcome.causes for name in str(cause.parameters.get("columns", "")).split(",")
@@ -275,13 +282,13 @@ def _find_withheld_columns(outcome: Outcome, group: PartitionGroup) -> set[str]:
 
 
 def _summarize_effect_on_step(outcome: Outcome, group: PartitionGroup) -> tuple[object, ...]:
-    """The parts of an outcome that a step notices. Rules with other names can decide the same."""
+    """Return the parts of an outcome that affect the step, so that differently named rules can compare as equal."""
     withheld = list_columns_outside_extent(outcome.extent, group.columns) if outcome.extent.items else []
     return outcome.mode, outcome.extent.items, withheld, outcome.obligations
 
 
 def _list_added_reasons(core: CoalitionCore, outcome: Outcome, other: Outcome) -> list[CodedReason]:
-    """The causes and obligations of one outcome that another one lacks, in the words of a core's policies."""
+    """List the causes and obligations that `outcome` has and `other` lacks, worded according to `core`'s policies."""
     return [
         *select_causes_to_display(core, [cause for cause in outcome.causes if cause not in other.causes]),
         *(

@@ -1,4 +1,7 @@
-"""The question of a pooled query as labelled facts, for a person who judges its answer. Functions of the core."""
+"""Describes a pooled query as labeled facts, for the person who reviews its result.
+
+This code runs on the core's thread.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def describe_pooled_query(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, list[str]]:
-    """The lines for each label; empty unless the intent makes an answer or pooled figures."""
+    """Return the lines that describe an intent's pooled query to an approver, by label.
+
+    The result is empty unless the intent produces a site's response or pooled aggregates.
+    """
     code = intent.body.code
     core = core.coalitions.find_core_with_record(code.digest, core)
     question = core.record_set.get(code.digest, PooledQuery)
@@ -35,7 +41,7 @@ def describe_pooled_query(core: CoalitionCore, intent: VerifiedRecord[Intent]) -
         "Question": [
             f"{question.member} is querying {words.mark_name(body.table)} at {words.join_items(body.sites)}."
         ],
-        # A fact with more lines would be cut.
+        # A fact with more lines would be truncated.
         "SQL": list(map(words.mark_name, lines if len(lines) <= words.LINES_MAX else [body.sql])),
         "Minimum group size": [
             f"An aggregate is sent only if it is based on at least {offer.body.least_group:,} people."

@@ -1,6 +1,6 @@
-"""Lists approved and waiting copies for partners, for `comity release list`, `waiting` and `why`.
+"""Lists the approved and pending releases to partners, for `comity release list`, `waiting`, and `why`.
 
-Functions of the core.
+These functions run on the core's thread.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 
 
 def list_release_entries(core: CoalitionCore) -> list[ReleaseEntry]:
-    """The agreements in force, and the partners that get an own asset as soon as somebody agrees."""
+    """List the active release approvals, and the releases of the organization's assets that await approval."""
     domains = (domain for member in core.record_set.epoch.members.values() for domain in member.namespaces)
     newest = _find_latest_versions(core, domains)
     rows = [
@@ -70,10 +70,11 @@ def list_release_entries(core: CoalitionCore) -> list[ReleaseEntry]:
 
 
 def list_results_awaiting_approval(core: CoalitionCore, versions_per_asset: int) -> list[CopyStatus]:
-    """The results that wait until a person of this organization approves them, the newest of a slot first.
+    """List the results that await approval by someone in this organization, newest first within each partition.
 
     Args:
-        enough: versions of one asset after which its earlier partitions are not read. Each takes a millisecond.
+        versions_per_asset: once this many versions of an asset have been found, its earlier partitions are skipped.
+            Each takes a millisecond to read.
     """
     results: list[CopyStatus] = []
     versions: defaultdict[str, set[bytes]] = defaultdict(set)
@@ -88,10 +89,13 @@ def list_results_awaiting_approval(core: CoalitionCore, versions_per_asset: int)
 
 
 def build_deferred_row(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> WaitingSummary:
-    """A row of the waiting list for something that still waits after its intent was decided. It has no needs yet."""
+    """Build a waiting list row for something that is still pending after its intent was decided.
+
+    The row's `needs` list is left empty for the caller to fill in.
+    """
     row: dict[str, object] = {
         **build_intent_summary(core, intent),
-        # An approval of the intent would not help, so nobody is to find it here.
+        # Approving the intent wouldn't help, so its ID is left out to keep anyone from trying.
         "intent": "",
         "standing": "deferred",
         "causes": [],
@@ -104,7 +108,7 @@ def build_deferred_row(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> W
 
 
 def list_copies_awaiting_approval(core: CoalitionCore) -> list[WaitingSummary]:
-    """The steps whose results partners get as soon as somebody agrees, in rows like those of waiting intents."""
+    """List the steps whose outputs will be released to partners once approved, as rows for the waiting list."""
     governance, own_member = (
         core.record_set.get_governance(),
         core.record_set.epoch.members.get(core.identity.member),
@@ -136,7 +140,11 @@ def list_copies_awaiting_approval(core: CoalitionCore) -> list[WaitingSummary]:
 def explain_blocked_copies(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> list[BridgeRefusal]:
-    """Why partners get no copy of a version now: those that it waits for or that were refused, or else by releases."""
+    """Explain why partners can't currently receive a copy of a version.
+
+    This covers the partners whose copy is pending or was refused. If there are none, it covers the partners whose
+    release is awaiting approval.
+    """
     asset, intent_record = version.body.asset, core.record_set.get(version.body.intent, Intent)
     if version.member != core.identity.member or intent_record is None:
         return []
@@ -156,13 +164,13 @@ def explain_blocked_copies(
         if not has_releases and any(
             version_core is not core for version_core, _ in list_shareable_records(core, version, to)
         ):
-            # The receiver's coalition shows it, and commands name that one.
+            # The recipient's coalition reports this copy, and the suggested commands refer to that coalition.
             continue
         request, has_copy = build_copy_request(core, version, to), is_delivered(core, version, to)
         unmet = list(iter_unmet_conditions(request))
         causes[has_copy] += list_copy_blockers(request, unmet, has_copy=has_copy)
         if is_shared_with(core, asset, to):
-            # No copy is ever due: the member's steps fetch the version.
+            # No copy is ever due for a shared asset, because the member's steps fetch the version themselves.
             continue
         if not unmet and not is_copied(core, version, to):
             causes[has_copy].append(explain_pending_copy(asset, is_result=bool(request.results)))
@@ -187,7 +195,7 @@ def explain_blocked_copies(
 def _find_latest_versions(
     core: CoalitionCore, domains: Iterable[str]
 ) -> dict[str, VerifiedRecord[MaterializationRecord]]:
-    """By asset: a version that counts. For an asset with partitions, it is that of the last partition."""
+    """Map each asset in the given domains to its latest valid version, using the last partition if it has several."""
     by_asset: dict[str, VerifiedRecord[MaterializationRecord]] = {}
     realm = get_default_environment(core)
     for domain in domains:
@@ -213,7 +221,7 @@ def _iter_approved_release_rows(
     own_observations = core.store.find_by_kind(
         "observation", coalition=core.coalition, member=core.identity.member
     )
-    # An agreement names its asset by a digest. An owner may agree to copies of an asset that it does not hold.
+    # A release approval identifies its asset by a digest. An owner may approve copies of an asset that it doesn't have.
     candidates = {
         record.id: record for subject in names for record in core.record_set.list_by_subject(subject)
     }
@@ -224,7 +232,7 @@ def _iter_approved_release_rows(
     }
     for agreement in iter_valid_release_approvals(core.record_set, candidates.values(), core.clock.now()):
         if agreement.body.shown is not None:
-            # It is about one version.
+            # This approval applies to a single version.
             continue
         asset = names.get(agreement.header.subject[0], "")
         yield {
@@ -240,7 +248,10 @@ def _iter_approved_release_rows(
 
 
 def _iter_version_approval_rows(core: CoalitionCore) -> Iterator[ReleaseEntry]:
-    """The versions that need an approval of their own and are not copied: each approval, and what is missing."""
+    """Yield release rows for the versions that need individual approval and haven't been copied yet.
+
+    A fully approved version gets one row for each approval. Any other version gets one row that shows what is missing.
+    """
     for result in iter_all_copy_statuses(core):
         if result.state == "copied":
             continue
@@ -299,13 +310,13 @@ def _iter_waiting_release_rows(
 def _iter_releases_awaiting_approval(
     core: CoalitionCore, newest: dict[str, VerifiedRecord[MaterializationRecord]]
 ) -> Iterator[tuple[str, str, ReleaseNeeds]]:
-    """The own assets that a partner gets as soon as somebody agrees, with the partner and what is missing."""
+    """Yield `(asset, partner, unmet needs)` for each of the organization's releases that only awaits approval."""
     own_member = core.identity.member
     has_releases = any(bundle.policy.releases for bundle in core.policies)
     for asset, version in newest.items():
         if not has_releases and asset not in core.shares:
             continue
-        # The rules of this coalition also hold for copies in those that the version has crossed into.
+        # This coalition's rules also apply to copies in the coalitions that the version has been transferred to.
         members = {
             member
             for version_core, _ in list_records_across_coalitions(core, version)

@@ -1,4 +1,4 @@
-"""Tells an approver who wrote and reviewed a request's code, and what has changed since the last approval."""
+"""Describes, for an approver, who wrote and reviewed a request's code, and what changed since the last approval."""
 
 from __future__ import annotations
 
@@ -23,11 +23,12 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import VerifiedRecord
 
 EARLIER_REQUESTS_MAX: Final = 100
-"""Earlier requests for an asset among which the last approval is looked for: three months of a nightly job."""
+"""How many earlier requests for an asset are searched for the last approval. This covers three months of a nightly job.
+"""
 
 
 def describe_code_authorship(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[str]:
-    """The authors and reviews of each output's code."""
+    """Return lines that describe who wrote and who reviewed the code for each of an intent's outputs."""
     return words.merge_asset_lines(
         [(code["asset"], _iter_authorship_lines(code)) for code in summarize_intent_code(core, intent)]
     )
@@ -55,7 +56,7 @@ def _format_day(seconds: int) -> str:
 def describe_changes_since_approval(
     core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent], inputs: Sequence[DataSummary]
 ) -> list[str]:
-    """The lines that compare a request with the last approved one for its first output."""
+    """Return lines that compare a request with the most recent approved request for its first output."""
     asset, until = intent.body.classes[0].asset, (intent.header.at + 1, b"")
     earlier = core.store.find_intent_ids(
         core.coalition, asset=asset, member=intent.member, before=until, limit=EARLIER_REQUESTS_MAX
@@ -144,7 +145,10 @@ def _describe_differences(
 
 
 def _extract_comparable_aspects(intent: Intent, inputs: Sequence[DataSummary]) -> dict[str, dict[str, None]]:
-    """The sets in which two requests are compared, each in its order. A column has its asset before it."""
+    """Return the ordered sets of names, such as inputs and columns, by which two requests are compared.
+
+    Each column name is prefixed with its asset.
+    """
     groups = intent.classes
     aspects = {
         "writes": (group.asset for group in groups),
@@ -162,7 +166,10 @@ def _extract_comparable_aspects(intent: Intent, inputs: Sequence[DataSummary]) -
 
 
 def _describe_code_changes(core: CoalitionCore, old_intent: Intent, new_intent: Intent) -> list[str]:
-    """The files that differ. An intent without a source has only the digest of its whole project."""
+    """Describe which source files differ between two intents.
+
+    If an intent has no source digest for an asset, only the digest of its whole project can be compared.
+    """
     before = {group.asset: group.source for group in old_intent.classes}
     pairs = {(before[new.asset], new.source): new.asset for new in new_intent.classes if new.asset in before}
     diffs = [

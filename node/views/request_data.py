@@ -1,4 +1,4 @@
-"""Tells an approver which data a request reads and writes: the owners, classes and columns that records name."""
+"""Describes, for an approver, the data that a request reads and writes: its owners, classes, and columns."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 LISTED_MAX: Final = 200
-"""Columns of one class that are named for an output which can have no others."""
+"""The maximum number of columns to list per class, for an output that is limited to its declared columns."""
 _FIXED_COLUMNS_MESSAGE: Final = "The table can contain only these columns."
 _NO_TABLE_MESSAGE: Final = (
     "Comity does not store any columns for this asset. The step may send out its inputs if they are all"
@@ -36,13 +36,15 @@ _ANY_COLUMNS_MESSAGE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class DataSummary:
-    """Versions of one asset that are alike. The asset is empty if the node does not know its name.
+    """A summary of one asset's versions that have the same owners, classes, and columns.
+
+    `asset` is empty if the node doesn't know the asset's name.
 
     Attributes:
-        columns: each column with a class that it has, or with an empty text.
-        is_known: whether records name the columns. If not, `columns` are those that a policy expects.
-        replaced: the columns of an output whose values have to be replaced.
-        limit: for an output, the line that says which columns it can have.
+        columns: a `(column, class)` pair for each class of each column. The class is empty for an unclassified column.
+        has_known_columns: whether the records list the columns. If not, `columns` contains those that a policy expects.
+        replaced: for an output, the columns whose values must be replaced, for example by masking.
+        column_limit_message: for an output, the message that says which columns it can have.
     """
 
     asset: str
@@ -68,7 +70,7 @@ def summarize_data(
         for name in sorted({listed.get(column, PLAIN), *(label[0] for label in inherited)} - {PLAIN}) or [""]
     )
     if not names:
-        # A state has only keys of the names, but it says which classes there are.
+        # A governance state has only keys derived from the column names, but it does show which classes are present.
         unnamed = {entry.column_class for entry in state.column_classes} - {name for _, name in columns}
         columns += tuple(("", name) for name in sorted(unnamed))
     return DataSummary(asset, state.owners, state.data_classes, columns, bool(names))
@@ -81,7 +83,10 @@ def summarize_output(
     permitted: PermittedGroup | None,
     inputs: Sequence[DataSummary],
 ) -> DataSummary:
-    """One output. If it declares no columns, it may have each column that is read and not withheld, and any other."""
+    """Summarize one output of a request for an approver.
+
+    An output that declares no columns may contain any input column that is not withheld, as well as any other column.
+    """
     data = summarize_data(
         governance, group.asset, state, permitted.list_allowed_columns() if permitted else group.columns
     )
@@ -110,9 +115,10 @@ def summarize_output(
 def list_withheld_output_columns(
     permits: Iterable[tuple[CoalitionCore, PermittedGroup]], inputs: Sequence[DataSummary]
 ) -> list[str]:
-    """The columns that the permits of some coalitions withhold from one output.
+    """List the columns that the permits from one or more coalitions withhold from one output.
 
-    A permit for an output without declared columns has only keys. The data that are read give the names.
+    If the output declares no columns, a permit has only keys derived from column names, so the names are recovered from
+    `inputs`.
     """
     input_columns, withheld = (
         [name for data in inputs if data.has_known_columns for name, _ in data.columns],
@@ -132,7 +138,10 @@ def list_withheld_output_columns(
 def summarize_inputs(
     core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent]
 ) -> list[DataSummary]:
-    """The inputs of an intent. The writer's own node also knows the data behind a crossing."""
+    """Summarize the inputs of an intent for an approver.
+
+    On the writer's own node, the summary also includes the source data behind each cross-coalition input.
+    """
     inputs = [
         _summarize_version(core, governance, core.record_set.get(i, MaterializationRecord))
         for i in sorted(intent.body.collect_input_ids())
@@ -166,7 +175,10 @@ def _summarize_version(
 
 
 def describe_data(batches: Sequence[DataSummary], unknown: str = "") -> Iterator[str]:
-    """Lines on each of few assets, or on many together. `unknown` is the line for versions without columns."""
+    """Yield lines that describe the data's owners, classes, and columns: per asset, or combined if there are many.
+
+    `unknown_columns_message` is the line to use for versions whose columns are unknown.
+    """
     by_asset: defaultdict[str, list[DataSummary]] = defaultdict(list)
     for batch in batches:
         by_asset[batch.asset].append(batch)
@@ -198,7 +210,7 @@ def describe_data(batches: Sequence[DataSummary], unknown: str = "") -> Iterator
 
 
 def _describe_columns(summaries: Sequence[DataSummary], qualifier: str) -> Iterator[str]:
-    """A line for each class of columns, so that many columns without a class push no classed one out of the row."""
+    """Yield one line of column names per class, so that unclassified columns can't crowd out classified ones."""
     by_class: defaultdict[str, list[str]] = defaultdict(list)
     replaced, suspected_personal = dict[str, bool](), list[str]()
     is_one_output = (

@@ -1,7 +1,8 @@
-"""Builds the facts that an approver reads: who asks, what is withheld, who gets the data. Functions of the core.
+"""Builds the summary of a request that an approver reads: who is asking, what is withheld, and who gets the data.
 
-The page and `comity approve` show the same facts. They follow from the records that this node holds, and nobody signs
-them. For an open request, the node judges its own last vote again as if all needs were met.
+The web UI and `comity approve` show the same summary, as a list of labeled facts. The facts are derived from this
+node's records and are not signed. For a request that is still open, the node reevaluates its own latest vote as if
+every requirement, such as an approval, were met. The functions take a `CoalitionCore` and run in its thread.
 """
 
 from __future__ import annotations
@@ -49,7 +50,9 @@ from comity.protocol.pooling.records import EXTRACT_TYPE
 from comity.protocol.serialization.verified import VerifiedRecord, has_body_type
 
 CACHED_DRY_RUNS_MAX: Final = 16
-"""Dry runs that are kept. Each open tab asks again at each event, and votes wait during a dry run."""
+"""The number of dry-run evaluations to cache. Each open browser tab repeats its request on every event, and voting is
+blocked during a dry run.
+"""
 _PREVIEW_PREFIX: Final = "preview/"
 _EXTRACTS_NOTICE: Final = (
     "No tables are modified. The agent's SQL runs on temporary extracts of these tables."
@@ -62,7 +65,10 @@ _REQUESTER_PREFIXES: Final = {
 
 
 def build_request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFact]:
-    """The facts of an intent; none if the intent or the governance is not held."""
+    """Return the labeled facts that an approver reads about an intent.
+
+    The list is empty if this node lacks the intent or the policies that apply to it.
+    """
     intent = core.record_set.get(intent_id, Intent)
     if intent is None:
         return []
@@ -72,7 +78,7 @@ def build_request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFa
         return []
     input_data = summarize_inputs(core, governance, intent)
     limits, recipients = list[tuple[str, list[str]]](), list[tuple[str, tuple[str, ...]]]()
-    # Many outputs are described together, but only those that go to the same recipients.
+    # Outputs are described together when there are many, but only if they have the same recipients.
     written: dict[tuple[str, ...], list[DataSummary]] = {}
     other_permits = {
         other: _get_permits_by_asset(other, linked_intent)
@@ -174,7 +180,10 @@ def _describe_requester(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> 
 def _list_outputs_with_permits(
     core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent]
 ) -> list[tuple[PartitionGroup, GovernanceState, PermittedGroup | None]]:
-    """Each output with its state, and with what its permit allows, or would allow once all needs are met."""
+    """Return each output of an intent, with its governance state and what its permit allows.
+
+    For an open request, the result shows what a permit would allow once every outstanding requirement is met.
+    """
     groups, decision, vote = (
         intent.body.classes,
         find_latest_decision(core, intent),
@@ -182,7 +191,7 @@ def _list_outputs_with_permits(
     )
     evaluations = vote.body.judgements if vote is not None else ()
     claims = decision.body.claims if has_body_type(decision, Permit) else ()
-    # A vote under older rules says nothing about those in force.
+    # A vote that was cast under older rules doesn't predict the outcome under the current rules.
     is_current = vote is not None and vote.body.epoch == governance.epoch.id and is_intent_open(core, intent)
     if vote is not None and is_current and not find_missing_vote_dependencies(core, vote):
         evaluations = _evaluate_with_needs_met(core, vote.id) or evaluations
@@ -216,7 +225,7 @@ def _list_outputs_with_permits(
 
 
 def _get_permits_by_asset(core: CoalitionCore, intent_id: bytes) -> dict[str, PermittedGroup | None]:
-    """By output: what another coalition of the writer's node permits, or would permit."""
+    """Return what another coalition of the writer's node permits, or would permit, for each output asset."""
     intent, governance = core.record_set.get(intent_id, Intent), core.record_set.get_governance()
     outputs = (
         _list_outputs_with_permits(core, governance, intent)
@@ -227,14 +236,20 @@ def _get_permits_by_asset(core: CoalitionCore, intent_id: bytes) -> dict[str, Pe
 
 
 def _add_policy_data_classes(governance: Governance, asset: str, state: GovernanceState) -> GovernanceState:
-    """A state with the data classes that the policies of a coalition give to an asset, if they give any."""
+    """Return a copy of `state` with the data classes that the coalition's policies assign to `asset`.
+
+    The state keeps its own data classes if the policies assign none.
+    """
     classes = {rule.data_class for bundle in governance.policies if (rule := bundle.find_asset_rule(asset))}
     return msgspec.structs.replace(state, data_classes=tuple(sorted(classes or state.data_classes)))
 
 
 @lru_cache(maxsize=CACHED_DRY_RUNS_MAX)
 def _evaluate_with_needs_met(core: CoalitionCore, vote_id: bytes) -> tuple[GroupEvaluation, ...]:
-    """The judgement of a vote's case if its needs were met, and the further needs that show only then."""
+    """Reevaluate the request behind a vote as if all of its requirements, such as approvals, were met.
+
+    Additional requirements that appear only in a reevaluation are assumed to be met too.
+    """
     vote = core.record_set.get(vote_id, Vote)
     context: EvaluationContext | None = rebuild_evaluation_context(core, vote) if vote is not None else None
     if vote is None or context is None:
@@ -259,7 +274,10 @@ def _evaluate_with_needs_met(core: CoalitionCore, vote_id: bytes) -> tuple[Group
 def _describe_obligations(
     permits: Sequence[PermittedGroup], withheld: Sequence[str], *, is_waiting: bool
 ) -> list[str]:
-    """The duties of the step for one output. Only records of the result say whether it has met them."""
+    """Return sentences that list what the step must drop or transform in one output.
+
+    Only the records of the result show whether the step has actually met these obligations.
+    """
     if not permits:
         unknown = (
             "Your node cannot determine this yet, because it does not expect the request to be permitted"
@@ -285,7 +303,10 @@ def _describe_recipients(
     group: PartitionGroup,
     state: GovernanceState,
 ) -> Iterator[str]:
-    """The holders of one output, and the members that may get copies. The writer's node asks all its coalitions."""
+    """Yield sentences that state who will store or query an output, and which members may receive a copy.
+
+    On the writer's node, the rules of all of that node's coalitions are considered.
+    """
     writer = intent.member
     if group.external_effect:
         yield (

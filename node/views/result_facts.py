@@ -1,6 +1,7 @@
-"""Describes a waiting result for `comity release show` and the page: content, recipients, and who may see and answer.
+"""Describes a result that awaits approval, for `comity release show` and the web UI.
 
-Functions of the core.
+The description covers the result's content, its recipients, and who may preview it and approve or decline it. The
+functions take a `CoalitionCore` and run in its thread.
 """
 
 from __future__ import annotations
@@ -48,10 +49,12 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 
 
 def get_result_details(core: CoalitionCore, name: str) -> ResultDetails:
-    """The result with an id, or the newest version of an asset.
+    """Return the details that an approver sees about a result, given a version ID or an asset name.
+
+    An asset name refers to the asset's latest version.
 
     Raises:
-        Refused: as `resolve_record_id` and `list_version_copy_statuses`.
+        `RequestRefusedError`: if `resolve_record_id` or `list_version_copy_statuses` refuses the request.
     """
     version = get_version_record(core, resolve_record_id(core, name))
     results, governance, body = (
@@ -83,10 +86,10 @@ def get_result_details(core: CoalitionCore, name: str) -> ResultDetails:
         "Code": describe_code_authorship(core, intent) if intent else [],
     }
     if question:
-        # The site's rules apply to the extract, and the only code is the question.
+        # For a pooled query, the site's rules apply to the extract, and the only code is the query itself.
         del facts["Withheld or masked"], facts["Code"]
     if is_site_response_asset(body.asset):
-        # An offered file has no version that could be described.
+        # An offered file has no version to describe.
         known = [data for data in input_data if data.asset]
         facts["Data read"] = ["The table that your site offers.", *describe_data(known, unknown)]
     return {
@@ -121,7 +124,10 @@ def _describe_unsalted_digest(core: CoalitionCore, version: VersionRecord) -> It
 
 
 def _describe_other_members(core: CoalitionCore, version: VersionRecord) -> str:
-    """The readers of a shared location. A member that joins later can read it, too."""
+    """Return a phrase for the members that can read a shared location, such as `other member (currently a and b)`.
+
+    The phrase says "currently" because a member that joins later can read the location too.
+    """
     members = {
         member
         for coalition_core, _ in list_records_across_coalitions(core, version)
@@ -132,7 +138,11 @@ def _describe_other_members(core: CoalitionCore, version: VersionRecord) -> str:
 
 
 def _get_display_state(core: CoalitionCore, result: CopyStatus) -> str:
-    """A result that its recipient may fetch is only approved until the first fetch."""
+    """Return the state to display for a result.
+
+    A result that is available for download is shown as `approved`, instead of `copied`, until its recipient first
+    fetches it.
+    """
     if result.state != "copied":
         return result.state
     return "copied" if is_delivered(core, result.version, result.recipient) else "approved"
@@ -161,7 +171,10 @@ def _describe_recipient(core: CoalitionCore, result: CopyStatus) -> str:
 def _describe_obligations(
     core: CoalitionCore, version: VersionRecord, input_data: Sequence[DataSummary]
 ) -> Iterator[str]:
-    """The duties of the step in all coalitions that have decided on the version."""
+    """Yield sentences that list what was required to be dropped or transformed in a version.
+
+    The obligations from every coalition that decided on the version are included.
+    """
     records = list_records_across_coalitions(core, version)
     permits = [
         (e, output)
@@ -173,7 +186,7 @@ def _describe_obligations(
     if reporting_bodies := [
         linked_version.body for _, linked_version in records if linked_version.body.returned
     ]:
-        # A permit also withholds columns that the step's table did not have.
+        # Prefer the version's own list, because a permit also withholds columns that the step's table never had.
         withheld = list(
             dict.fromkeys(unescape_column_name(name) for body in reporting_bodies for name in body.withheld)
         )
@@ -198,7 +211,11 @@ def _describe_obligations(
 
 
 def get_result_for_web_ui(core: CoalitionCore, name: str, public_key: str) -> dict[str, Any]:
-    """A result for the page: also its signed record, the answers for each recipient, and a key's credentials for it."""
+    """Return a result's details, with the additional fields that the web UI needs.
+
+    These fields include the signed record, the approvals and declines for each recipient, and the credentials of
+    `public_key` that allow previewing the result.
+    """
     details = get_result_details(core, name)
     version, governance = (
         get_version_record(core, bytes.fromhex(details["version"])),

@@ -1,6 +1,7 @@
-"""`comity share`: the columns that a share lets leave, what it still lacks, and who has fetched which version.
+"""Builds the status that `comity share` shows for a shared asset.
 
-Functions of the core.
+The status lists the columns that are exported, what still blocks the share, and who has fetched which version. The
+functions take a `CoalitionCore` and run in its thread.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ from comity.protocol.serialization.identifiers import get_member_id
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
 RECORDS_READ_MAX: Final = 1_000
-"""The newest records of an asset's fetches that are read. `comity uses` reads all."""
+"""The number of an asset's most recent fetch records to read. In contrast, `comity uses` reads all of them."""
 FETCH_MIN_VERSION: Final = (0, 5)
 SHARE_TERMS_MIN_VERSION: Final = (0, 6)
 
@@ -128,7 +129,7 @@ def get_share_state(
 
 
 def _check_recipient_software(core: CoalitionCore, member: str, share: Share) -> Iterator[str]:
-    """Warn if a recipient reports a release that cannot fetch shares or ignores their terms."""
+    """Yield warnings if a recipient's Comity version is unknown, can't fetch shares, or ignores their terms."""
     reported = [text for node, text in core.node_versions.items() if get_member_id(node) == member]
     oldest = min((tuple(map(int, re.findall(r"[0-9]+", text)[:2])) for text in reported), default=None)
     if oldest is None:
@@ -152,7 +153,10 @@ def _check_recipient_software(core: CoalitionCore, member: str, share: Share) ->
 
 
 def _explain_missing_file(version: VersionRecord, since: int) -> list[str]:
-    """A sentence if a version without a file suggests that the next one will have none either."""
+    """Explain why a version has no file to share, if the next version will probably have no file either.
+
+    Otherwise, return an empty list.
+    """
     content = version.body.content
     if get_transfer_media_type(version.body):
         return []
@@ -169,7 +173,10 @@ def _explain_missing_file(version: VersionRecord, since: int) -> list[str]:
 
 
 def _find_latest_version(core: CoalitionCore, asset: str) -> VersionRecord | None:
-    """The version that was recorded last, in any partition, or the one that counts in its place."""
+    """Return the asset's most recently recorded version in any partition.
+
+    If that version was rolled back, return the version that is in effect in its place.
+    """
     heads = {head.actuation: head for head in core.store.list_heads(asset, coalition=core.coalition)}
     records = sorted(core.store.get(heads), key=lambda record: record.header.at)
     head = resolve_effective_head(core.record_set, heads[records[-1].id]) if records else None
@@ -196,7 +203,10 @@ def _list_recipient_blockers(
 
 
 def _predict_release_needs(core: CoalitionCore, asset: str, member: str) -> ReleaseNeeds:
-    """The needs of a first version, by the classes of the asset's entries. Its inputs may add others."""
+    """Predict what releasing an asset's first version to `member` will require.
+
+    The prediction uses the data classes of the asset's policy entries. The version's inputs may add more classes.
+    """
     governance = require_governance(core)
     classes = sorted({rule.data_class for rule in governance.list_asset_rules(asset)})
     terms = get_release_terms_for_classes((bundle.policy for bundle in governance.policies), classes, member)
@@ -217,7 +227,7 @@ def _iter_relay_blockers(member: str, connections: Mapping[str, PeerConnection])
 
 
 def _find_last_fetches(core: CoalitionCore, asset: str) -> dict[str, ShareRecipient]:
-    """By member: the version that this node has given last."""
+    """Return the version of an asset that each member most recently fetched from this node, keyed by member."""
     last: dict[str, ShareRecipient] = {}
     rows = chain.from_iterable(
         iter_record_batches(partial(core.store.list_rows_by_subject, compute_key_release_subject(asset)))

@@ -1,8 +1,8 @@
-"""`comity uses`: who read an asset, which partners received or fetched it, and what was derived from it.
+"""Implements `comity uses`: who read an asset, which partners received or fetched it, and what was derived from it.
 
-Functions of the core.
-Each answer comes from a generator. It yields None between two portions of the records, so that votes do not wait.
-The records are read without another check: each was verified when it was stored.
+The functions take a `CoalitionCore` and run in its thread. Each response comes from a generator, which yields `None`
+between batches of records so that voting isn't blocked. Records are not verified again here, because each was verified
+when it was stored.
 """
 
 from __future__ import annotations
@@ -71,16 +71,20 @@ _PARTNER_COPIES_NOTICE: Final = (
     " has the complete list."
 )
 LISTED_MAX: Final = 1_000
-"""Uses in one answer, and copies: more than people look through, and a few hundred kilobytes."""
+"""The maximum number of uses, and of copies, in one response. This is more than people will read, and amounts to a few
+hundred kilobytes.
+"""
 BATCH_SIZE: Final = 1_000
-"""The number of records to read before other work gets its turn: some hundredths of a second of the worker's thread."""
+"""The number of records to read before yielding to other work. A batch takes a few hundredths of a second on the worker
+thread.
+"""
 REPORTED_BATCH_SIZE: Final = 32
-"""The same for versions with reports. Their records are verified again."""
+"""The batch size for versions that have adverse reports. It is smaller because their records are verified again."""
 
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """The time that a question is about, from `since` to before `before`."""
+    """The time range of a query, from `since` (inclusive) to `before` (exclusive)."""
 
     since: int = 0
     before: int = INT_MAX
@@ -91,7 +95,10 @@ class Period:
 
 @dataclass(frozen=True, slots=True)
 class _UsesTarget:
-    """An asset, a partition or a version. `wanted` has the ids of the versions; None means all."""
+    """The asset, partition, or version whose uses are being listed.
+
+    `version_ids` contains the IDs of the selected versions, or is `None` to select all of the asset's versions.
+    """
 
     asset: str
     partition: str = ""
@@ -102,10 +109,10 @@ class _UsesTarget:
 
 
 def _resolve_target(core: CoalitionCore, name: str) -> Generator[None, None, _UsesTarget]:
-    """Find what a name stands for, in the way of `comity lineage`.
+    """Resolve a name to an asset, a partition, or a version, in the same way as `comity lineage`.
 
     Raises:
-        Refused: as `resolve_record_id`, or the id is not that of a version.
+        `RequestRefusedError`: if `resolve_record_id` refuses the name, or if the ID doesn't belong to a version.
     """
     path, partition = parse_asset_partition(name)
     asset = resolve_asset_id(core, path)
@@ -139,7 +146,7 @@ def _resolve_target(core: CoalitionCore, name: str) -> Generator[None, None, _Us
 
 
 def _is_offered_file(core: CoalitionCore, asset: str) -> bool:
-    """Whether the newest request for an asset was to read a file that is offered under its name."""
+    """Check whether the latest intent for an asset was to read a file that is offered for pooled queries."""
     newest = core.record_set.get_all(core.store.find_intent_ids(core.coalition, asset=asset, limit=1), Intent)
     groups = (group for intent in newest for group in intent.body.classes)
     return any((group.asset, group.media_type) == (asset, EXTRACT_TYPE) for group in groups)
@@ -156,10 +163,11 @@ def iter_record_batches(query: Callable[[int, int], list[RecordRow]]) -> Iterato
 def _iter_partner_copies(
     core: CoalitionCore, version: bytes, signer: str = ""
 ) -> Iterator[tuple[int, str, Observation]]:
-    """The copies that partners got of a version, each with its time, the partner, and its first record.
+    """Iterate over the copies of a version that partners received, as `(time, partner, first record)` tuples.
 
-    A partner's first fetch is one of them. A restored node can record a copy again before a partner sends the first
-    record back. With `signer`, only that member's records are read.
+    A partner's first fetch counts as a copy. Only the first record of each copy is used, because a node that was
+    restored from a backup can record a copy again before a partner sends the original record back. If `signer` is set,
+    only that member's records are read.
     """
     first: dict[tuple[str, bool], tuple[int, str, Observation]] = {}
     for row in chain.from_iterable(iter_record_batches(partial(core.store.list_rows_by_subject, version))):
@@ -175,7 +183,7 @@ def _iter_partner_copies(
 
 
 def _list_copy_approvers(core: CoalitionCore, version: bytes, copy: Observation) -> list[str]:
-    """The people whose approvals of a version the record of its copy names."""
+    """Return the names of the people whose approvals of a version are cited in the record of its copy."""
     approval_ids = list_copy_approval_ids(copy)
     record = core.record_set.get(version, MaterializationRecord) if approval_ids else None
     records = list_records_across_coalitions(core, record) if record is not None else []
@@ -194,7 +202,7 @@ def _list_copy_approvers(core: CoalitionCore, version: bytes, copy: Observation)
 
 
 def _iter_previews(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, str]]:
-    """The looks of own people at the rows of a version, each with its time and the person."""
+    """Yield `(time, person)` for each time that someone in this organization previewed a version's rows."""
     for row in chain.from_iterable(iter_record_batches(partial(core.store.list_rows_by_subject, version))):
         body = (
             row.read_body(Observation)
@@ -209,17 +217,19 @@ def _iter_previews(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, s
             yield row.at, get_signer_name(core, preview)
 
 
-# Uses
+# Uses of an asset
 
 
 def collect_asset_uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses | None]:
-    """The uses of an asset, and the copies that partners got.
+    """Collect the uses of an asset and the copies that partners received.
+
+    Yields `None` between batches of records, and then the result.
 
     Args:
-        name: an asset, perhaps with `@PARTITION`, or the id of a version or its beginning.
+        name: An asset name, optionally followed by `@PARTITION`, or a version ID or ID prefix.
 
     Raises:
-        Refused: `not_found`, with the nearest name.
+        `RequestRefusedError`: `not_found`, with the most similar name as a suggestion.
     """
     target = yield from _resolve_target(core, name)
     collector = _UsesCollector(core, target, period)
@@ -292,35 +302,36 @@ def _find_onward_deliveries(
 
 
 class _UsesCollector:
-    """The uses of an asset, and its copies, as its records are read."""
+    """An accumulator that builds the lists of an asset's uses and copies as its records are read."""
 
     def __init__(self, core: CoalitionCore, named: _UsesTarget, period: Period) -> None:
         self._core = core
         self._target = named
         self._period = period
         self.rows: dict[tuple[str, ...], AssetUse] = {}
-        """By member, person, purpose and the asset that was made."""
+        """The uses, keyed by member, person, purpose, and output asset."""
         self._people: dict[bytes, tuple[str, str]] = {}
-        """By credential: its subject, and whether that is a person, an agent or an automation."""
+        """The subject of each credential, and whether that subject is a person, an agent, or an automation."""
         self.copies: dict[tuple[bytes, str, bool], PartnerCopy] = {}
-        """By version, member, and whether the member has fetched it."""
+        """The copies, keyed by version, member, and whether the member fetched the copy."""
         self._copy_records: dict[tuple[bytes, str, bool], Observation] = {}
         self._slots: dict[bytes, tuple[str, str, int]] = {}
-        """By version that is asked about: its writer, partition and generation."""
+        """The writer, partition, and generation of each selected version."""
         self.previews: list[ResultPreviewEntry] = []
         self.keys = KeyHolderCollector(lambda at: at in period)
         self._versions: set[bytes] = set()
         self._unhashed_count = 0
-        """The number of versions whose records name no content."""
+        """The number of versions whose records have no content hash."""
         self._counted: set[tuple[bytes, str]] = set()
-        """The intents under which something was made from the asset, each with what was made."""
+        """An `(intent, output asset)` pair for each output that was derived from the asset."""
         self._requests: dict[bytes, RecordRow | None] = {}
-        """The intents that read the asset. None if there is a result, or if the intent is of another time."""
+        """The intents that read the asset. The value is `None` if the intent has a result or is outside the time range.
+        """
         self._results_without_intent: dict[bytes, int] = {}
-        """By intent: the time of an own result without a request before it."""
+        """The time of each of this organization's results that was read before its intent, keyed by intent ID."""
 
     def add_version(self, row: RecordRow) -> None:
-        """Read a version of the asset, and the records of its copies and of looks at it."""
+        """Add a version of the asset, along with the records of its copies and of previews of its rows."""
         body = row.read_body(MaterializationRecord)
         if body is None:
             return
@@ -342,7 +353,7 @@ class _UsesCollector:
                 )
 
     def add_share_release(self, row: RecordRow) -> None:
-        """Read a record of keys or of files that the writer's node gave."""
+        """Add a record in which the writer's node handed out decryption keys or files."""
         grant = row.read_body(ShareRelease) if row.kind == "share_release" else None
         if grant is None:
             return
@@ -374,7 +385,7 @@ class _UsesCollector:
         }
 
     def add_reader(self, row: RecordRow) -> None:
-        """Read an intent or an actuation that has a version of the asset among its inputs."""
+        """Add an intent or a materialization record that has a version of the asset among its inputs."""
         if row.kind == "intent":
             self._requests[row.id] = row if row.at in self._period else None
         else:
@@ -385,7 +396,7 @@ class _UsesCollector:
         if version is None or header is None or header.outcome not in ("promoted", "staged"):
             return
         if self._requests.get(version.intent) is not None:
-            # It is not needed any more, and many are large.
+            # Drop the intent's record, because it is no longer needed and intents are often large.
             self._requests[version.intent] = None
         elif version.intent not in self._requests and row.member == self._core.identity.member:
             self._results_without_intent[version.intent] = row.at
@@ -398,7 +409,7 @@ class _UsesCollector:
             self._count_use(row, version.intent, version.metering.authority, purpose, version.asset)
 
     def add_steps_without_result(self) -> Iterator[None]:
-        """Add the steps that could read the asset and have no result here."""
+        """Add the steps that may have read the asset but have no result recorded on this node."""
         done = {intent for intent, _ in self._counted}
         open_requests = [row for row in self._requests.values() if row is not None and row.id not in done]
         version_ids = self._target.version_ids or self._versions
@@ -440,7 +451,7 @@ class _UsesCollector:
         who, kind = self._get_credential_holder(authority)
         if is_site_response_asset(asset):
             asset = "/".join([*split_asset_name(asset)[:-1], "*"])
-        # A person may have had several credentials.
+        # Group by person instead of by credential, because a person may have had several credentials.
         use = self.rows.get(key := (row.member, who, purpose, asset))
         if use is None:
             use = self.rows[key] = {
@@ -462,7 +473,7 @@ class _UsesCollector:
             use["last"], use["intent"] = row.at, intent.hex()
 
     def iter_caveats(self, copies: Iterable[PartnerCopy]) -> Iterator[str]:
-        """Sentences about uses that no record here tells of."""
+        """Yield sentences that warn about possible uses for which this node has no record."""
         if self._unhashed_count:
             yield (
                 f"The records of {self._unhashed_count} of {len(self._versions)} versions have no content hash."
@@ -495,10 +506,11 @@ def _format_partner(member: str) -> str:
 
 
 def may_have_read_inputs(core: CoalitionCore, request: RecordRow) -> bool:
-    """Whether a step without a result here may have read its inputs.
+    """Check whether a step that has no result on this node may have read its inputs.
 
-    An own step has begun then. For a partner's step there is a permit, or this organization has voted for it, and no
-    refusal is known: partners send all of their refusals, and few of their permits.
+    This organization's own step may have read them if it has a start record. A partner's step may have read them if it
+    has a permit, or if this organization voted for it and no refusal is known. The vote is enough because partners send
+    all of their refusals, but few of their permits.
     """
     about = core.store.list_rows_by_subject(request.id)
     decided = {row.kind: row.id for row in about if row.member == request.member}
@@ -517,16 +529,18 @@ def may_have_read_inputs(core: CoalitionCore, request: RecordRow) -> bool:
     )
 
 
-# Assets that were made from it
+# Derived assets
 
 
 def collect_derived_assets(
     core: CoalitionCore, name: str, period: Period
 ) -> Iterator[DerivedAssetsResponse | None]:
-    """The assets that were made from an asset, directly or through several steps, also by partners.
+    """Collect the assets that were derived from an asset, directly or indirectly, including partners' assets.
+
+    Yields `None` between batches of records, and then the result.
 
     Raises:
-        Refused: as in `uses`.
+        `RequestRefusedError`: under the same conditions as `collect_asset_uses`.
     """
     target = yield from _resolve_target(core, name)
     versions = set(target.version_ids or ())
@@ -579,7 +593,10 @@ def _add_out_of_date_versions(
 def _add_version_if_out_of_date(
     rows: dict[str, OutOfDateAsset], core: CoalitionCore, version: bytes, period: Period
 ) -> None:
-    """Add a version if it is out of date, with all that any coalition knows of it."""
+    """Count a version in `rows` if a withdrawal of consent has made it out of date.
+
+    The version's copies, readers, and deletions are gathered from all of this node's coalitions.
+    """
     if not is_version_out_of_date(core.record_set, version, core.clock.now()):
         return
     actuation = core.record_set.get(version, MaterializationRecord)
@@ -615,7 +632,8 @@ def _add_version_if_out_of_date(
         ]
         for location in (EXCHANGE, STORE)
     )
-    # A restored node also looks for copies that it may have forgotten, and signs that it found none.
+    # A node that was restored from a backup also searches for copies that it may have forgotten, and signs a deletion
+    # record even if it finds none.
     was_copied = bool(copied) or any(record.body.parameters.get("files") for record in in_exchange)
     asset, zero_counts = actuation.body.asset, {"versions": 0, "copied": 0, "copies_deleted": 0, "deleted": 0}
     entry = rows.setdefault(
@@ -630,11 +648,11 @@ def _add_version_if_out_of_date(
 
 @dataclass(frozen=True, slots=True)
 class _Descendant:
-    """A version, and an asset that it was made from.
+    """A derived version, together with one of the assets that it was derived from.
 
     Attributes:
-        holder: the coalition that has its record.
-        is_new: whether it was not found on another way before.
+        core: The core of the coalition that has the version's record.
+        is_new: Whether this is the first lineage path on which the version was found.
     """
 
     core: CoalitionCore
@@ -648,7 +666,10 @@ class _Descendant:
 def _iter_descendant_batches(
     core: CoalitionCore, assets_by_version: dict[bytes, str]
 ) -> Iterator[list[_Descendant]]:
-    """The versions made from those in `known` (id to asset), in portions, the nearest first."""
+    """Yield batches of the versions that were derived from the given versions, in breadth-first order.
+
+    `assets_by_version` maps the ID of each starting version to its asset.
+    """
     current_level = [
         use
         for version, asset in assets_by_version.items()
@@ -665,7 +686,7 @@ def _iter_descendant_batches(
                 body = row.read_body(MaterializationRecord)
                 if body is None:
                     continue
-                # An own version may have a record in several coalitions.
+                # One of this organization's versions may have a record in several coalitions.
                 is_own = row.member == core.identity.member
                 key = (body.asset, body.partition, body.generation) if is_own else row.id
                 is_new = seen.isdisjoint((key, row.id))
@@ -683,7 +704,7 @@ def _iter_descendant_batches(
 def _iter_lineage_keys(
     core: CoalitionCore, version: bytes, asset: str
 ) -> Iterator[tuple[CoalitionCore, bytes, str]]:
-    """The ids under which the node's coalitions file what was made from a version, each with the asset."""
+    """Yield `(core, key, asset)` for each key under which this node's coalitions index a version's descendants."""
     yield core, version, asset
     record = core.record_set.get(version, MaterializationRecord) if core.coalitions.has_multiple else None
     if record is not None and (slot := get_version_slot(record)) is not None:
@@ -730,7 +751,7 @@ def _describe_partner_copies(rows: Iterable[DerivedAsset]) -> Iterator[str]:
 
 
 def _describe_cross_coalition_transfers(core: CoalitionCore) -> Iterator[str]:
-    """A sentence about the coalitions that this organization has let its data enter, and whose records it lacks."""
+    """Yield a caveat if this organization let its data enter coalitions whose records this node doesn't have."""
     own = (
         record.body
         for record in core.record_set.list_by_type(Transition)
@@ -746,18 +767,18 @@ def _describe_cross_coalition_transfers(core: CoalitionCore) -> Iterator[str]:
         )
 
 
-# Uses that have no record
+# Unrecorded uses
 
 
 def _list_audit_mode_outputs(core: CoalitionCore, asset: str, period: Period) -> list[str]:
-    """The assets that steps under observation made from an asset."""
+    """Return the assets that steps in audit mode derived from `asset` during `period`."""
     rows = ((row, decode_audit_mode_outcome(row)) for row in core.store.list_observations() if row.asset)
     within = ((row, seen) for row, seen in rows if row.updated >= period.since and seen.since < period.before)
     return sorted({row.asset for row, seen in within if asset in (*seen.inputs, *seen.read)})
 
 
 def _describe_unrecorded_uses(core: CoalitionCore, asset: str, period: Period) -> Iterator[str]:
-    """Sentences about steps that read an asset without a record."""
+    """Yield caveats about steps that may have read an asset without leaving a record."""
     name, audit_mode, governance = (
         format_local_asset_name(core, asset),
         core.read_audit_mode(),

@@ -1,4 +1,7 @@
-"""`comity verification list`: the reports for and against a version, and which count. A function of the core."""
+"""Implements `comity verification list`: the reports for and against a version, and which of them are in effect.
+
+The function takes a `CoalitionCore` and runs in its thread.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,13 @@ from comity.node.derived_state.versions import collect_revoked_ids, get_version_
 if TYPE_CHECKING:
     from comity.node.client.version_responses import VersionReport, VersionReports
 REPORTS_MAX: Final = 200
-"""The number of reports on one version in a list. For each member at most `ADVERSE_PER_SUBJECT_MAX` are read."""
+"""The maximum number of reports that are listed for one version. At most `ADVERSE_PER_SUBJECT_MAX` are read from each
+member.
+"""
 
 
 def list_version_reports(core: CoalitionCore, target: bytes) -> VersionReports:
-    """The reports for and against a version that this node holds, and whether each counts."""
+    """Return this node's stored reports for and against a version, and whether each report is in effect."""
     version = get_version_record(core, target)
     against, _ = find_adverse_records({version.id}, core.record_set)
     favorable = [
@@ -50,7 +55,7 @@ def list_version_reports(core: CoalitionCore, target: bytes) -> VersionReports:
             }
         )
     states = get_retraction_outcomes(core.record_set, version)
-    # Many reports with late dates must not displace those that count.
+    # A flood of reports with later dates must not displace the reports that are in effect.
     rows.sort(key=lambda row: (row["counts"], row["at"], row["record"]))
     listed = sorted(rows[-REPORTS_MAX:], key=lambda row: (row["at"], row["record"]))
     return {

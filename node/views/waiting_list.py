@@ -1,6 +1,6 @@
-"""`comity waiting`: collects the intents, held runs, reviews and copies that wait, each with what would help.
+"""Implements `comity waiting`: lists the pending intents, held runs, reviews, and copies, and how to unblock each.
 
-An entry also says how it differs from similar entries. Functions of the core.
+Each entry also shows how it differs from similar entries. The functions take a `CoalitionCore` and run in its thread.
 """
 
 from __future__ import annotations
@@ -59,31 +59,37 @@ from comity.protocol.pooling.records import is_site_response_asset
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, has_body_type
 
 INPUTS_LISTED_MAX: Final = 8
-"""The number of input versions that an answer names for such a difference. One is enough to tell intents apart."""
+"""The maximum number of differing input versions that an entry lists. One is enough to distinguish two intents."""
 RESULTS_MAX: Final = 16
-"""Waiting versions of one asset that are listed, of its last partitions. Many partitions then hide no request."""
+"""The maximum number of pending versions that are listed for one asset, taken from its latest partitions. The limit
+keeps an asset with many partitions from hiding other requests.
+"""
 
 
 def list_waiting(core: CoalitionCore) -> list[WaitingIntent]:
-    """Everything that waits, with what would help. The oldest entry comes first.
+    """Return everything that is pending, oldest first, with what would unblock each entry.
 
-    The list has this node's own intents, and those of partners that wait for an approval by this organization's
-    people. It also has steps of held runs that have no intent yet, outputs that a permit has left out for a review, and
-    results that partners get as soon as somebody agrees. Their `intent` is empty. If there are more than `LISTED_MAX`
-    entries, each member gets an equal share, and the newest entries stay.
+    The list includes this node's own intents, and partners' intents that await an approval from someone in this
+    organization. It also includes steps of held runs that have no intent yet, outputs that a permit omitted pending a
+    code review, and results that partners will receive as soon as someone approves them. The `intent` field of these
+    additional entries is empty. If there are more than `LISTED_MAX` entries, each member gets an equal share of the
+    list, and the newest entries are kept.
     """
     return truncate_waiting_list(core, collect_all_waiting(core))
 
 
 def truncate_waiting_list(core: CoalitionCore, summaries: list[WaitingSummary]) -> list[WaitingIntent]:
-    """The entries of `everything` that `waiting` lists."""
+    """Limit the pending entries to `LISTED_MAX`, sort them oldest first, and add their differing inputs.
+
+    Each member gets an equal share of the list, and the newest entries are kept.
+    """
     rows = sorted(summaries, key=_get_sort_key, reverse=True)
     listed = select_round_robin(rows, lambda row: str(row["member"]), LISTED_MAX)
     return annotate_differing_inputs(core, sorted(listed, key=_get_sort_key))
 
 
 def collect_all_waiting(core: CoalitionCore) -> list[WaitingSummary]:
-    """Every entry of `waiting`, in no order."""
+    """Return every pending intent, held step, review, and copy, unsorted and before the overall size limit."""
     rows: list[WaitingSummary] = [
         *list_unsubmitted_step_rows(core, list_held_runs(core)),
         *list_copies_awaiting_approval(core),
@@ -100,7 +106,7 @@ def collect_all_waiting(core: CoalitionCore) -> list[WaitingSummary]:
             "needs": [_build_need_row(core, need, tracked.intent) for need in status.needs],
             "votes": status.votes,
             "asks": tracked.request_count,
-            # Asking again does not bring back a member that has left.
+            # Requesting another vote doesn't bring back a member that has left.
             "goes_on_by_itself": all(need.code != "membership" for need in status.needs)
             and (tracked.status != "deferred" or tracked.next_request_at is not None),
         }
@@ -120,7 +126,7 @@ def collect_all_waiting(core: CoalitionCore) -> list[WaitingSummary]:
 
 
 def _iter_unreviewed_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
-    """The outputs that permits have left out for a review, in rows like those of waiting intents."""
+    """Yield a waiting-list row for each intent whose permit omitted some outputs pending a code review."""
     for intent_record in (
         intent for intent in core.pending_approvals.list_own_intents() if not is_intent_open(core, intent)
     ):
@@ -154,7 +160,7 @@ def _iter_unreviewed_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
 
 
 def _iter_pending_copy_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
-    """The versions whose copies wait for a person's approval, in rows like those of waiting intents."""
+    """Yield a waiting-list row for each version that needs a person's approval before it is copied to a partner."""
     results_by_asset: defaultdict[str, dict[str, list[CopyStatus]]] = defaultdict(dict)
     for result in sorted(
         list_results_awaiting_approval(core, RESULTS_MAX + 1),
@@ -223,7 +229,11 @@ def _build_need_row(core: CoalitionCore, need: CodedReason, intent: AnyRecord) -
 
 
 def annotate_differing_inputs(core: CoalitionCore, rows: list[WaitingSummary]) -> list[WaitingIntent]:
-    """The rows, each with the input versions that only some rows for the same partitions read."""
+    """Return the waiting-list rows, each annotated with the input versions that set it apart from similar rows.
+
+    Rows are similar if their intents write the same partitions. An input is listed if only some of the similar intents
+    read it.
+    """
     reads: dict[str, frozenset[bytes]] = {}
     intents_by_outputs: defaultdict[frozenset[tuple[str, str]], list[str]] = defaultdict(list)
     for row in rows:
@@ -256,7 +266,10 @@ def _get_output_partitions(intent: Intent) -> frozenset[tuple[str, str]]:
 
 
 def _summarize_version(core: CoalitionCore, version_id: bytes) -> VersionReference:
-    """A version in short. It has no name if this node does not hold the actuation."""
+    """Return a version's ID, asset, partition, and generation.
+
+    Only the ID is filled in if this node doesn't have the materialization record.
+    """
     version = core.record_set.get(version_id, MaterializationRecord)
     body = version.body if version is not None else None
     return {
@@ -268,15 +281,16 @@ def _summarize_version(core: CoalitionCore, version_id: bytes) -> VersionReferen
 
 
 def list_partner_approval_requests(core: CoalitionCore) -> list[tuple[VerifiedRecord[Intent], list[Any]]]:
-    """Partners' intents that wait for an approval or a review by this organization's people, with those needs.
+    """Return the partners' intents that await an approval or a code review from someone in this organization.
 
-    These are intents that this organization's own vote deferred. The list leaves out:
+    Each intent is paired with those requirements. These are intents that this organization's own vote deferred. The
+    list omits:
 
-    - intents that are decided or over,
-    - intents of organizations that have left the coalition, and all intents if this one has left it,
+    - intents that have been decided or are no longer active,
+    - intents from organizations that have left the coalition, and all intents if this organization has left it,
     - intents that need the consent of an organization that has left the coalition,
     - authority classes that this organization may not issue,
-    - approvals that one of its people has already given.
+    - approvals that someone in this organization has already given.
     """
     requests: list[tuple[VerifiedRecord[Intent], list[Any]]] = []
     now, members = core.clock.now(), core.record_set.epoch.members
@@ -313,7 +327,7 @@ def list_partner_approval_requests(core: CoalitionCore) -> list[tuple[VerifiedRe
 def _can_local_approvers_meet(
     core: CoalitionCore, intent: VerifiedRecord[Intent], need: Need, approved: frozenset[str]
 ) -> bool:
-    """Whether this organization's people can meet a need, by an approval or by a review of the code."""
+    """Check whether someone in this organization can meet a deferred step's requirement by approving or reviewing."""
     name, own_member = str(need.parameters.get("class")), core.identity.member
     if need.code != CODE_REVIEW:
         return need.code == "approval" and name not in approved and _may_issue(core, name)
@@ -339,7 +353,10 @@ def _may_issue(core: CoalitionCore, authority_class: str) -> bool:
 
 
 def get_approved_classes(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> frozenset[str]:
-    """The authority classes, with wider ones, for which this organization's people approved an intent."""
+    """Return the authority classes under which people in this organization have approved an intent.
+
+    The result includes the broader classes that those classes belong to.
+    """
     classes = {
         name
         for record in list_intent_approvals(core, intent)
@@ -350,7 +367,7 @@ def get_approved_classes(core: CoalitionCore, intent: VerifiedRecord[Intent]) ->
 
 
 def list_unsubmitted_step_rows(core: CoalitionCore, runs: Iterable[HeldRun]) -> list[WaitingSummary]:
-    """The steps of held runs that have no intent, with what they lack, in rows like those of waiting intents."""
+    """Return a waiting-list row for each step of a held run that has no intent yet, with what blocks the step."""
     return [
         _build_unsubmitted_step_row(core, run, step) for run in runs for step in run.steps if not step.intent
     ]
@@ -369,7 +386,7 @@ def _build_unsubmitted_step_row(core: CoalitionCore, run: HeldRun, step: HeldSte
         "run": run.run,
         "step": step.step,
         "job": run.job,
-        # The generation is known only when the step is asked for.
+        # The generation isn't known until the step's intent is submitted.
         "assets": [
             {
                 "asset": output["asset"],

@@ -1,7 +1,7 @@
-"""`comity why`: finds the run, asset, column or id that is meant, and gathers its intents, decisions and results.
+"""Implements `comity why`: resolves a run, asset, column, or ID, and gathers its intents, decisions, and results.
 
-These are functions of the core, and run in its thread. The answer has the views of `intent` and `decision`, and the
-work that followed. The command writes the sentences for people.
+The functions take a `CoalitionCore` and run in its thread. The response contains the same intent and decision views as
+the other commands, plus the work that followed each decision. The CLI turns the response into readable text.
 """
 
 from __future__ import annotations
@@ -106,28 +106,30 @@ if TYPE_CHECKING:
     from comity.node.client.version_responses import LaterProblem
 
 INTENTS_MAX: Final = 50
-"""The number of intents in one answer, the newest: the steps of a large run. Older ones are only counted."""
+"""The maximum number of intents in one response, which is enough for the steps of a large run. The newest intents are
+listed, and older intents are only counted.
+"""
 ASSET_INTENTS_MAX: Final = 3
-"""For an asset: the number of newest intents beside the one of its newest version."""
+"""The number of recent intents to list for an asset, in addition to the intent of its latest version."""
 WORK_RECORDS_MAX: Final = 32
-"""The number of starts and actuations under one permit that an answer names."""
+"""The maximum number of start records and materialization records to list for one permit."""
 SUGGESTIONS_MAX: Final = 3
-"""The number of similar names to offer if nothing is found."""
+"""The number of similar names to suggest if nothing is found."""
 SUGGESTION_CANDIDATES_MAX: Final = 500
-"""The number of newest intents, and of heads below each trust domain, among which similar names are looked for."""
+"""The number of recent intents, and of heads under each trust domain, to search for similar names."""
 REFUSALS_SHOWN_MAX: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
 class WhySubject:
-    """The subject of a question.
+    """The run, asset, or record that `comity why` was asked to explain.
 
     Attributes:
-        kind: `run`, `asset`, or the kind of the record that was named.
-        name: the run, the whole asset id, or the id of the record.
-        intents: the intents behind it, the newest first.
-        head: the newest version of the asset that counts.
-        made: the version that was made last, if it is another one because it was rolled back.
+        kind: `run`, `asset`, or the kind of the specified record.
+        name: The run ID, the full asset ID, or the record ID.
+        intents: The related intents, newest first.
+        head: The latest version of the asset that is still in effect.
+        last_written: The most recently written version, if it differs from `head` because it was rolled back.
     """
 
     kind: str
@@ -141,21 +143,21 @@ class WhySubject:
 
     @property
     def is_unmaterialized(self) -> bool:
-        """Whether it is an asset of which neither a version nor an intent is known."""
+        """Whether the subject is an asset that has no known versions and no known intents."""
         return self.kind == "asset" and not self.intents and self.head is None and self.last_written is None
 
 
 def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyResponse:
-    """Why a run, an asset, an intent or its result is as it is.
+    """Gather the intents, decisions, and results that explain the state of a run, an asset, or a record.
 
     Args:
-        name: one of these, or for a run or an id its beginning: a run; an asset, perhaps with `.COLUMN` and
-            `@PARTITION`; the id of an intent, a decision, a vote, an ask, a start or an actuation. An own asset needs
-            no member.
-        column: a column of the asset. `name` is then an asset, and all of its dots belong to it.
+        name: A run ID, an asset name, or a record ID. IDs can be shortened to a prefix. An asset name can be followed
+            by `.COLUMN` and `@PARTITION`, and needs no member prefix if this organization writes the asset. The record
+            can be an intent, a decision, a vote, a vote request, a start record, or a materialization record.
+        column: A column of the asset. If it is set, `name` is an asset, and any dots are part of the asset's name.
 
     Raises:
-        Refused: `not_found`, with the nearest names; `partition_missing`; `form_invalid`.
+        `RequestRefusedError`: `not_found` (with similar names as suggestions), `partition_missing`, or `form_invalid`.
     """
     if not name or len(name.encode(errors="surrogatepass")) > NAME_BYTES_MAX:
         raise RequestRefusedError(
@@ -174,7 +176,7 @@ def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyR
         for record, code in zip(shown, _compute_code_history(subject), strict=False)
     ]
     if subject.kind == "run":
-        # People read a run from its first step on.
+        # List a run's steps in the order in which they ran, because that is how people read them.
         intents.reverse()
     newest = (
         core.record_set.get(subject.head.actuation, MaterializationRecord)
@@ -214,7 +216,10 @@ def build_why_response(core: CoalitionCore, name: str, column: str = "") -> WhyR
 
 
 def _is_column_stored(version: VerifiedRecord[MaterializationRecord] | None, column: str) -> bool | None:
-    """Whether the record of a version names a column; None if it names no columns, or if no column is asked about."""
+    """Check whether a version's record lists `column`.
+
+    Return `None` if there is no version, if the record lists no columns, or if `column` is empty.
+    """
     if version is None or not column or not version.body.content.columns:
         return None
     return compute_column_key(escape_column_name(column)) in map(
@@ -223,7 +228,7 @@ def _is_column_stored(version: VerifiedRecord[MaterializationRecord] | None, col
 
 
 def _belongs_to_other_coalition(core: CoalitionCore, subject: WhySubject) -> bool:
-    """Whether nothing is known of an asset or a run here, and another coalition of this node could know more."""
+    """Check whether this coalition knows nothing about an asset or run that another of the node's coalitions may know."""
     if not core.coalitions.has_multiple or subject.intents or subject.head is not None:
         return False
     if subject.kind == "run":
@@ -238,7 +243,7 @@ def _belongs_to_other_coalition(core: CoalitionCore, subject: WhySubject) -> boo
 
 
 def _is_refusal_superseded_by_policy(core: CoalitionCore, refusal: BridgeRefusal) -> bool:
-    """Whether a step was refused for unpublished rules, and the organization's policies have changed since."""
+    """Check whether a step was refused for unpublished rules, and the organization's policies have changed since then."""
     if set(refusal["codes"]) != {"rules_not_published"}:
         return False
     for own in (coalition for coalition in core.coalitions.list_active_cores() if coalition.is_sole_member):
@@ -250,14 +255,18 @@ def _is_refusal_superseded_by_policy(core: CoalitionCore, refusal: BridgeRefusal
 
 
 def _list_integration_refusals(core: CoalitionCore, subject: WhySubject) -> list[BridgeRefusal]:
-    """The refusals of the bridge itself: of a run, or of an asset since its newest version and its newest intent."""
+    """Return the refusals that the pipeline integration reported for a run or an asset without a vote.
+
+    For an asset, only refusals since its latest version and its latest intent are included, along with anything that
+    currently blocks copies of that version.
+    """
     if subject.kind == "asset":
         newest = (
             core.record_set.get(subject.head.actuation, MaterializationRecord)
             if subject.head is not None
             else None
         )
-        # The bridge may refuse something in the second of the intent.
+        # The integration may refuse something in the same second as the intent.
         times = [subject.intents[0].header.at - 1] if subject.intents else []
         since = max([*times, newest.header.at if newest is not None else 0])
         reported = _list_recent_refusals(
@@ -269,7 +278,8 @@ def _list_integration_refusals(core: CoalitionCore, subject: WhySubject) -> list
         copy_blockers = [
             _find_matching_report(blocker, reported) for blocker in explain_blocked_copies(core, newest)
         ]
-        # The node's answer of now replaces its earlier ones. Only the store knows that it got none.
+        # The node's current verdict on copies replaces its earlier verdicts. However, only the store knows that it got
+        # no response from the node.
         store_reports = [
             refusal for refusal in reported if refusal["codes"] == ["copy_undecided"] and not copy_blockers
         ]
@@ -286,7 +296,10 @@ def _list_integration_refusals(core: CoalitionCore, subject: WhySubject) -> list
 def _list_later_problems(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord] | None
 ) -> list[LaterProblem]:
-    """Problems that came later: revoked authority, an input that was found wrong, or a stricter policy."""
+    """Return the problems with a committed version that arose after it was written.
+
+    A problem is a revoked authority, an invalidated input, or a policy that has become stricter.
+    """
     if version is None or version.header.outcome != "promoted":
         return []
     intent = core.record_set.get(version.body.intent, Intent)
@@ -306,17 +319,18 @@ def _list_later_problems(
     return marks
 
 
-# Finding the subject of a question
+# Resolving the subject
 
 
 def _load_sorted_intents(core: CoalitionCore, ids: Iterable[bytes]) -> tuple[VerifiedRecord[Intent], ...]:
-    """The intents with these ids, the newest first."""
+    """Load the intents with the given IDs, and return them newest first."""
     by_id = {record.id: record for record in core.record_set.get_all(ids, Intent)}
     upstream = {
         intent: _get_upstream_intent_ids(core, record) & by_id.keys() for intent, record in by_id.items()
     }
     depths: dict[bytes, int] = {}
-    # A run may ask for all of its steps in one second. Then an intent comes after those whose results it needs.
+    # A run may submit all of its intents within one second. Break such ties by placing each intent after the intents
+    # that produced its inputs.
     for intent in TopologicalSorter(upstream).static_order():
         depths[intent] = 1 + max((depths[earlier] for earlier in upstream[intent]), default=0)
     order = sorted(by_id.values(), key=lambda record: (record.header.at, depths[record.id], record.id))
@@ -338,7 +352,14 @@ def _find_subject_by_name(core: CoalitionCore, name: str) -> WhySubject | None:
 
 
 def _find_subject_by_id(core: CoalitionCore, name: str) -> WhySubject | None:
-    """The record whose id begins with the text, if there is an intent behind it."""
+    """Find the record whose ID starts with `name`, and return it with its intent as the subject to explain.
+
+    Return `None` if `name` doesn't identify a record.
+
+    Raises:
+        `RequestRefusedError`: `not_found`, if the record has no intent, or if `name` is an ID that this coalition
+            doesn't have.
+    """
     match = find_record_by_id_prefix(core, name)
     if match is None:
         if is_full_record_id(name) or any(
@@ -362,7 +383,7 @@ def _find_subject_by_id(core: CoalitionCore, name: str) -> WhySubject | None:
 
 
 def _find_related_intent(core: CoalitionCore, record: AnyRecord | None) -> AnyRecord | None:
-    """The intent that a record is about: its body names the intent, or its first subject does, as in an approval."""
+    """Find the intent that a record refers to, in either its body or, as in an approval, its header's subjects."""
     if record is None:
         return None
     intent_id: Any = getattr(record.body, "intent", None)
@@ -373,16 +394,17 @@ def _find_related_intent(core: CoalitionCore, record: AnyRecord | None) -> AnyRe
 
 
 def _find_subject_by_run(core: CoalitionCore, name: str) -> WhySubject | None:
-    """The intents of a run. Each intent names its run (`RunReference`).
+    """Find the run with the given ID or ID prefix, and return it with its intents as the subject to explain.
 
-    If the run asked for the same work as another run, the intents are those of the other run.
+    Each intent identifies its run with a `RunReference`. If the run requested the same work as another run, the intents
+    are those of the other run.
     """
     held_entry = find_held_run(core, name)
     own_intents = {row.intent for row in core.store.list_intents(run=name)}
     linked = {row.intent for row in core.store.list_run_rows(name) if row.intent}
     intents = {*own_intents, *linked, *core.store.find_intent_ids(core.coalition, run=name)}
     if held_entry is not None:
-        # The run may wait for intents of another run.
+        # The run may be waiting for another run's intents.
         intents |= {bytes.fromhex(step.intent) for step in held_entry.steps if step.intent}
     if intents or held_entry is not None or any(report.run == name for _, report in core.refusals):
         return WhySubject("run", name, _load_sorted_intents(core, intents), held_run=held_entry)
@@ -400,9 +422,9 @@ def _find_subject_by_run(core: CoalitionCore, name: str) -> WhySubject | None:
 
 
 def _find_subject_by_column(core: CoalitionCore, name: str) -> WhySubject | None:
-    """The asset and the column of a name such as `released.birth_date`, if something is known of the asset."""
+    """Resolve a name such as `released.birth_date` to an asset and a column, or return `None` for an unknown asset."""
     asset, _, column = parse_asset_partition(name)[0].rpartition(".")
-    # The domain of a member has dots, too.
+    # A member's domain also contains dots.
     if not asset or not column or "/" in column:
         return None
     subject = _find_subject_by_asset(core, name, f".{column}")
@@ -414,7 +436,11 @@ def _find_subject_by_column(core: CoalitionCore, name: str) -> WhySubject | None
 
 
 def _find_subject_by_asset(core: CoalitionCore, name: str, column: str = "") -> WhySubject | None:
-    """An asset with its newest intents, and that of its newest version. The suffix `column` is cut from its name."""
+    """Find an asset by name, and return it as the subject to explain, or `None` if the asset is unknown.
+
+    The subject includes the asset's most recent intents and the intent of its latest version. The suffix `column` is
+    removed from the name first.
+    """
     text, partition = parse_asset_partition(name)
     asset = resolve_asset_id(core, text.removesuffix(column))
     realm = get_default_environment(core)
@@ -430,7 +456,7 @@ def _find_subject_by_asset(core: CoalitionCore, name: str, column: str = "") -> 
             "partition_missing", what, 409, f"Specify a partition, such as {text}@{chosen[0].partition}"
         )
     head = chosen[0] if chosen else None
-    # If no version counts, the answer is about the one that was made last.
+    # If no version is still in effect, the response describes the most recently written version.
     partition_heads = [slot for slot in last if head is None or slot.partition == head.partition]
     latest = partition_heads[0] if len(partition_heads) == 1 and partition_heads[0] != head else None
     ids = (slot.actuation for slot in (head, latest) if slot is not None)
@@ -440,14 +466,20 @@ def _find_subject_by_asset(core: CoalitionCore, name: str, column: str = "") -> 
 
 
 def _is_run_id(text: str) -> bool:
-    """Whether the text has the form of a run id of Dagster. A pattern for all names would match it, too."""
+    """Check whether `text` looks like a Dagster run ID, which is a UUID.
+
+    The check is needed because a policy pattern that matches every asset name would also match a run ID.
+    """
     with contextlib.suppress(ValueError):
         return str(uuid.UUID(text)) == text
     return False
 
 
 def _find_latest_intent_ids(core: CoalitionCore, asset: str, partition: str | None) -> set[bytes]:
-    """The newest intents that would make an asset. The own ones come first, so that no partner can hide them."""
+    """Return the IDs of the latest intents to write an asset.
+
+    This organization's intents take priority, so that a partner's intents can't crowd them out.
+    """
     limit = ASSET_INTENTS_MAX if partition is None else -1
     candidates = chain.from_iterable(
         core.store.find_intent_ids(
@@ -465,7 +497,7 @@ def _find_latest_intent_ids(core: CoalitionCore, asset: str, partition: str | No
 
 
 def _requests_partition(record: SignedRecord, asset: str, partition: str) -> bool:
-    """This reads the intent without a check of its signature."""
+    """Check whether an intent requests to write the given partition of `asset`, without verifying its signature."""
     intent = try_decode_record(record, Intent)
     groups = intent.body.classes if intent is not None else ()
     return any(group.asset == asset and group.find_partition_index(partition) is not None for group in groups)
@@ -477,7 +509,7 @@ def _is_governed(core: CoalitionCore, asset: str) -> bool:
 
 
 def _build_not_found_error(core: CoalitionCore, name: str) -> RequestRefusedError:
-    """The refusal, with known runs and assets that have similar names."""
+    """Build the `not_found` error for a name, suggesting known runs and assets that have similar names."""
     if _is_run_id(name):
         hint = (
             "A run that was refused before it could submit an intent has none. Check the run's log and tags"
@@ -519,7 +551,11 @@ def _build_not_found_error(core: CoalitionCore, name: str) -> RequestRefusedErro
 def _select_decision(
     core: CoalitionCore, subject: WhySubject, intent: VerifiedRecord[Intent]
 ) -> Decision | None:
-    """The decision that a question is about. An intent can be decided again after a version was made under it."""
+    """Return the decision on `intent` that is relevant to the subject being explained.
+
+    An intent can be decided again after a version was written under it, so the decision behind the subject's version or
+    record takes precedence over the latest decision.
+    """
     record_ids = [head.actuation for head in (subject.last_written, subject.head) if head is not None]
     if subject.kind in ("permit", "refusal", "start", "actuation"):
         record_ids = [bytes.fromhex(subject.name)]
@@ -535,7 +571,10 @@ def _select_decision(
 
 
 def _select_column_outputs(subject: WhySubject, intent: Intent, permit: Permit) -> list[PermittedGroup]:
-    """The claims of a permit for the asset and the partition whose column was named."""
+    """Return the permitted outputs that match the asset and partition of the column being explained.
+
+    The list is empty if the subject is not a column.
+    """
     return [
         output
         for output in (list_permitted_groups(intent, permit.claims) if subject.column else ())
@@ -545,13 +584,13 @@ def _select_column_outputs(subject: WhySubject, intent: Intent, permit: Permit) 
 
 
 def _list_withholding_classes(subject: WhySubject, intent: Intent, permit: Permit) -> list[str]:
-    """The classes for which a permit withholds the column from an asset that declares no columns."""
+    """Return the classes that cause a permit to withhold the subject's column from an asset with no declared columns."""
     selected, column = _select_column_outputs(subject, intent, permit), escape_column_name(subject.column)
     return sorted({name for output in selected for name in output.find_withholding_classes(column)})
 
 
 def _get_permit_governance(core: CoalitionCore, permit: Permit) -> Governance | None:
-    """The policies under which a permit was given; None if this node does not hold them."""
+    """Return the policies under which a permit was issued, or `None` if this node doesn't have them."""
     epoch = core.record_set.epochs.get(permit.epoch)
     if epoch is None:
         return None
@@ -573,7 +612,10 @@ def _list_column_class_origins(
 
 
 def _list_rule_obligations(core: CoalitionCore, permit: Permit) -> list[ReasonEntry]:
-    """The obligations of the rules that the votes name. An obligation in a permit does not name its rule."""
+    """Return the obligations of the rules that a permit's votes cite, each labeled with its rule.
+
+    The rules are looked up through the votes because an obligation in a permit doesn't identify its rule.
+    """
     claims = [claim for claim in permit.claims if claim.obligations]
     governance = _get_permit_governance(core, permit) if claims else None
     if governance is None:
@@ -595,7 +637,10 @@ def _list_rule_obligations(core: CoalitionCore, permit: Permit) -> list[ReasonEn
 def _summarize_written_versions(
     core: CoalitionCore, subject: WhySubject, intent: Intent, permit: VerifiedRecord[Permit]
 ) -> list[WrittenVersion]:
-    """For each asset of a permit: the version that the question is about, or else the newest."""
+    """Summarize one committed version of each asset that was written under a permit.
+
+    The version being explained is preferred. Otherwise, the latest version is used.
+    """
     preferred_ids = {head.actuation.hex() for head in (subject.head, subject.last_written) if head} | {
         subject.name
     }
@@ -647,10 +692,10 @@ def _explain_intent(
     decision_record = _select_decision(core, subject, record)
     permit = decision_record if has_body_type(decision_record, Permit) else None
     intent_view = intents_and_decisions.build_intent_details(core, record.id)
-    # `comity record show` has the signed record, for a verifier.
+    # Omit the signed record. A verifier can get it from `comity record show`.
     del intent_view["record"]
     decision = _build_decision_view(core, decision_record) if decision_record is not None else None
-    # A permit may leave the asset out, because its code waits for a review.
+    # A permit may omit the asset because the asset's code is awaiting review.
     if decision is not None and subject.kind == "asset":
         for vote in decision["votes"]:
             for group, evaluated_group in zip(record.body.classes, vote["classes"], strict=False):
@@ -687,7 +732,7 @@ def _explain_intent(
 def _collect_code_statements(
     core: CoalitionCore, subject: WhySubject, intent: Intent, decision_record: Decision
 ) -> dict[str, list[CodeStatement]]:
-    """By asset: the authorships and reviews that the votes of a decision counted."""
+    """Return the code authorship statements and code reviews that a decision's votes counted, keyed by asset."""
     vote_request = core.record_set.get(decision_record.body.ask, VoteRequest)
     if vote_request is None or not any(
         is_unexpired_code_statement(record, 0)
@@ -709,26 +754,27 @@ def _collect_code_statements(
 
 
 def _compute_code_history(subject: WhySubject) -> list[tuple[str, int]]:
-    """For each intent: the code that its step had just before, and how many versions its code had.
+    """Return `(previous code digest, number of code versions)` for the step of each of the subject's intents.
 
-    After a deployment, a held run is asked for again with the new code.
+    The previous digest is empty unless the code changed just before that intent. A step can have several code versions
+    because a held run is resubmitted with the new code after a deployment.
     """
     steps: defaultdict[tuple[str, str, str], list[bytes]] = defaultdict(list)
     history: list[tuple[str, list[bytes]]] = []
     for record in reversed(subject.intents):
         run = record.body.run
-        # The intents of one run may name other runs: it replaces one, or waits for the same work.
+        # A run's intents may refer to other runs, because the run replaces another run or waits for the same work.
         digests = steps[record.member, "" if subject.kind == "run" else run.run, run.step]
         digest = record.body.code.digest
         before = digests[-1] if digests and digests[-1] != digest else b""
         digests.append(digest)
         history.append((before.hex(), digests))
-    # `digests` is complete only now: it also has the code of later intents.
+    # Count only after the loop, when `digests` also contains the code of later intents.
     return [(before, len(set(digests))) for before, digests in reversed(history)]
 
 
 def _build_decision_view(core: CoalitionCore, decision_record: Decision) -> ExplainedDecision:
-    """A decision, with the quorum of its epoch; 0 if this node does not hold the epoch."""
+    """Return a decision's details with the quorum size of its epoch, which is 0 if this node lacks the epoch."""
     epoch = core.record_set.epochs.get(decision_record.body.epoch)
     quorum = epoch.quorum if epoch is not None else 0
     shown: ExplainedDecision = {
@@ -740,7 +786,7 @@ def _build_decision_view(core: CoalitionCore, decision_record: Decision) -> Expl
 
 
 def _list_work_records(core: CoalitionCore, permit: AnyRecord) -> list[WorkRecord]:
-    """The newest starts and actuations under a permit, the oldest first."""
+    """Return the most recent start records and materialization records under a permit, oldest first."""
     rows: list[WorkRecord] = []
     for record in core.record_set.list_by_subject(permit.id):
         body = record.body
@@ -764,13 +810,16 @@ def _list_work_records(core: CoalitionCore, permit: AnyRecord) -> list[WorkRecor
                     "run": (body.run if isinstance(body, Start) else get_producing_run(core, body)).run,
                 }
             )
-    # A start and its actuation may have the same second.
+    # A start record and its materialization record may have the same timestamp.
     rows.sort(key=lambda row: (row["at"], row["kind"] != "start", row["record"]))
     return rows[-WORK_RECORDS_MAX:]
 
 
 def _list_discard_reasons(core: CoalitionCore, staged: AnyRecord) -> list[ReasonEntry]:
-    """Why a staged result was not promoted, in the words of the program that staged it; empty for another record."""
+    """Return the reasons why a staged result was not committed, as reported by the program that staged it.
+
+    The list is empty if the record is not a staged result.
+    """
     if staged.header.outcome != "staged":
         return []
     return [
@@ -781,7 +830,10 @@ def _list_discard_reasons(core: CoalitionCore, staged: AnyRecord) -> list[Reason
 
 
 def _is_refusal_about_asset(core: CoalitionCore, report: RefusalRequest, subject: WhySubject) -> bool:
-    """Whether a refusal is about an asset, unless its run has asked only for other partitions of it."""
+    """Check whether a reported refusal concerns the asset that is being explained.
+
+    A refusal doesn't match if its run requested only other partitions of the asset.
+    """
     if subject.name not in report.assets:
         return False
     if not subject.partition:
@@ -793,7 +845,10 @@ def _is_refusal_about_asset(core: CoalitionCore, report: RefusalRequest, subject
 
 
 def _find_matching_report(current: BridgeRefusal, reported: Iterable[BridgeRefusal]) -> BridgeRefusal:
-    """A step's own report of the node's answer, with its time and run, if the answer is still the same."""
+    """Return the step's own report of a blocked copy, if the node's current reasons are still the same.
+
+    The step's report is preferred because it has the time and the run. If no report matches, return `current`.
+    """
     reasons = format_clause(current["message"]).partition(": ")[2]
     return next(
         (refusal for refusal in reported if format_clause(refusal["message"]).endswith(f": {reasons}")),
@@ -804,9 +859,10 @@ def _find_matching_report(current: BridgeRefusal, reported: Iterable[BridgeRefus
 def _list_recent_refusals(
     core: CoalitionCore, concerns: Callable[[RefusalRequest], bool], since: int = 0
 ) -> list[BridgeRefusal]:
-    """The newest refusals that concern a run or an asset, since the asset's newest version was made.
+    """Return the most recent reported refusals that satisfy `concerns` and occurred after `since`.
 
-    The refusal of a copy follows the version, mostly within the same second.
+    `since` is typically the time of an asset's latest version. A refused copy is also included if it occurred exactly
+    at `since`, because that refusal usually follows the version within the same second.
     """
     refusals = [
         (at, report)

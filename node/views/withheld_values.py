@@ -1,4 +1,7 @@
-"""`comity withheld`: pages the values that obligations left out of own tables. They stay on this node for some days."""
+"""Implements `comity withheld`: pages through the values that obligations removed from this organization's tables.
+
+The values never leave this node, which retains them for a limited number of days.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +15,18 @@ if TYPE_CHECKING:
     from comity.node.client.version_responses import WithheldPage, WithheldRows
 
 PAGE_ROWS: Final = 100
-"""Entries of one page. Each has at most 1 MB of values."""
+"""The maximum number of entries on one page. Each entry has at most 1 MB of values."""
 PAGE_CHARS: Final = 4 * 1_048_576
-"""Characters of all values of a page, without its last entry: an answer has at most 16 MB."""
+"""The maximum total length of the values on a page, not counting its last entry. This keeps a response within the limit
+of 16 MB.
+"""
 
 
 def get_withheld_values_page(core: CoalitionCore, days: int, asset: str = "", skip: int = 0) -> WithheldPage:
-    """The entries after the first `skip`, the newest first, of one asset or of all. Values are kept for `days`."""
+    """Return one page of withheld values, newest first, for one asset or for all assets.
+
+    The first `skip` entries are skipped. `days` is the retention period to report in the response.
+    """
     stored = core.store.list_withheld(
         resolve_asset_id(core, asset) if asset else None, skip=skip, limit=PAGE_ROWS
     )

@@ -1,4 +1,4 @@
-"""The web page for people who approve. `static/` holds its JavaScript.
+"""The web UI for approvers. Its JavaScript is in `static/`.
 
-Begin with `app`; `views` has what the page shows.
+Start with `node/web_ui/app.py`. `node/web_ui/views.py` builds the data that the web UI displays.
 """

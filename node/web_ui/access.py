@@ -1,13 +1,15 @@
-"""Checks Host, Origin, cookie and size of each request to the web page, and sets the cookie and security headers.
+"""ASGI middleware that checks the host, origin, cookie, and size of every web UI request.
 
-This is an ASGI layer before the application. A page of another origin can make the browser send requests to this
-server: under that page's own origin, or under a host name that it has resolved to this machine. The headers Host and
-Origin and the fetch metadata reveal such requests. They are answered with a problem before the application sees them.
+It also sets the session cookie and the security headers.
 
-A browser reaches the page at a loopback address, or through a proxy at the one address of the settings. The proxy
-has to pass on the header Host. No header that a proxy adds is read.
+A page from another origin can make the browser send requests to this server, either under that page's own origin or
+under a host name that it has resolved to this machine. The `Host` and `Origin` headers and the fetch metadata reveal
+such requests, and they are rejected before they reach the application.
 
-Programs that are not browsers only reach the login and the page's own files. Everything else needs a session.
+A browser reaches the web UI at a loopback address, or through a proxy at the single address in the settings. The proxy
+must forward the `Host` header. Headers added by a proxy are never read.
+
+Clients other than browsers can reach only the login routes and the static files. Everything else requires a session.
 """
 
 from __future__ import annotations
@@ -37,19 +39,22 @@ from comity.node.node_dir.oidc_client import REDIRECT_PATH
 from comity.node.web_ui.sessions import Session, SessionStore
 
 BODY_BYTES_MAX: Final = 65_536
-"""Bytes of one request body. An approval in base64 has about a thousand."""
+"""Maximum size of a request body. A base64-encoded approval is about a thousand bytes."""
 BODY_TIMEOUT_S: Final = 10.0
-"""Seconds for the whole body, over the loopback."""
+"""Time allowed for receiving the entire request body over the loopback interface."""
 REQUESTS_MAX: Final = 96
-"""Open requests at one time: the event streams, and the other requests of all tabs."""
+"""Maximum number of concurrent requests, including the event streams and the other requests from all tabs."""
 ANONYMOUS_READS_MAX: Final = 16
-"""Requests without a session whose bodies are read at one time. Any program on this machine reaches the port. A
-browser sends its login at once."""
+"""Maximum number of requests without a session whose bodies are read concurrently. Any program on this machine can
+reach the port, whereas a real browser sends its login immediately.
+"""
 COOKIE_NAME: Final = "comity_page"
 HOST_PREFIX: Final = "__Host-"
-"""Browsers keep a cookie with this prefix only if it came over TLS, and send it to no other host."""
+"""Browsers accept a cookie with this prefix only over TLS, and never send it to another host."""
 COOKIES_MAX: Final = 8
-"""Cookies with the page's name that are checked. Another program on this machine may have set some of them."""
+"""Maximum number of cookies with the web UI's cookie name to check. Another program on this machine may have set some
+of them.
+"""
 KEY_HEADER: Final = b"x-comity-page-key"
 LOGIN_PATH: Final = "/api/login"
 
@@ -77,7 +82,9 @@ SECURITY_HEADERS: Final = (
     (b"permissions-policy", b"camera=(), geolocation=(), microphone=(), payment=(), usb=()"),
     (b"cache-control", b"no-store"),
 )
-"""Headers of each answer. They forbid content of other hosts, inline scripts and styles, frames, and caching."""
+"""Headers added to every response. They forbid content from other hosts, inline scripts and styles, framing, and
+caching.
+"""
 
 _read_limited_body: Final = partial(read_body, bytes_max=BODY_BYTES_MAX, timeout_s=BODY_TIMEOUT_S)
 
@@ -86,17 +93,17 @@ log = structlog.get_logger("comity.node.page")
 
 @dataclass(frozen=True, slots=True)
 class WebUiOrigin:
-    """An address at which a browser may open the page: its origin, and the name of the session's cookie there."""
+    """An origin at which a browser may open the web UI, with the name of the session cookie for that origin."""
 
     url: str
     cookie: str
 
     def format_session_cookie(self, session: Session, seconds: float) -> str:
-        """Return the header by which a browser keeps the cookie of a session for some time."""
+        """Return a `Set-Cookie` value that makes the browser store a session's cookie for `seconds`."""
         return self._format_set_cookie(session.cookie, round(seconds))
 
     def format_expired_cookie(self) -> str:
-        """Return the header by which a browser forgets the cookie."""
+        """Return a `Set-Cookie` value that makes the browser delete the session cookie."""
         return self._format_set_cookie("", 0)
 
     def _format_set_cookie(self, value: str, seconds: int) -> str:
@@ -105,12 +112,13 @@ class WebUiOrigin:
 
 
 class WebUiAccessMiddleware:
-    """Passes a request with its session to the page's application, or answers it with a problem.
+    """ASGI middleware that passes a request and its session to the web UI, or rejects it with an error.
 
     Args:
-        port: the port of the page. It is in the cookie's name, because cookies belong to a host and not to a port.
-        count: is called for every request, with the role `page` and the status.
-        public: the origin at which a proxy offers the page; empty if there is none.
+        port: The web UI's port. It is included in the cookie's name, because cookies are scoped to a host and not a
+            port.
+        count: Called for every request with the role `page` and the response status.
+        public: The origin at which a proxy serves the web UI, or an empty string if there is no proxy.
     """
 
     def __init__(
@@ -153,15 +161,15 @@ class WebUiAccessMiddleware:
         finally:
             self._open_requests -= 1
             self._count("page", status)
-            # Paths hold ids and names of assets. Cookies, codes and bodies are never logged. Successful GET requests
-            # are logged at level debug, because the page repeats them whenever something changes.
+            # Paths contain IDs and asset names. Cookies, codes, and bodies are never logged. Successful GET requests
+            # are logged at debug level, because the web UI repeats them whenever something changes.
             log_request = (
                 log.debug if scope["method"] == "GET" and status < HTTPStatus.BAD_REQUEST else log.info
             )
             log_request("page_request", method=scope["method"], path=scope["path"], role=role, status=status)
 
     def _resolve_origin(self, scope: Scope) -> WebUiOrigin | None:
-        """Return the page's address at the host that a request names. None if the page is not served there."""
+        """Return the web UI's origin for the request's `Host` header, or `None` if it isn't served at that host."""
         host = _get_header(scope, b"host").lower()
         if self._public and self._public == f"https://{host}":
             return WebUiOrigin(self._public, f"{HOST_PREFIX}{self._cookie}")
@@ -170,7 +178,7 @@ class WebUiAccessMiddleware:
     def _check_request(
         self, scope: Scope, origin: WebUiOrigin | None, session: Session | None
     ) -> tuple[int, ErrorResponse] | None:
-        """Return the status and the problem of a request that is not let through; else None."""
+        """Return the HTTP status and error for a request that must be rejected, or `None` if it may proceed."""
         path = scope["path"]
         if origin is None:
             hint = (
@@ -213,7 +221,7 @@ class WebUiAccessMiddleware:
         await self._app(scope, BodyReplayReceiver(body, receive), send)
 
     async def _read_anonymous_body(self, receive: Receive) -> bytes | None:
-        """Read the body of a request without a session. If too many are being read, the oldest one is cancelled."""
+        """Read the body of a request that has no session, canceling the oldest such read if there are too many."""
         if len(self._anonymous_reads) >= ANONYMOUS_READS_MAX:
             oldest = next(iter(self._anonymous_reads))
             del self._anonymous_reads[oldest]
@@ -236,28 +244,28 @@ class WebUiAccessMiddleware:
 
 def _get_header(scope: Scope, header_name: bytes) -> str:
     values = [value for name, value in scope["headers"] if name == header_name]
-    # If a header is there twice, neither value is used.
+    # If a header appears more than once, ignore all of its values.
     return values[0].decode("latin-1") if len(values) == 1 else ""
 
 
 def _parse_cookie_values(header: str, cookie_name: str) -> list[str]:
-    """Return the values of the cookies with this name, at most `COOKIES_MAX`.
+    """Return the values of up to `COOKIES_MAX` cookies with the given name from a `Cookie` header.
 
-    A browser sends the cookies of every program on this machine, whatever they hold. `http.cookies` stops reading at
-    the first value that it does not accept, such as JSON.
+    A browser sends the cookies of every program on this machine, whatever they contain. `http.cookies` isn't used
+    because it stops parsing at the first value that it doesn't accept, such as JSON.
     """
     pairs = (cookie.strip().partition("=") for cookie in header.split(";"))
     return [value for name, _, value in pairs if name == cookie_name][:COOKIES_MAX]
 
 
 def _is_from_own_origin(scope: Scope, own_origin: str) -> bool:
-    """Return whether a request comes from the page itself, or from somebody who typed the address.
+    """Check whether a request comes from the web UI itself or from a user who typed its address.
 
-    Browsers name the origin of every request that may change something. They say of every request whether it is of the
-    same origin. Another port of this machine is another origin, but the same site.
+    Browsers send `Origin` with every request that can change state, and mark every request as same-origin or not.
+    Another port on this machine is a different origin but the same site.
     """
     if (scope["method"], scope["path"]) == ("GET", REDIRECT_PATH):
-        # The provider sends the browser here. The answer is the page's own file, which holds no secret.
+        # The login provider redirects the browser here. The response is a static file that contains no secrets.
         return True
     origin = _get_header(scope, b"origin")
     if origin and origin != own_origin:
@@ -267,5 +275,5 @@ def _is_from_own_origin(scope: Scope, own_origin: str) -> bool:
     site = _get_header(scope, b"sec-fetch-site")
     if site in ("", "same-origin", "none"):
         return True
-    # A link on another site may open the page. The page shows nothing without its session.
+    # A link on another site may open the web UI, which shows nothing without a session.
     return _get_header(scope, b"sec-fetch-mode") == "navigate" and not scope["path"].startswith("/api/")

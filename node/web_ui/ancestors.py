@@ -1,6 +1,7 @@
-"""The lineage of a version as the page draws it: the data sets that it was made from. Functions of the core.
+"""Builds the lineage of a version for display in the web UI, as the assets that it was derived from.
 
-An asset may have hundreds of versions in a lineage, such as one for each day. They are shown together.
+An asset may have hundreds of versions in a lineage, such as one for each day, so its versions are shown together. These
+functions run on the core.
 """
 
 from __future__ import annotations
@@ -19,16 +20,16 @@ if TYPE_CHECKING:
 Json: TypeAlias = Any
 
 ASSETS_MAX: Final = 500
-"""Data sets in one answer, the nearest. Somebody looks through a list, and a drawing has fewer."""
+"""Maximum number of assets in one response, nearest first. Users browse them as a list, and the diagram shows fewer."""
 LISTED_ITEMS_MAX: Final = 20
-"""Columns in one list, and conditions of one data set. The others are counted."""
+"""Maximum number of columns in one list, and of conditions for one asset. The rest are only counted."""
 
 
 def build_lineage_view(core: CoalitionCore, target: bytes) -> Json:
-    """Return the data sets behind a version, its own first, each with the data sets that it was made from.
+    """Return the assets in a version's lineage, starting with its own asset, each with its input assets.
 
     Raises:
-        Refused: `not_found`.
+        `RequestRefusedError`: `not_found`.
     """
     chain = build_lineage(core, target)
     versions: dict[str, list[LineageVersion]] = {}
@@ -50,7 +51,7 @@ def build_lineage_view(core: CoalitionCore, target: bytes) -> Json:
 
 
 def _summarize_asset_versions(group: list[LineageVersion]) -> Json:
-    """Return one data set, with what was decided on its versions and what became of them."""
+    """Summarize one asset's versions in a lineage, including the decisions on them and their current states."""
     nearest = group[0]
     obligations = (obligation for version in group for obligation in version.get("obligations", ()))
     conditions = list(
@@ -74,7 +75,10 @@ def _summarize_asset_versions(group: list[LineageVersion]) -> Json:
 
 
 def _iter_withholding_evidence(version: LineageVersion) -> Iterator[tuple[str, str]]:
-    """Yield the columns that a version's permit does not allow, each after what the record shows about it."""
+    """Yield an `(evidence, column)` pair for each column that a version's permit doesn't allow.
+
+    The evidence is a label for what the version's record shows about the column.
+    """
     withheld, not_allowed = version.get("columns_withheld", ()), version.get("columns_not_allowed", ())
     if "columns_unnamed" in version:
         yield from (("withheld", column) for column in withheld)
@@ -86,7 +90,7 @@ def _iter_withholding_evidence(version: LineageVersion) -> Iterator[tuple[str, s
 
 
 def _group_withheld_columns(group: list[LineageVersion]) -> list[Json]:
-    """Return the columns that permits do not allow, by their evidence and by whether it holds for all versions."""
+    """Group the columns that permits don't allow by their evidence label and whether it applies to all versions."""
     counts = Counter(pair for version in group for pair in dict.fromkeys(_iter_withholding_evidence(version)))
     columns: dict[tuple[str, bool], list[str]] = {}
     for (evidence, column), count in counts.items():
@@ -100,7 +104,7 @@ def _group_withheld_columns(group: list[LineageVersion]) -> list[Json]:
 def _list_input_assets(
     asset: str, group: list[LineageVersion], asset_by_version: Mapping[str, str]
 ) -> list[str]:
-    """Return the other data sets that these versions were made from, each once."""
+    """Return the distinct other assets that an asset's versions were derived from."""
     inputs: list[str] = []
     for version in group:
         inputs += version["inputs"]

@@ -1,7 +1,7 @@
-"""The web page for people: its routes, its files, and the loopback port where a browser finds it.
+"""The web UI's routes, its static files, and the loopback server that browsers connect to.
 
-This module has only routes. They show views of the core, and take records that a person has signed with their own key.
-A session can have the node sign a report. It signs nothing else, and its role grants no authority over decisions.
+The routes show views of the core and accept records that a person has signed with their own key. A session can have the
+node sign an audit report but nothing else, and a session's role grants no authority over decisions.
 """
 
 from __future__ import annotations
@@ -63,12 +63,14 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.envelope import SignedRecord, decode_record
 
 CONNECTIONS_MAX: Final = 128
-"""Browsers keep up to six connections each: one for the stream of events, and the others for requests."""
+"""Maximum number of open connections. Each browser keeps up to six: one for the event stream and the rest for requests.
+"""
 FETCH_S: Final = 10.0
-"""Seconds that a request may wait for a record that another member holds."""
+"""How long a request may wait to fetch a record from another member."""
 ACCEPTED_RECORD_KINDS: Final = frozenset({"launch_ticket", "observation", "revocation"})
-"""The kinds of records that the page submits: an approval, its withdrawal, and the ticket of a held run. Commands
-submit all other kinds."""
+"""The kinds of records that the web UI can submit: an approval, its withdrawal, and the launch ticket for a held run.
+All other kinds are submitted by commands.
+"""
 _STATIC_FOLDER: Final = Path(__file__).parent / "static"
 _MEDIA_TYPES: Final = {
     ".html": "text/html; charset=utf-8",
@@ -91,7 +93,7 @@ class LinkLoginRequest:
 
 @dataclass(frozen=True, slots=True)
 class FinishLoginRequest:
-    """The ticket that a browser has kept, and the state and code that it brings from the provider."""
+    """The login ticket that the browser stored, and the state and code that the login provider returned."""
 
     ticket: str
     state: str
@@ -100,14 +102,14 @@ class FinishLoginRequest:
 
 @dataclass(frozen=True, slots=True)
 class SubmitSignedRecordRequest:
-    """A record that a person signed in the browser, in base64."""
+    """A request to submit a base64-encoded record that a person signed in the browser."""
 
     record: str
 
 
 @dataclass(frozen=True, slots=True)
 class WebUiCoalition:
-    """One coalition of a node, as the page shows it."""
+    """The services that the web UI uses to display one of a node's coalitions."""
 
     service: CoalitionService
     watch: ChangeWatcher
@@ -120,14 +122,15 @@ class WebUiCoalition:
 
 @dataclass
 class WebUi:
-    """The page of one node. It shows one coalition at a time.
+    """A node's web UI, which shows one coalition at a time.
 
     Attributes:
-        coalitions: by their ids in hex. The node adds those that it joins.
-        public: the origin at which a proxy offers the page; empty if only this machine reaches it.
-        provider: the organization's OpenID Connect provider; None if only links log in.
-        reports: writes audit reports; None if the page offers none.
-        address: the URL of the page while it is served; else empty.
+        coalitions: The coalitions by hex ID. The node adds to this when it joins a coalition.
+        public: The origin at which a proxy serves the web UI, or an empty string if it is reachable only from this
+            machine.
+        provider: The organization's OpenID Connect provider, or `None` if users can log in only with links.
+        reports: The audit report generator, or `None` if the web UI doesn't offer reports.
+        address: The web UI's URL while it is being served, and otherwise an empty string.
     """
 
     coalitions: Mapping[str, WebUiCoalition]
@@ -142,10 +145,10 @@ class WebUi:
     _applications: dict[str, Starlette] = field(default_factory=dict[str, Starlette])
 
     def create_login_link(self, role: WebUiRole) -> str:
-        """Make a link that logs in one browser, once.
+        """Create a single-use link that logs in one browser.
 
         Raises:
-            Refused: `page_off`.
+            `RequestRefusedError`: `page_off`.
         """
         if not self.address:
             raise RequestRefusedError(
@@ -157,10 +160,10 @@ class WebUi:
         return f"{self.address}#code={self.sessions.create_login_code(role)}"
 
     async def serve(self, listen_address: str, *, task_status: trio.TaskStatus[tuple[str, int]]) -> None:
-        """Serve the page on a loopback port until cancelled. Report the address as soon as it listens.
+        """Serve the web UI on a loopback port until canceled, reporting the bound address as soon as it is listening.
 
         Raises:
-            ConfigError: the port is taken.
+            `ConfigError`: if the port is in use.
         """
         with open_port(listen_address, "page.listen") as listener:
             bound: tuple[str, int] = listener.getsockname()[:2]
@@ -181,7 +184,7 @@ class WebUi:
                 self.address = ""
 
     def _build_overview_routes(self) -> OperationGroup:
-        """Return the route of the first page, which is the same in all coalitions."""
+        """Return the route for the overview page, which is the same for all coalitions."""
         router = OperationGroup(prefix="/api")
 
         @router.get("/overview")
@@ -195,7 +198,7 @@ class WebUi:
         return router
 
     async def _dispatch_request(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass a request to the routes of the coalition that it names, or else to those of the first one."""
+        """Pass a request to the routes of the coalition named in its header, defaulting to the first coalition."""
         coalition_id = dict(scope["headers"]).get(COALITION_HEADER.lower().encode(), b"").decode("latin-1")
         if coalition_id not in self.coalitions:
             first = next(iter(self.coalitions.values())).service.core
@@ -278,7 +281,10 @@ def _build_login_routes(sessions: SessionStore, logins: OidcLoginFlow | None) ->
 
 
 async def _require_item_in_coalition(service: CoalitionService, name: str) -> None:
-    """Send the browser to the coalition that knows a record, an asset or a run, if this one does not."""
+    """Refuse with `coalition_other` if a record, asset, or run is known only to a different coalition.
+
+    The refusal tells the browser which coalition to switch to.
+    """
     matching_cores = (
         await service.call(find_cores_with_subject, service.core, name) if service.other_services else []
     )
@@ -293,7 +299,7 @@ async def _require_item_in_coalition(service: CoalitionService, name: str) -> No
 
 
 def _build_view_routes(coalition: WebUiCoalition) -> OperationGroup:
-    """Return the routes that show the node's state, waiting and decided intents, and explanations."""
+    """Return the routes that show the node's status, waiting and decided intents, and explanations."""
     router = OperationGroup(prefix="/api")
     service, core = coalition.service, coalition.service.core
     require_in_coalition = partial(_require_item_in_coalition, service)
@@ -374,7 +380,7 @@ def _build_view_routes(coalition: WebUiCoalition) -> OperationGroup:
 def _build_user_routes(
     coalition: WebUiCoalition, by_id: Mapping[str, WebUiCoalition], sessions: SessionStore
 ) -> OperationGroup:
-    """Return the routes for one person: credentials and approvals of a key, records that it signs, and events."""
+    """Return the routes for a user's key credentials and approvals, their signed records, and the event stream."""
     router = OperationGroup(prefix="/api")
     service, core = coalition.service, coalition.service.core
 
@@ -429,7 +435,7 @@ def _decode_submitted_record(body: SubmitSignedRecordRequest) -> SignedRecord:
 
 
 def _build_static_routes(*, has_provider: bool) -> OperationGroup:
-    """Return the routes of the page's own files. The files are read once, hold no secret and need no session."""
+    """Return the routes for the web UI's static files, which are read once, hold no secrets, and need no session."""
     router = OperationGroup()
     files = {
         path.name: path.read_bytes()

@@ -1,7 +1,7 @@
-"""How the decisions of each day ended, for the page's chart: allowed, allowed in part, or refused.
+"""Counts each day's decisions for the web UI's chart, as allowed, partly allowed, or refused.
 
-The store counts permits by day, but does not know whether they allow everything. So each permit is read once after the
-start of the node. These are functions of the core.
+The store counts permits by day, but doesn't know whether they are restricted. Each permit is therefore read once after
+the node starts. These functions run on the core.
 """
 
 from __future__ import annotations
@@ -21,16 +21,17 @@ from comity.protocol.serialization.envelope import SignedRecord
 Json: TypeAlias = Any
 
 CHART_DAYS: Final = 90
-"""Days in the chart."""
+"""Number of days in the chart."""
 PERMITS_PER_REQUEST: Final = 5_000
-"""The number of permits after which a request begins no other day. The next request goes on with the older days."""
+"""After reading this many permits, a request doesn't start another day. The next request continues with the older days.
+"""
 READ_BATCH_SIZE: Final = 200
-"""The number of permits to read before other work gets its turn."""
+"""Number of permits to read before yielding to other work."""
 
 
 @dataclass(frozen=True, slots=True)
 class _DayCounts:
-    """The permits of a day, how many of them allow only a part, and the id of the newest."""
+    """The number of permits on one day, how many of them are restricted, and the ID of the newest."""
 
     permits: int = 0
     restricted: int = 0
@@ -38,13 +39,13 @@ class _DayCounts:
 
 
 class DailyDecisionCounter:
-    """The decisions of the last days, by their outcome."""
+    """Counts of recent decisions by day and outcome."""
 
     def __init__(self) -> None:
         self._days: dict[int, _DayCounts] = {}
 
     def read_new_permits(self, core: CoalitionCore) -> Iterator[None]:
-        """Read the permits that were not read yet, a few at each step."""
+        """Read and count the permits that haven't been read yet, yielding after each batch so other work can run."""
         permits = {
             day: count for (day, kind), count in _count_decisions_by_day(core).items() if kind == "permit"
         }
@@ -58,7 +59,8 @@ class DailyDecisionCounter:
             read_count = restricted = 0
             newest = b""
             for permit in _iter_permits_on_day(core, day):
-                # Other permits may have arrived since, also older ones. Then the whole day is read again.
+                # Permits older than the previous newest one may have arrived since. In that case, the whole day is read
+                # again.
                 if permit.id == previous.newest and read_count + previous.permits == permits[day]:
                     restricted += previous.restricted
                     break
@@ -71,7 +73,10 @@ class DailyDecisionCounter:
             remaining -= read_count
 
     def build_chart_data(self, core: CoalitionCore) -> Json:
-        """Return a row for each day, and the first day whose permits were read; 0 if all were."""
+        """Return one row of counts per day, and the time from which the counts of restricted permits are complete.
+
+        That time is 0 if the permits of all days have been read.
+        """
         counts, last = _count_decisions_by_day(core), core.clock.now() // DAY_S
         days = range(last - CHART_DAYS + 1, last + 1)
         unread = [day for day in days if counts.get((day, "permit"), 0) and day not in self._days]
@@ -93,7 +98,7 @@ def _count_decisions_by_day(core: CoalitionCore) -> Mapping[tuple[int, str], int
 
 
 def _iter_permits_on_day(core: CoalitionCore, day: int) -> Iterator[SignedRecord]:
-    """The permits of a day, the newest first."""
+    """Yield the permits issued on one day, newest first."""
     cursor = ((day + 1) * DAY_S, b"")
     while permits := core.store.find_by_kind("permit", before=cursor, limit=READ_BATCH_SIZE):
         for permit in permits:
@@ -108,6 +113,6 @@ def _is_restricted(core: CoalitionCore, permit: SignedRecord) -> bool:
         body = decode_body(permit, Permit)
         intents = [decode_body(record, Intent) for record in core.store.get([body.intent])]
     except DecodeError:
-        # A body was erased.
+        # The record's body has been erased.
         return False
     return get_decision_outcome(body, *intents) == "restrict"

@@ -1,4 +1,4 @@
-"""Server-sent events for open pages: something is new, or the session has ended."""
+"""Server-sent events that tell open web UI tabs that something changed or that the session has ended."""
 
 from __future__ import annotations
 
@@ -13,15 +13,18 @@ from comity.node.api.access import Receive, Scope, Send
 from comity.node.notify.change_polling import ChangeWatcher
 
 HEARTBEAT_S: Final = 15.0
-"""Seconds after which a comment is sent if nothing is new. So a stream whose page is gone ends."""
+"""If nothing changes for this many seconds, a comment is sent, so that a stream whose tab has closed is detected and
+ended.
+"""
 
 
 class EventStream(Response):
-    """Server-sent events: `changed` whenever something is new, `ended` when the session is over.
+    """A server-sent event stream that sends `changed` on every change and `ended` when the session is over.
 
     Args:
-        watches: gives the watches of all coalitions. If the node joins another, the stream ends and begins anew.
-        left: seconds until the session ends.
+        get_watchers: Returns the change watchers of all coalitions. If the node joins another coalition, the stream
+            ends and the browser reconnects.
+        get_seconds_left: Returns the number of seconds until the session ends.
     """
 
     media_type = "text/event-stream"
@@ -29,7 +32,7 @@ class EventStream(Response):
     def __init__(self, watches: Callable[[], Sequence[ChangeWatcher]], left: Callable[[], float]) -> None:
         super().__init__()
         del self.headers["content-length"]
-        # nginx passes on each event at once.
+        # Make nginx forward each event immediately instead of buffering it.
         self.headers["x-accel-buffering"] = "no"
         self._get_watchers = watches
         self._get_seconds_left = left
@@ -50,7 +53,7 @@ class EventStream(Response):
         async def send_event(text: bytes, *, more: bool = True) -> None:
             await send({"type": "http.response.body", "body": text + b"\n\n", "more_body": more})
 
-        # News may come while an event is on its way to a slow browser.
+        # Capture the change events first, because a change may happen while a message is being sent to a slow browser.
         changed = [watcher.changed for watcher in watchers]
         await send_event(b"event: begun\ndata: 1")
         while (seconds_left := self._get_seconds_left()) > 0:

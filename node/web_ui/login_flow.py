@@ -1,8 +1,8 @@
-"""Logs people in to the web page by OpenID Connect, with code flow and PKCE, and rechecks their open sessions.
+"""Logs users in to the web UI with the organization's OpenID Connect provider, and rechecks their sessions.
 
-The provider is that of the organization.
-The node stores nothing for a login that has only begun, so strangers can fill no table. The browser keeps a ticket in
-its tab. State, nonce and code verifier derive from that ticket and a secret of this process.
+Login uses the authorization code flow with PKCE. The node stores nothing for a login that is still in progress, so
+anonymous clients can't fill up its memory. Instead, the browser tab keeps a ticket, and the state, nonce, and code
+verifier are derived from that ticket and a secret of this process.
 """
 
 from __future__ import annotations
@@ -32,18 +32,25 @@ from comity.protocol.errors import ComityError
 T = TypeVar("T")
 
 TICKET_S: Final = 900
-"""Seconds that a person may spend at the provider, with a password and a second factor."""
+"""How long a user may spend at the provider entering a password and a second factor."""
 THREADS_MAX: Final = 16
-"""Logins that wait for the provider at one time, and as many rechecks. Further logins are refused, and browsers retry.
-So strangers take neither the requests nor the rechecks of people who have a session."""
+"""Maximum number of logins that can wait for the provider at once, with a separate, equal limit for rechecks.
+Additional logins are refused, and browsers retry. This stops anonymous clients from starving the requests and rechecks
+of users who have a session.
+"""
 RETRIES: Final = 5
-"""Attempts of a recheck, in the second half of `recheck_s`. A short failure of the provider ends no session."""
+"""Number of recheck attempts during the second half of `recheck_s`, so that a brief provider outage doesn't end any
+sessions.
+"""
 
 log = structlog.get_logger("comity.node.page")
 
 
 class OidcLoginFlow:
-    """Opens sessions for people whom the provider confirms. The rechecks run in the nursery."""
+    """The OpenID Connect login flow, which opens sessions for users whom the provider confirms.
+
+    Session rechecks run as tasks in `nursery`.
+    """
 
     def __init__(self, provider: OidcProvider, sessions: SessionStore, nursery: trio.Nursery) -> None:
         self._provider = provider
@@ -55,7 +62,10 @@ class OidcLoginFlow:
         self._recheck_scopes: dict[Session, trio.CancelScope] = {}
 
     async def begin(self, origin: str, *, silent: bool) -> dict[str, str]:
-        """Return a ticket, and the URL at the provider. With `silent`, the provider shows the person nothing."""
+        """Start a login, and return a ticket for the browser to store and the provider URL to redirect it to.
+
+        With `silent`, the provider doesn't show the user any prompt.
+        """
         ticket = f"{int(trio.current_time()) + TICKET_S}.{secrets.token_urlsafe(SECRET_BYTES)}"
         state, nonce, verifier = self._derive_state_nonce_verifier(origin, ticket)
         params = {"redirect_uri": origin + REDIRECT_PATH, "state": state, "nonce": nonce}
@@ -67,7 +77,11 @@ class OidcLoginFlow:
         }
 
     async def finish(self, origin: str, ticket: str, state: str, code: str) -> Session:
-        """Open a session for a browser that is back from the provider. Raises: Refused: `login_wrong`, `busy`."""
+        """Open a session for a browser that has returned from the login provider.
+
+        Raises:
+            `RequestRefusedError`: `login_wrong` or `busy`.
+        """
         expected_state, nonce, verifier = self._derive_state_nonce_verifier(origin, ticket)
         config, requested_at = self._provider.config, trio.current_time()
         if (
@@ -106,7 +120,7 @@ class OidcLoginFlow:
         return [_encode_base64url(hmac.digest(self._secret, message, "sha256")) for message in messages]
 
     async def _call_provider(self, work: Callable[[], T]) -> T:
-        """Ask the provider for somebody without a session. Details of a failure go only to the log."""
+        """Call the login provider on behalf of a user who has no session. Failure details go only to the log."""
         if not self._login_limiter.available_tokens:
             raise RequestRefusedError("busy", "Too many sign-ins are in progress.", 503, "Try again.")
         try:
@@ -123,7 +137,7 @@ class OidcLoginFlow:
             ) from exc
 
     async def _recheck_session(self, session: Session, person: OidcUser, scope: trio.CancelScope) -> None:
-        """Extend a session while the provider confirms its person. Without that, the session ends by itself."""
+        """Keep extending a session for as long as the provider confirms its user. Otherwise, the session expires."""
         half_s = self._provider.config.login_recheck_s / 2
         with scope:
             await trio.sleep(self._sessions.get_seconds_left(session) / 2)

@@ -1,6 +1,6 @@
-"""The first page: the organization's assets and exports, what has left, what was refused, and the problems of its node.
+"""Builds the web UI's overview page: assets, exports, exported data, refusals, and the node's problems.
 
-It covers all coalitions of the node. The records are read in portions, so that votes do not wait.
+The overview covers all of the node's coalitions. Records are read in batches, so that voting isn't delayed.
 """
 
 from __future__ import annotations
@@ -44,17 +44,17 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import is_decision
 
 LOOKBACK_DAYS: Final = 30
-"""The days that the page looks back. The uses of each asset, and a report, go further."""
+"""Number of days that the overview covers. An asset's list of uses and audit reports go further back."""
 REFUSALS_MAX: Final = 5
-"""The refusals that are named. *Decided* lists more."""
+"""Number of refusals shown in the overview. The *Decided* page lists more."""
 ASSET_BATCH_SIZE: Final = 20
-"""The number of assets to read before other work gets its turn: about a hundredth of a second."""
+"""Number of assets to read before yielding to other work. A batch takes about a hundredth of a second."""
 ASSETS_PER_SECOND: Final = 100
-"""An answer is given again for one second for each so many assets. So open pages take little of a large node's time."""
+"""The overview is cached for one second per this many assets, so that open tabs take little of a large node's time."""
 
 
 class OverviewBuilder:
-    """Makes the answers for the first page, one at a time."""
+    """A builder that computes and caches the overview page's data, one request at a time."""
 
     def __init__(self) -> None:
         self._outflows = defaultdict[bytes, EgressTracker](EgressTracker)
@@ -65,7 +65,10 @@ class OverviewBuilder:
     async def get_overview(
         self, coalitions: Sequence[tuple[CoalitionService, Mapping[str, PeerConnection]]]
     ) -> dict[str, Any]:
-        """The answer. Each coalition comes with what its transport has seen of other nodes."""
+        """Return the overview page's data, recomputing it if the cached copy is stale.
+
+        `coalitions` pairs each coalition's service with what its transport knows about other nodes.
+        """
         requested_at, first = trio.current_time(), coalitions[0][0]
         async with self._lock:
             if requested_at >= self._cached_until:
@@ -81,7 +84,10 @@ class OverviewBuilder:
         return self._cached | {"coalitions": [state for state in states if state]}
 
     def compute_overview(self, first: CoalitionCore) -> Iterator[dict[str, Any] | None]:
-        """Yield None between two portions of the records, and then the answer without `coalitions`."""
+        """Compute the overview, yielding `None` between batches of records and finally the result.
+
+        The result doesn't include the `coalitions` field.
+        """
         now = first.clock.now()
         since, assets, last_exported_at = (
             now - LOOKBACK_DAYS * DAY_S,
@@ -123,7 +129,10 @@ class OverviewBuilder:
 
 
 def _add_assets(core: CoalitionCore, rows: dict[str, Any]) -> Generator[None, None, None]:
-    """Add the classes of the newest version of each own asset. If it has partitions, the last one counts."""
+    """Add a row to `rows` for each of this organization's assets, with the classes of its newest version.
+
+    For a partitioned asset, the last partition is used.
+    """
     governance, own_member = (
         core.record_set.get_governance(),
         core.record_set.epoch.members.get(core.identity.member),
@@ -152,7 +161,7 @@ def _add_assets(core: CoalitionCore, rows: dict[str, Any]) -> Generator[None, No
                 *pack_column_classes(governance, get_listed_column_classes(governance, version.asset)),
             )
             labels = get_column_labels(governance, entries, version.content.columns, version.asset)
-            # Another coalition may have classed it already.
+            # Another coalition may already have classified this asset.
             row = rows.setdefault(version.asset, {"asset": version.asset, "classes": [], "classed": {}})
             row["classes"] = sorted({*row["classes"], *state.data_classes})
             names = {
@@ -171,7 +180,7 @@ def _add_assets(core: CoalitionCore, rows: dict[str, Any]) -> Generator[None, No
 
 
 def _add_exports(core: CoalitionCore, rows: list[dict[str, Any]]) -> Generator[None, None, None]:
-    """Add each export with its columns by their state, as the review shows them."""
+    """Add a row to `rows` for each export, with its columns grouped by state as in the export review."""
     if (governance := core.record_set.get_governance()) is None:
         return
     for export in iter_active_exports(core, governance):
@@ -207,7 +216,7 @@ def _iter_recent_refusals(core: CoalitionCore, since: int) -> Iterable[Any]:
 def _summarize_coalition_health(
     core: CoalitionCore, connected: frozenset[str], peer_connections: Mapping[str, PeerConnection]
 ) -> Any:
-    """The problems that the node sees in a coalition, and the changes and wrong versions that wait in it."""
+    """Return a coalition's health problems, and its numbers of pending proposals and invalid versions."""
     if core not in core.coalitions.list_active_cores():
         return None
     prefix = f"{core.name}: " if core.coalitions.has_multiple else ""

@@ -1,4 +1,4 @@
-"""The routes of the page for pooled queries: the questions, and their figures."""
+"""The web UI's routes for pooled queries and their results."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def build_pooled_query_routes(
         query_entries = await run_generator_incrementally(
             service, listings.load_query_entries(core, site.home, site.failures, limit, id_prefix)
         )
-        # Withheld groups are values of the table, and a reason can quote some.
+        # Withheld groups are values from the table, and a reason can quote such values.
         return [
             replace(entry, withheld=[], reason=entry.reason if _is_operator(request) else "")
             for entry in query_entries
@@ -74,7 +74,7 @@ def _is_operator(request: Request) -> bool:
 
 
 def _describe_result_version(core: CoalitionCore, version: str) -> dict[str, Any]:
-    """The time of some figures, the sites that were pooled, and why the figures are not shown any more."""
+    """Return a pooled result's time, its contributing sites, and the reason if it can no longer be shown."""
     record = get_version_record(core, bytes.fromhex(version))
     return {
         "version": version,

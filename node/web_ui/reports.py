@@ -1,4 +1,4 @@
-"""The page's route for an audit report: runs `comity audit` in its own process, and sends the folder as a zip file."""
+"""The web UI's audit report route, which runs `comity audit` in a subprocess and returns a zip file."""
 
 from __future__ import annotations
 
@@ -19,11 +19,13 @@ from comity.node.api.operations import OperationGroup
 from comity.node.client.problems import RequestRefusedError
 
 REPORT_TIMEOUT_S: Final = 300.0
-"""Seconds that the command may take. Nobody else gets a report meanwhile."""
+"""How long `comity audit` may run. No other report can be generated in the meantime."""
 ZIP_BYTES_MAX: Final = 64 * 2**20
-"""The node and the browser hold the whole zip file in memory."""
+"""The size is limited because both the node and the browser hold the entire zip file in memory."""
 DRAFT_FOLDER: Final = "report-draft"
-"""The folder in the home that holds a report until it is sent. A container may have no other folder to write in."""
+"""The subdirectory of the node directory that holds a report until it is sent. A container may have no other writable
+directory.
+"""
 _SHORTER_PERIOD_HINT: Final = "Choose a shorter period, or ask the node's operator to run `comity audit`."
 
 log = structlog.get_logger("comity.node.page")
@@ -31,7 +33,10 @@ log = structlog.get_logger("comity.node.page")
 
 @dataclass(frozen=True, slots=True)
 class ReportPeriodRequest:
-    """The first and the last day, in UTC. A session can give the command no other option, such as `--names`."""
+    """A request for an audit report, with its first and last day in UTC.
+
+    A session can't pass any other option, such as `--names`, to `comity audit`.
+    """
 
     since: date
     until: date
@@ -39,7 +44,7 @@ class ReportPeriodRequest:
 
 @dataclass(slots=True)
 class ReportGenerator:
-    """Writes the reports of all coalitions of a node, one at a time."""
+    """A generator of audit reports for all of a node's coalitions, which runs one report at a time."""
 
     home: Path
     _lock: trio.Lock = field(default_factory=trio.Lock)
@@ -66,7 +71,7 @@ class ReportGenerator:
 
     async def _generate_report(self, coalition: str, period: ReportPeriodRequest) -> Response:
         folder = self.home / DRAFT_FOLDER / "report"
-        # A node that was killed may have left its draft.
+        # A node that was killed may have left a draft behind.
         await trio.to_thread.run_sync(_remove_directory, folder.parent)
         await trio.Path(folder.parent).mkdir(mode=0o700)
         options = {
@@ -82,7 +87,7 @@ class ReportGenerator:
             process = await trio.run_process(
                 command, stdout=subprocess.DEVNULL, capture_stderr=True, check=False
             )
-            # The status is 1 also for a whole report that says that records are missing.
+            # Don't rely on the exit status, which is also 1 for a complete report that found missing records.
             if not await trio.Path(folder).exists():
                 log.warning("page_report_failed", error=process.stderr.decode(errors="replace")[-1_000:])
                 raise RequestRefusedError(

@@ -1,4 +1,4 @@
-"""The page's routes for a result that waits for approval: its facts, and a preview of its rows."""
+"""The web UI's routes for a result that awaits approval: its details and a preview of its rows."""
 
 from __future__ import annotations
 

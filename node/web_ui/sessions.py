@@ -1,11 +1,11 @@
-"""Login codes and sessions of the web page. A code works once, and a session ends. No clock, no network.
+"""Manages the web UI's single-use login codes and expiring sessions, with an injected clock and no I/O.
 
-With a session, a browser can read the page's data, and submit records that a person has signed with their own key. A
-session signs no record and grants no authority over decisions.
+A session lets a browser read the web UI's data and submit records that a person has signed with their own key. A
+session doesn't sign any record, and grants no authority over decisions.
 
-A session has two secrets: a cookie, which scripts cannot read, and a key, which the page keeps in its own origin. A
-browser sends a cookie to every port of a host, so another program on this machine may see the cookie. It never sees the
-key.
+Each session has two secrets: a cookie, which scripts can't read, and a key, which the web UI stores under its own
+origin. A browser sends a cookie to every port on a host, so another program on this machine may see the cookie, but it
+never sees the key.
 """
 
 from __future__ import annotations
@@ -19,28 +19,32 @@ from typing import Final
 from comity.node.api.context import SIGN_IN_LINK_LIFETIME_S, WebUiRole
 
 CODES_MAX: Final = 16
-"""Unused codes of one role. A further code makes the oldest one void."""
+"""Maximum number of unused login codes per role. Creating another code invalidates the oldest."""
 DEFAULT_SESSION_HOURS: Final = 8
-"""A session lasts as long as a working day, unless the settings say otherwise."""
+"""By default, a session lasts for one working day. The settings can override this."""
 HOUR_S: Final = 3_600.0
 SESSIONS_MAX: Final = 32
-"""Sessions of one role at one time: the people on duty at one organization. A further session ends the oldest one of
-its role. So a program that may only look, such as one that shows figures, ends no operator's session."""
+"""Maximum number of concurrent link sessions per role, which is enough for an organization's staff on duty. Another
+session ends the oldest one with the same role, so a read-only client such as a dashboard can never end an operator's
+session.
+"""
 PROVIDER_SESSIONS_MAX: Final = 256
-"""Sessions of people whom the provider has confirmed. A further one ends the oldest of them, never that of a link."""
+"""Maximum number of sessions opened through the login provider. Another one ends the oldest of these, and never a
+session opened with a link.
+"""
 SESSIONS_PER_USER_MAX: Final = 8
-"""Such sessions of one person, who thus cannot end the sessions of others."""
+"""Maximum number of provider sessions per user, so that one user can't push out other users' sessions."""
 SECRET_BYTES: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """One browser that has logged in.
+    """The session of one browser that has logged in to the web UI.
 
     Attributes:
-        role: the role of the token for which the code was given. A `reader` cannot submit records.
-        until: when the session ends, by the clock of `SessionStore`.
-        subject: the person at the provider; empty for the session of a link.
+        role: The role of the API token that requested the login code. A `reader` can't submit records.
+        until: When the session ends, according to the clock of the `SessionStore`.
+        subject: The user's ID at the login provider, or an empty string for a session opened with a link.
     """
 
     cookie: str
@@ -51,11 +55,11 @@ class Session:
 
 
 class SessionStore:
-    """All codes and sessions of one node's page. They end with the process.
+    """The in-memory login codes and sessions of a node's web UI, which are lost when the process exits.
 
     Args:
-        clock: returns seconds that only grow.
-        draw: returns a new secret.
+        clock: Returns a monotonic time in seconds.
+        generate_secret: Returns a new random secret.
     """
 
     def __init__(
@@ -72,7 +76,7 @@ class SessionStore:
         self._expires_at: dict[str, float] = {}
 
     def create_login_code(self, role: WebUiRole) -> str:
-        """Make a login code for a caller who has shown the token of this role."""
+        """Create a single-use login code for a caller that has presented the API token of `role`."""
         self._forget_expired()
         while (
             len(unused := [code for code, (code_role, _) in self._codes.items() if code_role == role])
@@ -84,7 +88,7 @@ class SessionStore:
         return code
 
     def redeem_login_code(self, code: str) -> Session | None:
-        """Open a session with a code, which works once. None if the code is unknown, used or too old."""
+        """Open a session with a single-use login code, or return `None` if the code is unknown, used, or expired."""
         self._forget_expired()
         match = next((issued for issued in self._codes if _secrets_match(issued, code)), None)
         if match is None:
@@ -96,7 +100,10 @@ class SessionStore:
         return self._create_session(role, "")
 
     def open_provider_session(self, subject: str, until: float) -> Session:
-        """Open a session for a person whom the provider has confirmed. It ends at `until`, unless `confirm` follows."""
+        """Open a session for a user whom the login provider has confirmed.
+
+        The session ends at `until`, unless it is extended with `set_expiry`.
+        """
         self._forget_expired()
         self._evict_oldest_sessions(lambda session: session.subject == subject, SESSIONS_PER_USER_MAX)
         self._evict_oldest_sessions(lambda session: bool(session.subject), PROVIDER_SESSIONS_MAX)
@@ -105,7 +112,7 @@ class SessionStore:
         return session
 
     def set_expiry(self, session: Session, until: float) -> None:
-        """Set the end of a session that is still open, within its hours."""
+        """Set the expiry time of a session that is still open, capped at the session's maximum lifetime."""
         if self.get_seconds_left(session):
             self._expires_at[session.cookie] = min(until, session.until)
 
@@ -123,7 +130,7 @@ class SessionStore:
         return session
 
     def find(self, cookie: str, key: str) -> Session | None:
-        """Return the session that has both secrets; None if there is none, or if it has ended."""
+        """Return the open session that matches both the cookie and the key, or `None` if there is none."""
         self._forget_expired()
         matches = [
             s
@@ -133,7 +140,7 @@ class SessionStore:
         return matches[0] if matches else None
 
     def get_seconds_left(self, session: Session) -> float:
-        """Return the seconds until a session ends; 0 if it has ended."""
+        """Return the number of seconds until a session expires, or 0 if it has already ended."""
         self._forget_expired()
         return (
             max(0.0, self._expires_at[session.cookie] - self._clock())
@@ -154,5 +161,5 @@ class SessionStore:
 
 
 def _secrets_match(left: str, right: str) -> bool:
-    """Compare two secrets in a time that reveals nothing about them."""
+    """Compare two secrets in constant time."""
     return hmac.compare_digest(left.encode(errors="surrogatepass"), right.encode(errors="surrogatepass"))

@@ -1,6 +1,7 @@
-"""The page's data for waiting and decided requests, one intent, explanations, and the choice of a coalition.
+"""Builds the web UI's data for waiting and decided intents, explanations, and the coalition selector.
 
-These are views of the local API, with the meaning of each code, and functions of the core.
+The data consists of the local API's views, extended with the meaning of each reason code. These functions run on the
+core.
 """
 
 from __future__ import annotations
@@ -40,33 +41,36 @@ from comity.protocol.serialization.verified import has_body_type, is_decision
 Json: TypeAlias = Any
 
 DECIDED_MAX: Final = 50
-"""Decisions in one listing of the page: as many as a person looks through."""
+"""Maximum number of decisions in the web UI's list, which is about as many as a person will browse."""
 INPUTS_MAX: Final = 8
-"""Inputs that are looked up for one row of a listing. There are up to 200 rows, and each input has to be verified."""
+"""Number of inputs to look up for each row of a list. A list has up to 200 rows, and each input must be verified."""
 INVALID_VERSIONS_MAX: Final = 20
-"""Own versions that were found wrong and are shown beside the waiting intents: the last ones. The metrics count
-more."""
+"""Number of this organization's most recent invalid versions to show next to the waiting intents. The metrics count
+more.
+"""
 _FAMILIES: Final = frozenset({"cause", "need", "obligation", "decline", "node", "bridge"})
-"""The families of codes that the page shows."""
+"""The families of reason codes that the web UI shows."""
 
 
 def build_waiting_view(core: CoalitionCore, public_key: str) -> Json:
-    """Return the things that wait in all coalitions of the node, with the meaning of each code.
+    """Return everything that is waiting in any of the node's coalitions, with the meaning of each reason code.
 
-    If an intent waits for an approval, its row says whether it waits for the person with the key: their approval would
-    help, and they have not declined. It also says whether the person can put their name to the run that waits. The
-    answer also has own versions that were found wrong, as long as no newer version replaces them, and the proposals of
-    another epoch that are open; both are of the coalition that is shown. `count` is the number of all that wait.
+    If an intent needs an approval, its row says whether it is waiting for the user with `public_key`, meaning that
+    their approval would help and they haven't declined. The row also says whether the user can sign a launch ticket for
+    the waiting run. `count` is the total number of waiting items.
+
+    For the displayed coalition only, the response also lists open proposals for a new epoch, and this organization's
+    invalid versions that haven't been replaced by a newer version.
 
     Args:
-        public: the person's public key; empty if the browser has none.
+        public_key: The user's public key, or an empty string if the browser has none.
 
     Raises:
-        Refused: `form_invalid`.
+        `RequestRefusedError`: `form_invalid`.
     """
     rows, count, seen_keys = list[Json](), 0, set[str]()
     for coalition in dict.fromkeys((core, *core.coalitions.list_active_cores())):
-        # Held runs, and the copies of a version, are known in several coalitions.
+        # Held runs and a version's pending copies can appear in several coalitions, so list them only once.
         new = [
             row
             for row in waiting_list.collect_all_waiting(coalition)
@@ -99,7 +103,7 @@ def _get_deduplication_key(row: Json) -> str:
 
 
 def _add_user_actions(core: CoalitionCore, rows: list[Any], public_key: str) -> list[Json]:
-    """Add to the rows of one coalition what the person with a key can do."""
+    """Annotate one coalition's waiting rows with what the user with `public_key` can approve, review, or sign."""
     credentials = find_credentials_for_key(core, public_key) if public_key else []
     people = {credential.body.subject for credential in credentials}
     governance, now = core.record_set.get_governance(), core.clock.now()
@@ -137,7 +141,7 @@ def _has_declined(people: Container[str], row: Json) -> bool:
 
 
 def _list_input_data_classes(core: CoalitionCore, intent: Intent) -> list[str]:
-    """Return the data classes of an intent's first inputs, and of its crossings."""
+    """Return the data classes of an intent's first `INPUTS_MAX` inputs and of its cross-coalition inputs."""
     inputs = summarize_intent_inputs(core, intent, INPUTS_MAX).values()
     input_classes = (name for row in inputs for name in row.get("data_classes", ()))
     crossings = (crossing for group in intent.classes for crossing in group.crossings)
@@ -145,7 +149,10 @@ def _list_input_data_classes(core: CoalitionCore, intent: Intent) -> list[str]:
 
 
 def _get_requester_kind(core: CoalitionCore, intent: Intent) -> Json:
-    """Return whether a person, an agent or an automation asks, by its credential; empty if that is not held."""
+    """Return the `requester_kind` field, which says whether a person, an agent, or automation made the request.
+
+    The value comes from the intent's credential, and is empty if this node doesn't have that credential.
+    """
     credential = core.record_set.get(intent.credential, Credential)
     if credential is None or credential.body.subject != intent.requester:
         return {"requester_kind": ""}
@@ -161,8 +168,8 @@ def _list_invalid_versions(core: CoalitionCore) -> dict[str, Any]:
 
 
 def build_decided_view(core: CoalitionCore) -> Json:
-    """Return the newest decisions, and whether there are older ones."""
-    # Each member has a fair share of the rows, so one row more is not simply the oldest.
+    """Return the most recent decisions, and whether there are older ones."""
+    # Each member gets a fair share of the rows, so fetching one extra row wouldn't simply add the oldest.
     older = len(list_recent_records(core, ("permit", "refusal"), DECIDED_MAX + 1)) > DECIDED_MAX
     return {
         "rows": intents_and_decisions.list_recent_decisions(core, DECIDED_MAX),
@@ -171,10 +178,10 @@ def build_decided_view(core: CoalitionCore) -> Json:
 
 
 def build_explanation_view(core: CoalitionCore, name: str) -> Json:
-    """Explain a run, an asset or anything with an id, as `comity why` does.
+    """Explain a run, an asset, or any record ID for the web UI, as `comity why` does.
 
     Raises:
-        Refused: as `why`.
+        `RequestRefusedError`: for the same reasons as `build_why_response`.
     """
     explanation = build_why_response(core, name)
     for request in cast("list[Any]", explanation["intents"]):
@@ -186,9 +193,9 @@ def build_explanation_view(core: CoalitionCore, name: str) -> Json:
 
 
 def find_missing_votes(core: CoalitionCore, name: str) -> tuple[bytes, ...]:
-    """Return the votes of a decision that are not held here.
+    """Return the IDs of a decision's votes that this node doesn't have.
 
-    The id names the decision, or an intent, whose newest decision is then used.
+    `name` is the hex ID of a decision, or of an intent, in which case the intent's latest decision is used.
     """
     try:
         record = core.record_set.get(bytes.fromhex(name))
@@ -203,15 +210,16 @@ def find_missing_votes(core: CoalitionCore, name: str) -> tuple[bytes, ...]:
 
 
 def build_intent_view(core: CoalitionCore, intent_id: bytes, public_key: str) -> Json:
-    """Return one intent for a person who may approve it.
+    """Return the details of one intent for a user who may approve it.
 
-    The answer has the record as it was signed, what else the node knows of it, and whether a key's approval would help.
+    The response contains the signed record, everything else that the node knows about the intent, and whether an
+    approval with the user's key would help.
 
     Args:
-        public: the person's public key; empty if the browser has none.
+        public_key: The user's public key, or an empty string if the browser has none.
 
     Raises:
-        Refused: `not_found`, `form_invalid`.
+        `RequestRefusedError`: `not_found` or `form_invalid`.
     """
     view = intents_and_decisions.build_intent_details(core, intent_id)
     intent_record = core.record_set.get(intent_id, Intent)
@@ -219,7 +227,7 @@ def build_intent_view(core: CoalitionCore, intent_id: bytes, public_key: str) ->
         raise RequestRefusedError(
             "not_found", f"This node has no intent with the ID {intent_id.hex()[:16]}.", 404
         )
-    # Approvals that were withdrawn or have expired are needed again, even before the members are asked again.
+    # Withdrawn and expired approvals are needed again, even before the members vote again.
     lapsed = (row for row in view["approvals"] if row["state"] in ("withdrawn", "expired"))
     required_classes = get_required_approval_classes(view.get("needs", ())).union(
         *(row["classes"] for row in lapsed)
@@ -242,7 +250,7 @@ def _get_member_and_time(core: CoalitionCore) -> dict[str, Any]:
 
 
 def describe_codes(value: Any) -> dict[str, Json]:
-    """Return the texts for each of Comity's own codes in a view, one for each family that has the code."""
+    """Return the documentation for each built-in reason code in a view, with one entry per family of the code."""
     codes = {code for code in _iter_codes(value) if code in load_catalog()}
     return {
         code: [
@@ -262,7 +270,7 @@ def describe_codes(value: Any) -> dict[str, Json]:
 
 
 def _iter_codes(value: Any) -> Iterable[str]:
-    """Yield every code in a view: of causes, needs, obligations, stopped steps, and members who gave no vote."""
+    """Yield every reason code in a view: those of causes, needs, obligations, stopped steps, and declined votes."""
     if isinstance(value, Mapping):
         fields = cast("Mapping[str, Any]", value)
         if isinstance(fields.get("code"), str):
@@ -289,9 +297,10 @@ def list_other_coalitions_with_credential(core: CoalitionCore, public_key: str) 
 
 
 def list_coalition_choices(core: CoalitionCore) -> Json:
-    """Return the coalitions to choose from, each with the number of things that wait in it. Empty if there is one.
+    """Return the entries for the coalition selector, each with its number of waiting items.
 
-    `option` is the value of `--coalition` for it, and `commands` are those that need this option.
+    The list is empty if the node has only one coalition. In each entry, `option` is the value to pass to `--coalition`,
+    and `commands` lists the commands that need that option.
     """
     memberships = [other.coalitions.summarize_membership(other) for other in core.coalitions]
     return [

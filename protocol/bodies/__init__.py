@@ -1,1 +1,1 @@
-"""The bodies of governance, execution and accountability records, and outcomes."""
+"""Schemas for the bodies of governance, execution, and accountability records, and for decision outcomes."""

@@ -1,4 +1,4 @@
-"""Bodies of the accountability records: checkpoints, cosignatures, proofs of misbehaviour, and erasures.
+"""Schemas for accountability records: checkpoints, cosignatures, proofs of misbehavior, and erasures.
 
 Spec: docs/spec/accountability.md.
 """
@@ -15,10 +15,10 @@ from comity.protocol.serialization.identifiers import Code, Digest, Natural, Sal
 
 
 class Checkpoint(CanonicalStruct, frozen=True):
-    """How far one log of the signing node goes, and the root of the tree over it (RFC 9162, section 2.1).
+    """A node's statement of the size and Merkle root of one of its logs (RFC 9162, section 2.1).
 
-    `signature` is the node key's signature over the text of the checkpoint (C2SP tlog-checkpoint), so that readers of
-    that format verify it without this record.
+    `signature` is the node key's signature over the checkpoint's text in the C2SP tlog-checkpoint format, so tools that
+    support that format can verify the checkpoint without this record.
     """
 
     salt: Salt
@@ -31,9 +31,10 @@ class Checkpoint(CanonicalStruct, frozen=True):
 
 
 class Cosignature(CanonicalStruct, frozen=True):
-    """The node has checked that a log only grew to the checkpoint that the header's subject names.
+    """A witness node's confirmation that a log was only appended to, up to a given checkpoint.
 
-    `signature` is one of C2SP cosignature/v1 over that checkpoint's text, with the header's `at` as its time.
+    The header's subject identifies the checkpoint. `signature` is a C2SP cosignature/v1 signature over the checkpoint's
+    text, and its timestamp is the header's `at`.
     """
 
     salt: Salt
@@ -43,9 +44,10 @@ class Cosignature(CanonicalStruct, frozen=True):
 
 
 class MisbehaviorProof(CanonicalStruct, frozen=True):
-    """A proof that an author contradicted itself: two records, whole, that cannot both be honest.
+    """Proof that an author contradicted itself, consisting of two complete records that can't both be honest.
 
-    `rule` is `two_votes`, `two_asks` or `two_actuations`. The reader need not trust the author of the proof.
+    `rule` is `two_votes`, `two_asks`, or `two_actuations`. A verifier doesn't need to trust whoever submitted the
+    proof.
     """
 
     salt: Salt
@@ -58,7 +60,7 @@ class MisbehaviorProof(CanonicalStruct, frozen=True):
 
 
 class ErasureRecord(CanonicalStruct, frozen=True):
-    """States that the body of the record that the header's subject names was erased, and the ground for this."""
+    """A statement that another record's body was erased, and why. The header's subject identifies that record."""
 
     salt: Salt
     ground: Code

@@ -1,7 +1,8 @@
-"""Detects two votes, asks or versions of which an author may sign only one, and builds the proof of misbehaviour.
+"""Detects contradictory records from one author, and builds the proof of misbehavior.
 
-The proof holds both records, whole. Its reader verifies both, and so need not trust the member that presents the
-proof.
+Two votes, vote requests, or materialization records contradict each other if their author was allowed to sign only one
+of them. The proof contains both records in full, so a verifier can check them without trusting the member that presents
+the proof.
 
 Spec: docs/spec/accountability.md section 1.
 """
@@ -19,18 +20,19 @@ from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from comity.protocol.serialization.verified import AnyRecord
 
 VersionSlot: TypeAlias = tuple[str, str, str, int]
-"""Writer, asset, partition and generation."""
+"""The writer, asset, partition, and generation (version number) that an asset version occupies."""
 VotingRound: TypeAlias = tuple[str, str, bytes, bytes, int, bytes]
-"""Kind, member, key, intent, t, and for a vote its scope."""
+"""The record kind, member, signing key, intent, time `t`, and scope (empty for a vote request) of a round of voting."""
 
 CONTRADICTION_RULES: Final = {"two_votes": "vote", "two_asks": "ask", "two_actuations": "actuation"}
-"""The rules that two records can break together, each with the kind of both records."""
+"""The record kind that each contradiction rule applies to, keyed by rule name."""
 
 
 def get_version_slot(record: AnyRecord) -> VersionSlot | None:
-    """The slot of a promoted actuation; None for any other record.
+    """Return the writer, asset, partition, and generation of a committed materialization record.
 
-    A slot may have only one promoted actuation. Voters and the verifiers of bundles both apply this rule.
+    Return `None` for any other record. Only one committed materialization record may exist for each such slot. Both
+    voters and bundle verifiers enforce this rule.
     """
     body = record.body
     if not isinstance(body, MaterializationRecord) or record.header.outcome != "promoted":
@@ -39,9 +41,9 @@ def get_version_slot(record: AnyRecord) -> VersionSlot | None:
 
 
 def get_voting_round(record: AnyRecord) -> VotingRound | None:
-    """The round of an ask or a vote; None for any other record.
+    """Return the voting round that a vote or vote request belongs to, or `None` for any other record.
 
-    A key may sign one ask for an intent and a t, and one vote on them in each scope.
+    For a given intent and time `t`, a key may sign only one vote request, and only one vote in each scope.
     """
     match record.body:
         case Vote() as vote:
@@ -53,25 +55,31 @@ def get_voting_round(record: AnyRecord) -> VotingRound | None:
 
 
 def get_round_or_slot(record: AnyRecord) -> Hashable | None:
-    """The round or slot for which the author may sign only this record; None if the record has neither."""
+    """Return the record's voting round or version slot, or `None` if it has neither.
+
+    An author may sign only one record for each round or slot.
+    """
     return get_voting_round(record) or get_version_slot(record)
 
 
 def are_contradictory(first: AnyRecord, second: AnyRecord) -> bool:
-    """Whether two verified records cannot both be honest: they differ, and are for the same round or slot."""
+    """Check whether two verified records are different but occupy the same voting round or version slot.
+
+    If they do, they can't both be honest.
+    """
     round_or_slot = get_round_or_slot(first)
     return round_or_slot is not None and round_or_slot == get_round_or_slot(second) and first.id != second.id
 
 
 def get_contradiction_rule(record: AnyRecord) -> str:
-    """The rule that two records of this record's kind can break; empty if the kind has no such rule."""
+    """Return the name of the contradiction rule for this record's kind, or an empty string if there is none."""
     return next((rule for rule, kind in CONTRADICTION_RULES.items() if kind == record.header.kind), "")
 
 
 def build_misbehavior_proof(first: AnyRecord, second: AnyRecord) -> MisbehaviorProof | None:
-    """The body of the proof that two records contradict each other.
+    """Build the body of a record that proves that two records contradict each other.
 
-    Returns None if they do not contradict each other, or if both do not fit into one body.
+    Return `None` if they don't contradict each other, or if they are too large to fit in one record body together.
     """
     if not are_contradictory(first, second):
         return None
@@ -81,10 +89,12 @@ def build_misbehavior_proof(first: AnyRecord, second: AnyRecord) -> MisbehaviorP
 
 
 def decode_proof_records(body: MisbehaviorProof) -> tuple[SignedRecord, ...]:
-    """The two records of a proof, not verified. Empty if this version does not know the proof's rule.
+    """Decode the two records in a proof of misbehavior, without verifying them.
+
+    Return an empty tuple if this version of Comity doesn't recognize the proof's rule.
 
     Raises:
-        DecodeError: one of the two is not a record.
+        `DecodeError`: if either entry is not a well-formed record.
     """
     if body.rule not in CONTRADICTION_RULES:
         return ()
@@ -92,5 +102,8 @@ def decode_proof_records(body: MisbehaviorProof) -> tuple[SignedRecord, ...]:
 
 
 def get_accused_members(body: MisbehaviorProof) -> frozenset[str]:
-    """The member that a verified proof accuses. Empty if this version does not know the proof's rule."""
+    """Return a set containing the member that a verified proof of misbehavior accuses.
+
+    The set is empty if this version of Comity doesn't recognize the proof's rule.
+    """
     return frozenset(record.header.member for record in decode_proof_records(body))

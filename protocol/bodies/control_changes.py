@@ -1,7 +1,7 @@
-"""Names the records in which a node states a change of control: a new log, lost records, audit mode, or pruning.
+"""Identifies the records in which a node reports a new log, lost records, audit mode, or pruning.
 
-Each is an `observation` that only the node's own log holds.
-The subject of such a record stands for its claim. So its header alone shows a reader that the record matters.
+These events are called control changes. Each is an `observation` record that is stored only in the node's own log. The
+record's subject is a hash of its claim, so a reader can recognize a control change from the header alone.
 
 Spec: docs/spec/logs.md section 5.
 """
@@ -15,7 +15,7 @@ from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.serialization.identifiers import Timestamp, matches_type, sha256
 
 ControlClaim: TypeAlias = Literal["log_begins", "records_lost", "audit_mode", "pruned"]
-"""The claims of these records."""
+"""The possible values of `claim` in a control change record."""
 
 
 def compute_control_subject(claim: ControlClaim) -> bytes:
@@ -25,10 +25,10 @@ def compute_control_subject(claim: ControlClaim) -> bytes:
 CONTROL_CLAIMS_BY_SUBJECT: Final[dict[bytes, ControlClaim]] = {
     compute_control_subject(claim): claim for claim in get_args(ControlClaim)
 }
-"""The claims, by their subjects."""
+"""The claim of each kind of control change, keyed by the subject in its record's header."""
 
 
 def get_int_parameter(parameters: Mapping[str, Parameter], name: str) -> int:
-    """A count or a time among the parameters of a record; 0 if it has none."""
+    """Return a count or timestamp from a record's parameters, or 0 if it is missing or invalid."""
     value = parameters.get(name)
     return value if isinstance(value, int) and matches_type(value, Timestamp) else 0

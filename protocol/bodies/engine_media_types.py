@@ -1,6 +1,6 @@
-"""Says whether Comity applied the permit to a database table or only checked it: in its media type, and in words.
+"""Records and describes whether Comity applied a permit to a database table or only checked the table.
 
-The media type of a table in an engine also names the dialect of the digest.
+The distinction is stored in the table's media type, which also specifies the SQL dialect of the table's digest.
 
 Spec: docs/spec/table.md section 6.
 """
@@ -20,12 +20,12 @@ ENGINE_TABLE: Final = "application/vnd.comity.engine-table.v1"
 _APPLIED: Final = "; permit=applied"
 _CHECKED: Final = "; permit=checked"
 VIEW_SUFFIX: Final = "; view=when-built"
-"""Follows the media type of an export that is a view. Its later rows are not searched."""
+"""The media type suffix for an export that is a database view. Rows that appear in the view later are not scanned."""
 VIEW_MESSAGE: Final = "The table is a view, so Comity scanned its rows only at build time."
 
 
 def build_engine_media_type(dialect: str, *, is_applied: bool) -> str:
-    """The media type of a table to which Comity has applied the permit, or that it has only checked."""
+    """Build the media type of a database table, stating whether Comity applied the permit or only checked it."""
     return f"{ENGINE_TABLE}; dialect={dialect}{_APPLIED if is_applied else _CHECKED}"
 
 
@@ -34,38 +34,46 @@ def is_engine_table(media_type: str) -> bool:
 
 
 def is_written_externally(media_type: str) -> bool:
-    """Whether another program has written the table, so that Comity has withheld nothing from it."""
+    """Check whether the media type says that another program wrote the table, so Comity withheld nothing."""
     return _CHECKED in media_type
 
 
 def get_enforcement_mode(media_type: str) -> str:
-    """`applied` or `checked`; empty if the version is not a table in an engine."""
+    """Return `applied` or `checked` for a database table's media type, or an empty string for other types."""
     return "checked" if is_written_externally(media_type) else "applied" if _APPLIED in media_type else ""
 
 
 class EnforcementDetails(TypedDict, total=False):
-    """How a version was held to its permit."""
+    """Details of how a permit was enforced on an asset version."""
 
     enforcement: str
-    """For a table in an engine: `applied` if Comity has applied the permit, and `checked` if it has only checked the
-    table that the step wrote. Missing for other versions."""
+    """For a database table, `applied` if Comity applied the permit, or `checked` if Comity only checked the table that
+    the step wrote. Absent for other versions.
+    """
     seen: str
-    """The same in words, and whether the record names content, only columns, or nothing. Missing with `enforcement`."""
+    """A description of the enforcement, including whether the record covers the table's content, only its columns, or
+    neither. Absent if `enforcement` is absent.
+    """
     columns_not_allowed: list[str]
-    """The columns that the permit does not allow, and that the step's table did not have. Missing if the record does
-    not say which columns that table had."""
+    """The columns that the permit disallows and that were not in the step's table. Absent if the record doesn't say
+    which columns that table had.
+    """
     columns_unnamed: int
-    """The number of further withheld columns, which the record does not name. Missing for a checked table, and with
-    `columns_not_allowed`."""
+    """The number of additional withheld columns that the record doesn't list by name. Absent for a table that was only
+    checked, and whenever `columns_not_allowed` is absent.
+    """
 
 
 def summarize_enforcement(
     version: MaterializationRecord, disallowed: list[str]
 ) -> tuple[list[str], EnforcementDetails]:
-    """The columns that count as withheld from a version, and what else its record says. All views ask here.
+    """Return the columns withheld from an asset version, and details of how its permit was enforced.
+
+    All code that displays withheld columns uses this function.
 
     Args:
-        beyond: the columns that its permit does not allow. They count as withheld if the record says no more.
+        disallowed: the columns that the version's permit doesn't allow. They are reported as withheld unless the record
+            has more specific information.
     """
     withheld, details = summarize_content_enforcement(version.content, disallowed)
     if VIEW_SUFFIX in version.content.media_type:
@@ -84,7 +92,10 @@ def summarize_enforcement(
 def summarize_content_enforcement(
     content: Content, disallowed: list[str]
 ) -> tuple[list[str], EnforcementDetails]:
-    """As `enforced`, from the content alone. Reports up to form 5 know no more."""
+    """Return a version's withheld columns and enforcement details, using only its content metadata.
+
+    This is a less precise variant of `summarize_enforcement`. Audit reports up to format 5 use only this information.
+    """
     enforcement, dialect = (
         get_enforcement_mode(content.media_type),
         re.search(r"dialect=([\w.-]+)", content.media_type),
@@ -107,13 +118,16 @@ def summarize_content_enforcement(
 
 
 def format_disallowed_columns(details: EnforcementDetails) -> str:
-    """The sentence about the columns that a table may not have, and did not have; empty if there are none."""
+    """Format a sentence listing the disallowed columns that a checked table didn't contain.
+
+    Return an empty string if there are no such columns.
+    """
     names = ", ".join(details.get("columns_not_allowed", ()))
     return names and f"When Comity checked the table, it did not contain these disallowed columns: {names}."
 
 
 def format_withheld_columns(names: Sequence[str], unnamed: int) -> str:
-    """The withheld columns of a version, with those that its record only counts."""
+    """Format the names of a version's withheld columns, plus the number that its record doesn't name."""
     count = (
         f"{unnamed:,} {'more ' if names else ''}column{'' if unnamed == 1 else 's'} not named in any record"
     )

@@ -1,4 +1,4 @@
-"""Bodies of the execution records: intents, the evidence and decisions about them, and their results.
+"""Schemas for execution records: intents, the evidence and votes about them, and their results.
 
 Spec: docs/spec/execution.md.
 """
@@ -48,22 +48,24 @@ from comity.protocol.serialization.identifiers import (
 )
 
 Partition: TypeAlias = ShortText
-"""A partition key, empty for an asset without partitions; a keyed hash if the policy calls the key personal."""
+"""A partition key. It is empty for an unpartitioned asset, and is a keyed hash if the policy marks the key as personal.
+"""
 
 Digests: TypeAlias = Annotated[tuple[Digest, ...], msgspec.Meta(max_length=DEPENDENCY_RECORDS_MAX)]
 Columns: TypeAlias = Annotated[tuple[ColumnName, ...], msgspec.Meta(max_length=COLUMNS_MAX)]
 
 
 def _require_ascending(name: str, ids: tuple[bytes, ...]) -> None:
-    """Require that ids ascend, each once, so that a set of ids has only one encoding."""
+    """Raise `ValueError` unless the IDs are sorted and unique, so that a set of IDs has only one encoding."""
     if any(left >= right for left, right in pairwise(ids)):
         raise ValueError(f"{name} must be sorted in ascending order without duplicate IDs")
 
 
 class OutputPartition(CanonicalStruct, frozen=True):
-    """One slot to fill: the asset's partition, its next generation, and the version that it replaces.
+    """One partition that a step intends to write, with its next version number and the version it replaces.
 
-    `inputs` are the actuations that this item reads in addition to those of its class.
+    `inputs` lists the materialization records that this partition reads in addition to the inputs of its
+    `PartitionGroup`.
     """
 
     generation: Natural
@@ -73,10 +75,11 @@ class OutputPartition(CanonicalStruct, frozen=True):
 
 
 class ColumnAnnotation(CanonicalStruct, frozen=True):
-    """The requester's word on one column of an output: further classes, and the columns of inputs that it is made from.
+    """The requester's declaration of an output column's additional classes and source columns.
 
-    A note can only add classes to the column. `copy_of` names columns of inputs whose values the step has seen in it:
-    an obligation that replaces one of them also replaces this column.
+    An annotation can add classes to the column but can't remove any. `copy_of` lists the input columns whose values the
+    step found in this column. An obligation that replaces the values of one of those columns also applies to this
+    column.
     """
 
     name: ColumnName
@@ -86,18 +89,22 @@ class ColumnAnnotation(CanonicalStruct, frozen=True):
 
 
 class VouchedState(CanonicalStruct, frozen=True):
-    """The state of some versions in a recognised coalition, with its names for owners and classes."""
+    """The governance state of versions in a recognized coalition, using its names for owners and classes."""
 
     coalition: Digest
     state: GovernanceState
 
 
 class Crossing(CanonicalStruct, frozen=True):
-    """Data that an output is made from, and that only another coalition of the writer has records of.
+    """A cross-coalition input: input data whose records exist only in another of the writer's coalitions.
 
-    `origin` names the versions to the writer alone. `state` is their governance state by the writer's own word. `asset`
-    is present if the writer makes the data, and a policy of this coalition covers their name. `marked` says that
-    something which they were made from was found wrong. `vouched` is what a recognised coalition is to say of them.
+    Attributes:
+        origin: an identifier of the input versions that only the writer can resolve.
+        state: the versions' governance state, as claimed by the writer.
+        asset: the asset's name. It is present if the writer produces the data and a policy of this coalition covers
+            that name.
+        marked: whether the versions are tainted, because something that they were derived from was invalidated.
+        vouched: the state that a recognized coalition is expected to confirm in a voucher.
     """
 
     origin: Digest
@@ -108,14 +115,19 @@ class Crossing(CanonicalStruct, frozen=True):
 
 
 class PartitionGroup(CanonicalStruct, frozen=True):
-    """Items of one asset with equal governance facts, judged once.
+    """Partitions of one asset that have the same governance facts, and so are evaluated together.
 
-    `columns` is the declared output type, empty if the output is not a table. `inputs` are the actuations that every
-    item of the class reads. `parents` are earlier classes of the same intent, by index. The items are also made from
-    the versions that the same work makes of these classes. `reversible` says that the write can be undone.
-    `external_effect` says that the work also has an effect outside that cannot be undone, such as a sent message or a
-    payment. `source` is the digest of the code that makes the asset, as reviews name it. With `listed`, `columns`
-    are an export's list: the output has only these, in any letter case, and none if the list is empty.
+    Attributes:
+        columns: the declared output columns. Empty if the output is not a table.
+        inputs: the materialization records that every partition in the group reads.
+        reversible: whether the write can be undone.
+        external_effect: whether the step also has an irreversible external effect, such as sending a message or a
+            payment.
+        parents: the indices of earlier groups in the same intent. The versions that the step writes for those groups
+            are also inputs of this group.
+        source: the digest of the code that produces the asset, which is the digest that code reviews refer to.
+        listed: whether `columns` is an export's allowlist. If so, the output has only those columns (compared
+            case-insensitively), and no columns if the list is empty.
     """
 
     asset: AssetId
@@ -134,17 +146,18 @@ class PartitionGroup(CanonicalStruct, frozen=True):
     listed: bool = False
 
     def may_have_undeclared_columns(self) -> bool:
-        """Whether the output may have columns that the class does not name."""
+        """Check whether the output may have columns that this partition group doesn't declare."""
         return not self.columns and not self.listed
 
     def collect_input_ids(self) -> frozenset[bytes]:
-        """The ids of the actuations that any of its items reads."""
+        """Return the IDs of the materialization records that any partition in this group reads."""
         return frozenset(chain(self.inputs, *(item.inputs for item in self.items if item.inputs)))
 
     def find_partition_index(self, partition: str) -> int | None:
-        """The index of the item for a partition; None if there is none.
+        """Return the index in `items` of the given partition key, or `None` if the group doesn't include it.
 
-        Nodes list items in the order of their partitions, so a binary search finds one among thousands.
+        Nodes sort `items` by partition key, so a binary search is tried first, which is fast even with thousands of
+        partitions.
         """
         candidate = bisect_left(self.items, partition, key=lambda item: item.partition)
         if candidate < len(self.items) and self.items[candidate].partition == partition:
@@ -153,7 +166,11 @@ class PartitionGroup(CanonicalStruct, frozen=True):
 
 
 class CodeReference(CanonicalStruct, frozen=True):
-    """The code that is to run. `authors` and `reviewers` count only before the fourth edition, and nodes state none."""
+    """A reference to the code that a step will run.
+
+    `authors` and `reviewers` are used only before the fourth edition of the evaluation rules, and nodes leave them
+    empty.
+    """
 
     digest: Digest
     location: ShortText = ""
@@ -163,7 +180,7 @@ class CodeReference(CanonicalStruct, frozen=True):
 
 
 class RunReference(CanonicalStruct, frozen=True):
-    """The origin of an intent: the orchestrator and its own names for the run, step and job."""
+    """The orchestrator that an intent came from, with the orchestrator's names for the run, step, and job."""
 
     orchestrator: ShortText
     run: ShortText
@@ -172,9 +189,10 @@ class RunReference(CanonicalStruct, frozen=True):
 
 
 class Intent(CanonicalStruct, frozen=True):
-    """A signed observation of intent: the assets that a requester wants to make, the inputs, code and authority.
+    """A step's signed request to run, listing the assets to write, their inputs, the code, and the credential.
 
-    Only the organization that writes an asset files intents for it. After `expires` no ask may name it.
+    Only the organization that writes an asset submits intents for it. After `expires`, no vote request may refer to the
+    intent.
     """
 
     salt: Salt
@@ -191,18 +209,18 @@ class Intent(CanonicalStruct, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
     def has_parents(self) -> bool:
-        """Whether the work also makes some of its outputs from others."""
+        """Check whether any of the step's outputs is derived from another output of the same step."""
         return any(group.parents for group in self.classes)
 
     def collect_input_ids(self) -> frozenset[bytes]:
-        """The ids of all actuations that the work reads."""
+        """Return the IDs of all materialization records that the step reads."""
         return frozenset(chain.from_iterable(group.collect_input_ids() for group in self.classes))
 
 
 class LaunchTicket(CanonicalStruct, frozen=True):
-    """A person's or agent's own signed request for a run. It is good for one run, until it expires.
+    """A request for a run, signed by a person or an agent. It is valid for one run, until it expires.
 
-    The header's `authority` is the credential under which the subject acts.
+    The header's `authority` is the credential under which the signer acts.
     """
 
     salt: Salt
@@ -217,11 +235,11 @@ class LaunchTicket(CanonicalStruct, frozen=True):
 
 
 class Observation(CanonicalStruct, frozen=True):
-    """A fact that its author answers for: a check's result, an approval, a dispute or other support.
+    """A signed statement of fact, such as a check result, an approval, a dispute, or other supporting evidence.
 
-    The header's subject names the records that the observation is about, and the header's outcome is its result.
-    `shown` is the digest of the text that an approver saw. `weight` is the author's suggestion; the policy decides
-    how much weight the observation adds to an intent.
+    The header's subject identifies the records that the observation is about, and the header's outcome is the result.
+    `shown` is the digest of the text that an approver saw. `weight` is only the author's suggestion, because the policy
+    decides how much weight the observation adds to an intent.
     """
 
     salt: Salt
@@ -229,17 +247,21 @@ class Observation(CanonicalStruct, frozen=True):
     shown: Digest | None = None
     not_after: Timestamp = 0
     weight: PartsPerMillion = 0
-    parameters: Annotated[dict[ShortText, Parameter], msgspec.Meta(max_length=16)] = {}  # noqa: RUF012  # msgspec copies it
+    parameters: Annotated[dict[ShortText, Parameter], msgspec.Meta(max_length=16)] = {}  # noqa: RUF012  # msgspec copies the default
     critical: tuple[ShortText, ...] = ()
 
 
 class ContextMeasurement(CanonicalStruct, frozen=True):
-    """The measurements that a Python process took of itself (evidence of tier 1).
+    """The measurements that a Python process took of its own code and environment (tier 1 evidence).
 
-    `distributions` is the digest of the sorted list of installed distributions with the digests of their RECORD
-    files, `code` that of the sorted list of the code location's files. `lock` is the digest of the project's lock file.
-    `image` is the digest of the container image, by the operator's word. `sources` are the digests of the sources
-    of the step's outputs, sorted. Spec: docs/spec/evidence.md.
+    Spec: docs/spec/evidence.md.
+
+    Attributes:
+        distributions: the digest of the sorted list of installed distributions and the digests of their RECORD files.
+        code: the digest of the sorted list of the code location's files.
+        image: the digest of the container image, as claimed by the operator.
+        lock: the digest of the project's lock file.
+        sources: the sorted digests of the source code of the step's outputs.
     """
 
     python: ShortText
@@ -254,10 +276,10 @@ class ContextMeasurement(CanonicalStruct, frozen=True):
 
 
 class Attestation(CanonicalStruct, frozen=True):
-    """Evidence of an execution context, bound to one intent (RFC 9334, section 8.1).
+    """Evidence about the environment in which a step runs, bound to one intent (RFC 9334, section 8.1).
 
-    `binding` is the digest that ties it to intent, node key, context key, measurement and challenges.
-    `blob` is the encoded evidence of a device (`HardwareEvidence`), of the kind that `type` names.
+    `binding` is a digest that ties the evidence to the intent, node key, context key, measurement, and challenges.
+    `blob` is the encoded hardware evidence (`HardwareEvidence`), and `type` specifies its kind.
     """
 
     salt: Salt
@@ -273,10 +295,10 @@ class Attestation(CanonicalStruct, frozen=True):
 
 
 class Appraisal(CanonicalStruct, frozen=True):
-    """A member's verdict on evidence (RFC 9334, section 8.4), modelled on an EAR result.
+    """A member's verdict on attestation evidence (RFC 9334, section 8.4), modeled on an EAR result.
 
-    `claims` are those of the trustworthiness vector of AR4SI, such as `executables` or `hardware`, from -128 to 127.
-    The header's outcome is their summary, its subject the evidence.
+    `claims` contains the entries of the AR4SI trustworthiness vector, such as `executables` and `hardware`, with values
+    from -128 to 127. The header's outcome summarizes the claims, and the header's subject identifies the evidence.
     """
 
     salt: Salt
@@ -284,17 +306,18 @@ class Appraisal(CanonicalStruct, frozen=True):
     tier: Annotated[int, msgspec.Meta(ge=0, le=3)]
     claims: Annotated[
         dict[Code, Annotated[int, msgspec.Meta(ge=-128, le=127)]], msgspec.Meta(max_length=CLAIMS_MAX)
-    ] = {}  # noqa: RUF012  # msgspec copies it
+    ] = {}  # noqa: RUF012  # msgspec copies the default
     fresh: bool = False
     endorsements: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=16)] = ()
     critical: tuple[ShortText, ...] = ()
 
 
 class Challenge(CanonicalStruct, frozen=True):
-    """Random bytes of a member. Evidence of the next minute names them, which shows that it was not prepared ahead.
+    """A member's random nonce, which attestation evidence includes to prove that it wasn't prepared in advance.
 
-    A challenge for a TPM has a secret in `wrapped`, and its digest as `nonce`. `tpm` names an endorsement certificate
-    and an attestation key. Only a TPM that has both keys can unwrap the secret.
+    The evidence must be produced within a minute of the challenge. In a challenge for a TPM, `wrapped` contains a
+    secret, and `nonce` is the secret's digest. `tpm` identifies an endorsement certificate and an attestation key, and
+    only a TPM that has both keys can unwrap the secret.
     """
 
     salt: Salt
@@ -305,17 +328,17 @@ class Challenge(CanonicalStruct, frozen=True):
 
 
 class ScopeEpoch(CanonicalStruct, frozen=True):
-    """A scope, and the epoch in force in it."""
+    """A voting scope, paired with the epoch that is in force in that scope."""
 
     scope: Digest
     epoch: Digest
 
 
 class VoteRequest(CanonicalStruct, frozen=True):
-    """The requester's one question: this intent, at this time, under these epochs, on this evidence.
+    """A request that members vote on an intent at a given time, under given epochs, and on given evidence.
 
-    `relied` are the ids of every favourable record that the requester relies on, sorted. With `lineage` the requester
-    also relies on the lineage of all inputs of the intent, without naming its records.
+    `relied` contains the sorted IDs of all supporting records that the requester depends on. If `lineage` is true, the
+    requester also depends on the lineage of all of the intent's inputs, without listing those records.
     """
 
     salt: Salt
@@ -331,11 +354,11 @@ class VoteRequest(CanonicalStruct, frozen=True):
 
 
 class GroupEvaluation(CanonicalStruct, frozen=True):
-    """A voter's judgement of one class of an intent.
+    """A voter's evaluation of one partition group in an intent.
 
-    `state` is the governance state that the output will have, and `weight` is the weight of the intent. Both follow
-    from the ask alone, so honest voters agree on them to the byte. `live` are the owners whose supporting vote a
-    permit needs, according to all records that this voter holds.
+    `state` is the governance state that the output will have, and `weight` is the weight of the intent. Both depend
+    only on the vote request, so honest voters compute byte-identical values. `live` lists the owners whose supporting
+    votes a permit requires, based on all of the records that this voter has.
     """
 
     outcome: Outcome
@@ -345,10 +368,10 @@ class GroupEvaluation(CanonicalStruct, frozen=True):
 
 
 class Vote(CanonicalStruct, frozen=True):
-    """One organization's judgement of one ask.
+    """One organization's evaluation of one vote request.
 
-    `judgements` holds one per class of the intent, in its order. `adverse` names the adverse records that were
-    held against it, `working` is the digest of the full working.
+    `judgements` contains one evaluation for each partition group, in the intent's order. `adverse` lists the adverse
+    records, such as revocations, that counted against the intent. `working` is the digest of the full evaluation trace.
     """
 
     salt: Salt
@@ -371,9 +394,9 @@ class Vote(CanonicalStruct, frozen=True):
 
 
 class Claim(CanonicalStruct, frozen=True):
-    """The part of a permit for one class of the intent.
+    """The part of a permit that applies to one partition group of the intent.
 
-    `index` is the position of the class in the intent. `mode`, `extent` and `obligations` say what is allowed, and
+    `index` is the group's position in the intent. `mode`, `extent`, and `obligations` specify what is allowed, and
     `state` is the governance state of the output.
     """
 
@@ -389,9 +412,10 @@ class Claim(CanonicalStruct, frozen=True):
 
 
 class Permit(CanonicalStruct, frozen=True):
-    """Claims, with the ids of at least a quorum of votes that each support all of the claims.
+    """A coalition's authorization for an intent, backed by the IDs of at least a quorum of votes.
 
-    Classes without a claim are not permitted. `expires` is the earliest expiry among the votes.
+    Each claim authorizes one partition group, and every listed vote supports all of the claims. A group without a claim
+    is not permitted. `expires` is the earliest expiry among the votes.
     """
 
     salt: Salt
@@ -410,7 +434,7 @@ class Permit(CanonicalStruct, frozen=True):
 
 
 class Refusal(CanonicalStruct, frozen=True):
-    """A quorum of votes of one ask that each refuse every class."""
+    """A coalition's refusal of a vote request, backed by a quorum of votes that each refuse every output."""
 
     salt: Salt
     intent: Digest
@@ -426,9 +450,10 @@ class Refusal(CanonicalStruct, frozen=True):
 
 
 class Start(CanonicalStruct, frozen=True):
-    """The work on one output begins under a permit, or on many partitions of it. Fsynced before the work.
+    """A record that work has begun under a permit on one output, or on a range of its partitions.
 
-    With `last`, the start covers all partitions of the intent from `partition` to `last`, in the order of code points.
+    The record is fsynced before the work begins. If `last` is set, the record covers all of the intent's partitions
+    from `partition` through `last`, in code point order.
     """
 
     salt: Salt
@@ -446,11 +471,12 @@ class Start(CanonicalStruct, frozen=True):
 
 
 class Content(CanonicalStruct, frozen=True):
-    """The content of one version of an asset.
+    """Metadata about the content of an asset version, including its digest and size.
 
-    `bound_by` says what `digest` covers: None for the bytes, `table` for a table in whatever form its store keeps it,
-    `value` for another value. With `nothing` no digest binds the content, and `digest` is that of zero bytes.
-    With `salted`, only a holder of the bytes and their salt can compute `digest` (`sealing.py`).
+    `bound_by` specifies what `digest` covers: `None` for the raw bytes, `table` for a table regardless of its storage
+    format, and `value` for any other value. If it is `nothing`, the content was not hashed, and `digest` is the digest
+    of empty input. If `salted` is true, computing `digest` requires both the bytes and their salt (see
+    `protocol/exchange/sealing.py`).
     """
 
     digest: Digest
@@ -463,14 +489,14 @@ class Content(CanonicalStruct, frozen=True):
 
 
 class SharedFile(CanonicalStruct, frozen=True):
-    """The Parquet file in which a version travels to partners, if its store keeps it in another form."""
+    """The digest and size of the Parquet file sent to partners for a version that is stored in another format."""
 
     digest: Digest
     size: Natural
 
 
 class Metering(CanonicalStruct, frozen=True):
-    """The figures by which a governed materialization is counted."""
+    """Usage metrics for one governed materialization."""
 
     authority: Digest
     rows: Natural = 0
@@ -479,15 +505,21 @@ class Metering(CanonicalStruct, frozen=True):
 
 
 class MaterializationRecord(CanonicalStruct, frozen=True):
-    """The result of the work on one output. The next consumer names this record as its input.
+    """The signed result of writing one output. Downstream steps reference this record as their input.
 
-    The header's outcome is the state of the output: `staged`, `promoted`, `rolled_back` or `quarantined`. The
-    governance state of the data is in the header, so it remains when the body is erased. `subjects` is the digest of an
-    index of the people about whom the data hold decisions. Only the writer has the index, and no judgement reads it.
-    From tier 2 on, `signature` is that of the context's key over the content. `seal` names the key under which the
-    version was written, if it is sealed. `content` is that of the plaintext. `returned` counts the version's columns
-    and those that Comity took out of the step's table, if it knows them. `withheld` names some of the latter.
-    No judgement reads `shared`.
+    The header's outcome is the status of the output: `staged`, `promoted` (committed), `rolled_back`, or `quarantined`.
+    The data's governance state is also in the header, so it survives if the body is erased.
+
+    Attributes:
+        content: metadata about the plaintext content, even if the version is sealed.
+        subjects: the digest of an index of the people about whom the data contains decisions. Only the writer has the
+            index, and evaluation never reads it.
+        signature: at tier 2 and above, the execution context key's signature over the content.
+        seal: if the version is sealed, the identifier of the key that it was encrypted with.
+        returned: the number of columns in the version plus the number that Comity removed from the step's table, if
+            known.
+        withheld: the names of some of the removed columns.
+        shared: the Parquet file that is sent to partners. Evaluation never reads this field.
     """
 
     salt: Salt
@@ -515,7 +547,7 @@ class MaterializationRecord(CanonicalStruct, frozen=True):
 
 
 class Verification(CanonicalStruct, frozen=True):
-    """A check of the result of an actuation, which the header's subject names."""
+    """The result of checking a step's output. The header's subject identifies the materialization record."""
 
     salt: Salt
     checks: Annotated[tuple[Cause, ...], msgspec.Meta(max_length=64)] = ()
@@ -523,11 +555,12 @@ class Verification(CanonicalStruct, frozen=True):
 
 
 class Transition(CanonicalStruct, frozen=True):
-    """An owner's explicit permission: it gives up its ownership of outputs, or allows a lower tier or a crossing.
+    """An owner's statement that waives its ownership of outputs, or allows a lower tier or a transfer.
 
-    A transition applies to outputs of `asset` made for `purpose`, or for any purpose if `purpose` is empty. Type
-    `release` removes the author from their owners. Type `trust` allows the author's data to flow into them if their
-    context has tier `tier_to` or above. Type `cross` allows the data to cross into the coalition `to`.
+    A transition applies to outputs of `asset` that are produced for `purpose`, or for any purpose if `purpose` is
+    empty. Type `release` removes the author from the owners of those outputs. Type `trust` allows the author's data to
+    flow into them if the step runs at tier `tier_to` or above. Type `cross` allows the data to be transferred to the
+    coalition `to`.
     """
 
     salt: Salt
@@ -542,11 +575,12 @@ class Transition(CanonicalStruct, frozen=True):
 
 
 class ShareRelease(CanonicalStruct, frozen=True):
-    """The writer's node gives the keys of some versions of one sealed asset. Fsynced before the keys leave.
+    """A record that the writer's node released the decryption keys for some versions of one sealed asset.
 
-    Under a permit, `to` is the requester of its intent. For a `look` it is the person. For a `check` it is the node,
-    and `worker` names the token that has asked, if a worker has. With `files`, the node gives the files of a shared
-    asset to the permit's member, and no key.
+    The record is fsynced before the keys are sent. Under a permit, `to` is the requester of the intent. If `role` is
+    `look`, `to` is the person who views the data. If `role` is `check`, `to` is the node, and `worker` identifies the
+    worker token that made the request, if any. If `files` is true, the node released the files of a shared asset to the
+    permit's member instead of keys.
     """
 
     salt: Salt

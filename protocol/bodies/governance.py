@@ -1,4 +1,4 @@
-"""Bodies of the governance records: members, rules, keys and credentials, and the ballots on the next epoch.
+"""Schemas for governance records: members, policies, keys, credentials, and ballots on the next epoch.
 
 Spec: docs/spec/governance.md.
 """
@@ -58,22 +58,26 @@ _DigestList: TypeAlias = Annotated[tuple[Digest, ...], msgspec.Meta(max_length=2
 RuleText: TypeAlias = Annotated[str, msgspec.Meta(max_length=STRING_BYTES_MAX)]
 OwnerRuleText: TypeAlias = Annotated[str, msgspec.Meta(max_length=OWNER_RULES_BYTES_MAX)]
 BALLOT_CERTIFICATE_BYTES_MAX: Final = 16_384
-"""The certificate that a statement in a ballot brings, with a key and a signature of the largest suite foreseen."""
+"""The maximum size of the certificate in a ballot statement, which allows for a key and a signature in the largest
+anticipated suite.
+"""
 Certificate: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=BALLOT_CERTIFICATE_BYTES_MAX)]
-"""The certificate of a node's key, as a whole record. It is empty if the epoch before lists the key."""
+"""The complete encoded record that certifies a node's key. It is empty if the previous epoch lists the key."""
 OWNER_POLICY_NAME: Final = "owner"
-"""The only name that an owner policy may have. With one name, the highest number is always the newest policy."""
+"""The only name that an owner policy may have. Because the name is fixed, the policy with the highest number is always
+the newest.
+"""
 
 
 class PublicKey(CanonicalStruct, frozen=True, order=True):
-    """A public key and the suite in which it signs. Its id is given by `key_id`."""
+    """A public key and its signature suite. `key_id` computes the key's ID."""
 
     suite: Suite
     value: Annotated[bytes, msgspec.Meta(min_length=1, max_length=4_096)]
 
 
 class Member(CanonicalStruct, frozen=True):
-    """An organization in an epoch: its own keys, and the namespaces in which it alone writes assets."""
+    """An organization's entry in an epoch, with its keys and the asset namespaces that only it may write to."""
 
     id: MemberId
     keys: Annotated[tuple[PublicKey, ...], msgspec.Meta(min_length=1, max_length=8)]
@@ -83,14 +87,18 @@ class Member(CanonicalStruct, frozen=True):
 
 
 class Epoch(CanonicalStruct, frozen=True):
-    """The members of a coalition and its rules: the one thing that a quorum decides.
+    """A version of a coalition's membership and policies, and the only state that requires consensus.
 
-    `taxonomy` and `policies` are digests of record bodies, not record ids: these records name the genesis, so
-    the genesis cannot name them. `quorum`, if it is given, raises the number of votes above floor(2n/3)+1.
-    `certificate` says how the members agreed on this epoch. `unanimous`: every member of the previous epoch and of
-    this one signed it. `ballot`: a quorum of the previous epoch's members signed it, and their nodes chose it in a
-    ballot. `ballot_keys` are the keys for the ballots on the next epoch, one for each member, in the order of the
-    members. If there are none, the next epoch is unanimous.
+    Attributes:
+        certificate: how the members agreed on this epoch. `unanimous` means that every member of this epoch and of the
+            previous epoch signed it. `ballot` means that a quorum of the previous epoch's members signed it, and that
+            their nodes chose it in a ballot.
+        taxonomy: the digest of the taxonomy record's body. It can't be a record ID, because that record references the
+            first epoch, which would create a cycle.
+        policies: the digests of the policy records' bodies, which are used instead of record IDs for the same reason.
+        quorum: if set, raises the number of required votes above floor(2n/3)+1.
+        ballot_keys: the keys for ballots on the next epoch, one per member in the order of `members`. If it is empty,
+            the next epoch must be unanimous.
     """
 
     salt: Salt
@@ -115,14 +123,15 @@ class Epoch(CanonicalStruct, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
     def list_taxonomy_and_policies(self) -> list[tuple[str, bytes]]:
-        """The kind and the digest of the body of its taxonomy, and then of each of its policies."""
+        """Return the record kind and body digest of this epoch's taxonomy, followed by those of each policy."""
         return [("taxonomy", self.taxonomy), *(("policy", digest) for digest in self.policies)]
 
 
 class NodeCertificate(CanonicalStruct, frozen=True):
-    """An organization's certificate for the key of one of its nodes, for a limited time.
+    """An organization's time-limited certificate for the key of one of its nodes.
 
-    `transport_key` is the Ed25519 key of the node's connections. It authorises connections and signs no records.
+    `transport_key` is the Ed25519 key for the node's network connections. It authorizes connections but never signs
+    records.
     """
 
     salt: Salt
@@ -135,10 +144,10 @@ class NodeCertificate(CanonicalStruct, frozen=True):
 
 
 class AuthorityClass(CanonicalStruct, frozen=True):
-    """A published class of authority.
+    """An authority class (a role that credentials can grant), as published in the taxonomy.
 
-    `weight` is the weight that the class alone gives to an intent. `issuers` are the members that may issue
-    credentials for the class at the root of a chain; if it is empty, every member may.
+    `weight` is the weight that this class alone gives to an intent. `issuers` lists the members that may issue the
+    first credential of a chain for this class. If it is empty, every member may.
     """
 
     name: ClassName
@@ -148,7 +157,7 @@ class AuthorityClass(CanonicalStruct, frozen=True):
 
 
 class Taxonomy(CanonicalStruct, frozen=True):
-    """The published classes of authority of a coalition."""
+    """The published list of a coalition's authority classes."""
 
     salt: Salt
     classes: Annotated[tuple[AuthorityClass, ...], msgspec.Meta(min_length=1, max_length=256)]
@@ -156,7 +165,7 @@ class Taxonomy(CanonicalStruct, frozen=True):
 
 
 class ColumnClass(CanonicalStruct, frozen=True):
-    """The class that a policy gives to a column, e.g. `quasi_identifier`."""
+    """The class that a policy assigns to a column, such as `quasi_identifier`."""
 
     name: ColumnName
     column_class: Code
@@ -167,12 +176,18 @@ _ColumnClasses: TypeAlias = Annotated[tuple[ColumnClass, ...], msgspec.Meta(max_
 
 
 class Export(CanonicalStruct, frozen=True):
-    """The columns that may leave in an asset. All names count in any letter case.
+    """The columns that an exported asset may contain. All names are compared case-insensitively.
 
-    The asset has only `columns`, or with `any_column` whichever it turns out to have. Some of them leave although they
-    have a class: `plain` ones lose their classes, `personal` ones get that class, and a rule replaces the values of
-    `replaced` ones and of those with one of the `replaced_classes`. The restricting rules whose ids are in `lifts` do
-    not apply to these columns. `withheld` are columns that somebody has decided not to list. No judgement reads them.
+    `plain`, `personal`, `replaced`, and `replaced_classes` specify columns that are exported even though they have a
+    class. The restricting rules whose IDs are in `lifts` don't apply to those columns.
+
+    Attributes:
+        any_column: whether the asset may contain any column, instead of only those in `columns`.
+        plain: columns that lose their classes.
+        personal: columns that get the class `personal`.
+        replaced: columns whose values a rule replaces.
+        replaced_classes: column classes whose values a rule replaces.
+        withheld: columns that someone deliberately left off the allowlist. Evaluation never reads this field.
     """
 
     any_column: bool
@@ -186,15 +201,20 @@ class Export(CanonicalStruct, frozen=True):
 
 
 class AssetRule(CanonicalStruct, frozen=True):
-    """A pattern of governed assets and their classes. The first rule whose pattern matches an asset applies to it.
+    """A policy entry, which assigns classes to the assets that match a pattern.
 
-    `columns` are the known columns of the asset. If a step declares no columns, the node declares these in the intent.
-    `rows_by` names the column that partitions its rows. Versions whose content no digest binds are read by everybody
-    if `unbound` is true, by nobody if `bound` is true, and otherwise by their writer alone.
+    Only the first entry that matches an asset applies to it. By default, only the writer may read a version whose
+    content has no digest.
 
-    `column_classes` give classes to columns that the asset may have, and say nothing of its other columns. A name that
-    begins with `*` stands for all names that end with its words. They count from the fourth edition on. `export`
-    counts from the sixth.
+    Attributes:
+        columns: the asset's known columns. If a step declares no columns, the node declares these in the intent.
+        rows_by: the column that partitions the asset's rows.
+        unbound: whether everyone may read versions that have no content digest.
+        bound: whether nobody may read versions that have no content digest.
+        column_classes: classes for columns that the asset may have, implying nothing about its other columns. A name
+            that starts with `*` matches all names that end with the same words. Used from the fourth edition of the
+            evaluation rules onward.
+        export: the columns that may be exported. Used from the sixth edition onward.
     """
 
     pattern: AssetPattern
@@ -207,16 +227,22 @@ class AssetRule(CanonicalStruct, frozen=True):
     export: Export | None = None
 
     def list_column_classes(self) -> tuple[ColumnClass, ...]:
-        """All classes that the rule gives to columns."""
+        """Return all of this entry's column class assignments, from both `columns` and `column_classes`."""
         return (*self.columns, *self.column_classes)
 
     def get_unhashed_read_access(self) -> bool | None:
-        """Whether everybody (true) or nobody (false) may read versions without a digest; None: only their writer."""
+        """Return who may read versions that have no content digest.
+
+        The result is `True` for everyone, `False` for nobody, and `None` for only the writer.
+        """
         return False if self.bound else self.unbound or None
 
 
 class Purpose(CanonicalStruct, frozen=True):
-    """A purpose, the columns that it needs, and the ways of work that serve it: only `staged` if none is named."""
+    """A purpose, with the columns that it needs and the execution modes that it allows.
+
+    If `ways` is empty, only the `staged` mode is allowed.
+    """
 
     name: Code
     columns: _Columns = ()
@@ -224,11 +250,14 @@ class Purpose(CanonicalStruct, frozen=True):
 
 
 class Release(CanonicalStruct, frozen=True):
-    """The members that may get copies of data of one class.
+    """A policy setting that specifies which members may receive copies of data of one class.
 
-    `data_class` covers the classes within it, too. `recipients` are members, or `*` for every member. `approvals` are
-    classes of authority: somebody of each class has to approve first. With `each_version` they approve each version by
-    itself. `critical` then names that field, so that a node which does not know it rejects the policy.
+    Attributes:
+        data_class: the data class, which also covers its subclasses.
+        recipients: the members that may receive copies, or `*` for every member.
+        approvals: authority classes. Someone from each class must approve first.
+        each_version: whether each version must be approved separately. If so, `critical` lists this field, so that a
+            node that doesn't support it rejects the policy.
     """
 
     data_class: ClassName
@@ -245,10 +274,11 @@ class Release(CanonicalStruct, frozen=True):
 
 
 class Recognition(CanonicalStruct, frozen=True):
-    """Another coalition whose vouchers count here. The first five fields are those of its roots.
+    """Another coalition whose vouchers this coalition accepts.
 
-    `classes` translates its classes of data and of columns. `tier` is the highest tier that rules see for its data.
-    The recognition ends at `not_after`, unless that is 0.
+    The first five fields come from the other coalition's roots. `classes` maps its data classes and column classes to
+    this coalition's classes. `tier` is the highest tier that rules see for its data. The recognition expires at
+    `not_after`, or never if that is 0.
     """
 
     coalition: Digest
@@ -257,21 +287,28 @@ class Recognition(CanonicalStruct, frozen=True):
     name: ShortText
     made: Timestamp
     tier: Annotated[int, msgspec.Meta(ge=0, le=3)] = 0
-    classes: Annotated[dict[ClassName, ClassName], msgspec.Meta(max_length=1_024)] = {}  # noqa: RUF012  # msgspec copies it
+    classes: Annotated[dict[ClassName, ClassName], msgspec.Meta(max_length=1_024)] = {}  # noqa: RUF012  # msgspec copies the default
     not_after: Timestamp = 0
 
 
 class Policy(CanonicalStruct, frozen=True):
-    """A bundle: Cedar rules, and the classification that they refer to.
+    """A policy record, containing Cedar rules and the asset classification that they refer to.
 
-    `weight_min` is the weight that an intent must reach. `observation_weight` is the weight that each other member adds
-    if it found the intent or its inputs good. `observers` are members whose failed checks count against assets that
-    are not theirs. `sentences` explains rules, by their `@id`, to the people whom the rules concern. `releases` says
-    who may get copies of which data. Without it, nothing is said about copies. `sealed` are the data classes whose
-    versions are encrypted. `recognises` are the coalitions whose vouchers count. `tables` are the terms of pooled
-    queries. `closed` are the data classes whose entries all have an `export`. `column_classes` count as those of every
-    entry. `critical` names each of the last five fields that is not empty, and `closed` also if an entry has an
-    `export`. So a node which does not know the field rejects the policy.
+    `critical` lists each of `sealed`, `recognises`, `tables`, `closed`, and `column_classes` that is not empty. It also
+    lists `closed` if any entry has an `export`. As a result, a node that doesn't support one of these fields rejects
+    the policy.
+
+    Attributes:
+        observers: members whose failed checks also count against assets of other members.
+        weight_min: the weight that an intent must reach.
+        observation_weight: the weight that each other member adds by reporting favorably on the intent or its inputs.
+        sentences: explanations of the rules for the people whom they affect, keyed by `@id`.
+        releases: who may receive copies of which data. If it is empty, the policy says nothing about copies.
+        sealed: the data classes whose versions are encrypted.
+        recognises: the coalitions whose vouchers are accepted.
+        tables: the table definitions for pooled queries.
+        closed: the data classes whose entries all have an `export`.
+        column_classes: column classes that apply to every entry.
     """
 
     salt: Salt
@@ -282,7 +319,7 @@ class Policy(CanonicalStruct, frozen=True):
     observers: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     weight_min: PartsPerMillion = 0
     observation_weight: PartsPerMillion = 0
-    sentences: Annotated[dict[ShortText, ShortText], msgspec.Meta(max_length=256)] = {}  # noqa: RUF012  # msgspec copies it
+    sentences: Annotated[dict[ShortText, ShortText], msgspec.Meta(max_length=256)] = {}  # noqa: RUF012  # msgspec copies the default
     releases: Annotated[tuple[Release, ...], msgspec.Meta(max_length=256)] = ()
     sealed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
     recognises: Annotated[tuple[Recognition, ...], msgspec.Meta(max_length=RECOGNITIONS_MAX)] = ()
@@ -292,7 +329,7 @@ class Policy(CanonicalStruct, frozen=True):
     critical: tuple[ShortText, ...] = ()
 
     def find_entry(self, asset: str) -> AssetRule | None:
-        """The first entry whose pattern matches an asset."""
+        """Return the first policy entry whose pattern matches `asset`, or `None` if no entry matches."""
         entries = (
             self._add_policy_column_classes(entry)
             for entry in self.assets
@@ -301,7 +338,7 @@ class Policy(CanonicalStruct, frozen=True):
         return next(entries, None)
 
     def list_entries(self) -> tuple[AssetRule, ...]:
-        """All entries, each also with the `column_classes` of the policy."""
+        """Return all policy entries, with the policy-wide `column_classes` added to each."""
         return tuple(map(self._add_policy_column_classes, self.assets))
 
     def _add_policy_column_classes(self, entry: AssetRule) -> AssetRule:
@@ -310,12 +347,12 @@ class Policy(CanonicalStruct, frozen=True):
         return msgspec.structs.replace(entry, column_classes=(*self.column_classes, *entry.column_classes))
 
     def is_same_as(self, other: Policy) -> bool:
-        """Whether two policies differ at most in their salts."""
+        """Check whether two policies are identical apart from their salts."""
         return msgspec.structs.replace(self, salt=other.salt) == other
 
 
 class Consent(CanonicalStruct, frozen=True):
-    """How an owner consents to the use of its data of one class (`*` for every other class)."""
+    """An owner's consent setting for one data class, where `*` means every class that has no other setting."""
 
     data_class: ShortText
     mode: Literal["live", "standing"]
@@ -323,9 +360,9 @@ class Consent(CanonicalStruct, frozen=True):
 
 
 class OwnerPolicy(CanonicalStruct, frozen=True):
-    """An owner's policy: its consent for each data class, and rules that bind every user of its data.
+    """An owner's consent setting for each data class, plus rules that apply to everyone who uses its data.
 
-    Its header has the name `owner`.
+    The name in the record's header is always `owner`.
     """
 
     salt: Salt
@@ -339,13 +376,19 @@ class OwnerPolicy(CanonicalStruct, frozen=True):
 
 
 class Credential(CanonicalStruct, frozen=True):
-    """Authority within the taxonomy, held by the key of a person, an agent or a code location.
+    """A grant of authority classes and actions to the key of a person, an agent, or a code location.
 
-    A chain leads from the taxonomy to the subject; each link narrows in every field. The first link is signed
-    by an organization's key, each further one by the key of the link above it, which the header's `authority`
-    names. `delegations` is how many further links may follow. `previous` names the credential that this one continues.
-    `requests_max` and `rows_max` limit the queries of each day and the rows of each answer; 0 is no limit. Only the
-    holder's own node counts them, by the lowest number in the chain.
+    Credentials form a chain from the taxonomy to the subject, and each link can only narrow the fields of its parent.
+    An organization key signs the first link. Each later link is signed by the key of its parent, which the header's
+    `authority` identifies.
+
+    Only the holder's own node enforces `requests_max` and `rows_max`, and it uses the lowest limit in the chain.
+
+    Attributes:
+        delegations: the number of additional links that may follow this credential.
+        previous: the earlier credential that this credential continues.
+        requests_max: the maximum number of queries per day, or 0 for no limit.
+        rows_max: the maximum number of rows per query result, or 0 for no limit.
     """
 
     salt: Salt
@@ -369,9 +412,10 @@ class Credential(CanonicalStruct, frozen=True):
 
 
 class Revocation(CanonicalStruct, frozen=True):
-    """Revokes the record that the header's subject names. For each voter it takes effect when the voter holds it.
+    """A revocation of the record that the header's subject identifies.
 
-    `compromised_since` marks more records as doubtful. It does not annul work that was started.
+    It takes effect for each voter as soon as that voter receives it, and doesn't cancel work that has already started.
+    `compromised_since` marks additional records as suspect.
     """
 
     salt: Salt
@@ -381,7 +425,7 @@ class Revocation(CanonicalStruct, frozen=True):
 
 
 class Suspension(CanonicalStruct, frozen=True):
-    """Suspends the record that the header's subject names: until a given time it counts as revoked."""
+    """A temporary revocation, lasting until `until`, of the record that the header's subject identifies."""
 
     salt: Salt
     reason: Code
@@ -399,28 +443,32 @@ class Address(CanonicalStruct, frozen=True):
 
 
 class Acknowledgement(CanonicalStruct, frozen=True):
-    """Confirms that the node's organization holds, on disk, the adverse records that the header's subject names."""
+    """An organization's confirmation that it has saved certain adverse records, such as revocations, to disk.
+
+    The header's subject identifies those records.
+    """
 
     salt: Salt
     critical: tuple[ShortText, ...] = ()
 
 
 class Comment(CanonicalStruct, frozen=True):
-    """A remark on the records that the header's subject names, as a code with parameters.
+    """A comment on the records that the header's subject identifies, expressed as a code with parameters.
 
-    It has no free text: what people write may be personal, and a governance record is never erased.
+    Free text is not allowed, because it could contain personal data and governance records are never erased.
     """
 
     salt: Salt
     code: Code
-    parameters: Annotated[dict[ShortText, Parameter], msgspec.Meta(max_length=16)] = {}  # noqa: RUF012  # msgspec copies it
+    parameters: Annotated[dict[ShortText, Parameter], msgspec.Meta(max_length=16)] = {}  # noqa: RUF012  # msgspec copies the default
     critical: tuple[ShortText, ...] = ()
 
 
 class Endorsement(CanonicalStruct, frozen=True):
-    """The statement of a hardware maker or an appraiser about a kind of execution context (RFC 9334, section 8.2).
+    """A hardware vendor's or appraiser's statement about a kind of execution context (RFC 9334, section 8.2).
 
-    It holds the certificates, revocation lists and firmware status by which evidence of type `type` is appraised.
+    It contains the certificates, revocation lists, and firmware status that are used to appraise attestation evidence
+    of the given `type`.
     """
 
     salt: Salt
@@ -433,12 +481,16 @@ class Endorsement(CanonicalStruct, frozen=True):
 
 
 class ReferenceValues(CanonicalStruct, frozen=True):
-    """Measurements of execution contexts that the publisher recognises.
+    """The measurements of software and machines that a publisher approves for running steps.
 
-    `distributions`, `code` and `locks` are about software. The other fields are about machines whose evidence is of the
-    kind `type`. `platforms` are digests of what they may start, `images` the container images that they may run, and
-    `firmware` the lowest versions. `roots` name the keys of roots beside those of AMD, Intel and AWS. If `locks`,
-    `images` or `firmware` is empty, nothing is asked of these.
+    `distributions`, `code`, and `locks` describe software. The other fields describe machines that produce evidence of
+    the given `type`. If `locks`, `images`, or `firmware` is empty, that property is not checked.
+
+    Attributes:
+        platforms: the digests of the software that the machines may boot.
+        images: the container images that the machines may run.
+        roots: the root keys that are trusted in addition to those of AMD, Intel, and AWS.
+        firmware: the minimum firmware versions.
     """
 
     salt: Salt
@@ -455,10 +507,10 @@ class ReferenceValues(CanonicalStruct, frozen=True):
 
 
 class Proposal(CanonicalStruct, frozen=True):
-    """The member whose turn a ballot is proposes the epoch that is to follow `previous`.
+    """A proposal for the epoch that follows `previous`, from the member that leads the ballot.
 
-    This version writes no proposals: the member whose turn it is prepares first, and every member holds all `prepare`
-    records.
+    This version of Comity never writes proposals. Instead, the leader sends the first `prepare` record, and every
+    member stores all `prepare` records.
     """
 
     salt: Salt
@@ -470,7 +522,10 @@ class Proposal(CanonicalStruct, frozen=True):
 
 
 class Prepare(CanonicalStruct, frozen=True):
-    """A member prepares one epoch in a ballot, and no other in that ballot. `epoch` is the id of its record."""
+    """A member's first-phase vote in a ballot on the next epoch. A member may prepare only one epoch per ballot.
+
+    `epoch` is the ID of the epoch's record.
+    """
 
     salt: Salt
     previous: Digest
@@ -481,7 +536,10 @@ class Prepare(CanonicalStruct, frozen=True):
 
 
 class Commit(CanonicalStruct, frozen=True):
-    """A member that saw a quorum prepare an epoch commits it, and votes no more under `previous`."""
+    """A member's second-phase vote for the next epoch, sent after it has seen a quorum prepare that epoch.
+
+    After committing, the member no longer votes under the epoch `previous`.
+    """
 
     salt: Salt
     previous: Digest

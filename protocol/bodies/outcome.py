@@ -1,9 +1,10 @@
-"""Defines outcomes (execute, restrict, defer, refuse), and combines their modes, extents and obligations as a lattice.
+"""Defines decision outcomes (execute, restrict, defer, and refuse) and how they combine.
 
-An outcome says how far one class of items may go. Outcomes combine by the meet: the lower mode, the common
-extent, all obligations of both. The meet is commutative, associative and idempotent, so the order in which
-rules, bundles and scopes are consulted never matters (law 6). A claim is *supported* by an outcome that
-permits at least as much.
+An outcome specifies what a step may write for one partition group. Outcomes form a lattice and are combined with its
+meet operation, which takes the less permissive kind, the intersection of the extents (the allowed partitions and
+columns), and the union of the obligations. The meet is commutative, associative, and idempotent, so the order in which
+rules, policies, and scopes are evaluated never matters (law 6). An outcome *supports* a permit's claim if it allows at
+least as much as the claim.
 
 Spec: docs/spec/outcome.md.
 """
@@ -21,14 +22,14 @@ from comity.protocol.serialization.identifiers import Code, Int, ShortText
 
 
 class OutcomeKind(enum.StrEnum):
-    """The defined set of modes, from the least permissive."""
+    """The four kinds of decision outcome, ordered from least to most permissive."""
 
     REFUSE = "refuse"
-    """The request is wrong; the causes say why."""
+    """The request is not allowed. The outcome's causes explain why."""
     DEFER = "defer"
-    """Something named is missing; the needs say what."""
+    """A requirement has not been met yet. The outcome's needs list what is missing."""
     RESTRICT = "restrict"
-    """Part of the work is allowed, or the work is allowed under obligations."""
+    """Only part of the work is allowed, or the work is allowed subject to obligations."""
     EXECUTE = "execute"
     """All the requested work is allowed."""
 
@@ -41,47 +42,49 @@ _RANKS: Final = {mode: rank for rank, mode in enumerate(OutcomeKind)}
 
 _Index: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=max(INTENT_PARTITIONS_MAX, COLUMNS_MAX))]
 Range: TypeAlias = tuple[_Index, _Index]
-"""First and last index, both included."""
+"""An inclusive range, given as its first and last index."""
 Ranges: TypeAlias = Annotated[tuple[Range, ...], msgspec.Meta(max_length=RANGES_MAX)]
-"""A set of indices: ascending ranges that neither overlap nor touch."""
+"""A set of indices, stored as ascending ranges that are neither overlapping nor adjacent."""
 
 Parameter: TypeAlias = Int | ShortText
 
 
 class ParameterizedCode(CanonicalStruct, frozen=True):
-    """A stable code with typed parameters. People read the code's page; programs read the parameters."""
+    """A stable code with typed parameters, which is the base class of obligations and needs.
+
+    The code's documentation page explains it to people, and the parameters are for programs.
+    """
 
     code: Code
-    parameters: Annotated[dict[ShortText, Parameter], msgspec.Meta(max_length=8)] = {}  # noqa: RUF012  # msgspec copies it
+    parameters: Annotated[dict[ShortText, Parameter], msgspec.Meta(max_length=8)] = {}  # noqa: RUF012  # msgspec copies the default
 
 
 class Obligation(ParameterizedCode, frozen=True):
-    """Something that the actuation must do, e.g. `min_group_rows` with `column` and `rows`."""
+    """A requirement that a step's output must satisfy, such as `min_group_rows` with `column` and `rows`."""
 
 
 class Need(ParameterizedCode, frozen=True):
-    """Something whose arrival would lift a deferral, e.g. `approval` with `class`."""
+    """A requirement that would unblock a deferred step, such as `approval` with the parameter `class`."""
 
 
 class Cause(CanonicalStruct, frozen=True):
-    """Why an outcome is less than *execute*.
+    """A reason why a step was restricted, deferred, or refused.
 
-    `rule` is the `@id` of the policy rule that fired, or empty if an invariant of the protocol is the cause.
+    `rule` is the `@id` of the policy rule that applied. It is empty if the cause is a protocol invariant.
     """
 
     code: Code
     rule: ShortText = ""
-    parameters: Annotated[dict[ShortText, Parameter], msgspec.Meta(max_length=8)] = {}  # noqa: RUF012  # msgspec copies it
+    parameters: Annotated[dict[ShortText, Parameter], msgspec.Meta(max_length=8)] = {}  # noqa: RUF012  # msgspec copies the default
 
 
 _EXTENT_EMPTY: Final = Cause(code="extent_empty")
 
 
 class Extent(CanonicalStruct, frozen=True):
-    """Which of the declared items and columns of one class: indices into the intent's own lists.
+    """A subset of a partition group's partitions and columns, given as indices into the intent's lists.
 
-    If an extent is permitted, every subset of it is permitted, too. If a class declares no columns, its extents have
-    no columns.
+    If an extent is permitted, so is every subset of it. If the group declares no columns, its extents have no columns.
     """
 
     items: Ranges = ()
@@ -93,7 +96,7 @@ class Extent(CanonicalStruct, frozen=True):
 
 
 class Outcome(CanonicalStruct, frozen=True):
-    """The decision on one class of items: how far it may go, and why not further."""
+    """The decision for one partition group: what the step may write, and why it may not write more."""
 
     mode: OutcomeKind
     extent: Extent
@@ -106,18 +109,18 @@ _T = TypeVar("_T", Obligation, Need, Cause)
 
 
 def merge_reasons(*groups: tuple[_T, ...]) -> tuple[_T, ...]:
-    """All terms of the groups, each once, in the order of their canonical bytes."""
+    """Merge tuples of obligations, needs, or causes, removing duplicates and sorting by canonical encoding."""
     by_bytes = {encode(reason): reason for group in groups for reason in group}
     return tuple(by_bytes[key] for key in sorted(by_bytes))
 
 
 def contains_all_reasons(outer: tuple[_T, ...], inner: tuple[_T, ...]) -> bool:
-    """Whether every term of `inner` is in `outer`."""
+    """Check whether every obligation, need, or cause in `inner` is also in `outer`."""
     return {encode(reason) for reason in inner} <= {encode(reason) for reason in outer}
 
 
 def convert_indices_to_ranges(indices: set[int] | frozenset[int]) -> Ranges:
-    """Write a set of indices as ranges."""
+    """Convert a set of indices to sorted, inclusive ranges."""
     ranges: list[Range] = []
     for index in sorted(indices):
         if ranges and ranges[-1][1] == index - 1:
@@ -132,7 +135,7 @@ def convert_ranges_to_indices(ranges: Ranges) -> frozenset[int]:
 
 
 def are_ranges_canonical(ranges: Ranges) -> bool:
-    """Ascending, each first <= last, with a gap between neighbours."""
+    """Check whether the ranges are ascending, each has first <= last, and neighbors are separated by a gap."""
     previous_last: int | None = None
     for first, last in ranges:
         if first > last or (previous_last is not None and previous_last + 1 >= first):
@@ -142,7 +145,7 @@ def are_ranges_canonical(ranges: Ranges) -> bool:
 
 
 def intersect_ranges(left: Ranges, right: Ranges) -> Ranges:
-    """The common indices, in time linear in the number of ranges."""
+    """Return the intersection of two sets of index ranges, in time linear in the number of ranges."""
     common: list[Range] = []
     i = j = 0
     while i < len(left) and j < len(right):
@@ -161,7 +164,7 @@ def count_range_indices(ranges: Ranges) -> int:
 
 
 def build_full_extent(items: int, columns: int) -> Extent:
-    """The extent of a class with that many items and declared columns."""
+    """Return the extent that selects all of the given number of partitions and declared columns."""
     return Extent(
         items=((0, items - 1),) if items else (),
         columns=((0, columns - 1),) if columns else (),
@@ -179,21 +182,21 @@ def is_extent_within(inner: Extent, outer: Extent) -> bool:
 
 
 def is_extent_empty(extent: Extent, full: Extent) -> bool:
-    """No item is left, or no column of an output that has columns."""
+    """Check whether `extent` selects no partitions, or selects no columns although `full` has columns."""
     return not extent.items or (bool(full.columns) and not extent.columns)
 
 
 def build_execute_outcome(full: Extent) -> Outcome:
-    """The top of the lattice for a class of that extent."""
+    """Return the most permissive outcome, which allows every partition and column in `full`."""
     return Outcome(mode=OutcomeKind.EXECUTE, extent=full)
 
 
 def normalize_outcome(outcome: Outcome, full: Extent) -> Outcome:
-    """Bring mode and extent into agreement.
+    """Adjust an outcome's kind so that it is consistent with its extent and obligations.
 
-    An empty extent becomes *refuse* and always adds its cause, even if something else refused already. Otherwise
-    the causes would depend on the order of the meets. *Execute* with less than the whole extent, or with an
-    obligation, becomes *restrict*.
+    An outcome that allows nothing becomes *refuse* and always gets the cause `extent_empty`, even if it was already
+    refused. Otherwise, the causes would depend on the order in which outcomes are combined. An *execute* outcome that
+    has an obligation, or that allows less than `full`, becomes *restrict*.
     """
     mode = outcome.mode
     causes = outcome.causes
@@ -209,7 +212,7 @@ def normalize_outcome(outcome: Outcome, full: Extent) -> Outcome:
 
 
 def combine_outcomes(left: Outcome, right: Outcome, full: Extent) -> Outcome:
-    """The greatest outcome that both permit, with the causes and needs of both."""
+    """Return the most permissive outcome that both outcomes allow, with the causes and needs of both."""
     return normalize_outcome(
         Outcome(
             mode=left.mode if left.mode.rank <= right.mode.rank else right.mode,
@@ -223,10 +226,11 @@ def combine_outcomes(left: Outcome, right: Outcome, full: Extent) -> Outcome:
 
 
 def supports_claim(vote_outcome: Outcome, claim: Outcome) -> bool:
-    """Whether a vote of outcome `own` approves everything that `claim` says (docs/spec/decision.md section 5).
+    """Check whether a vote's outcome allows everything that a permit's `claim` grants.
 
-    The claim's mode is at or below the vote's, its extent is a subset, and its obligations are a superset. Both modes
-    are at least *restrict*, because no permit claims less.
+    The claim must be no more permissive in kind, cover a subset of the vote's partitions and columns, and include all
+    of the vote's obligations. Both outcomes must be at least *restrict*, because a permit never claims less. See
+    docs/spec/decision.md section 5.
     """
     return (
         OutcomeKind.RESTRICT.rank <= claim.mode.rank <= vote_outcome.mode.rank

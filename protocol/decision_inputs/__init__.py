@@ -1,1 +1,1 @@
-"""The inputs of decisions: a coalition's state, evidence, and the classes and obligations that data carry."""
+"""The inputs to decisions: a coalition's state, evidence, and the classes and obligations attached to data."""

@@ -1,7 +1,7 @@
-"""Defines the statements of who wrote and who reviewed code, and the digest of the code that they name.
+"""Defines the statements that record who wrote and who reviewed code, and the digests that identify the code.
 
-The *source* of an asset is the code that makes it, as a checkout has it. A statement is an observation whose subjects
-are the digests of sources. It holds for the assets of a pattern, and always has an end.
+An asset's *source* is the code that produces it, as it appears in a checkout. A statement is an observation record
+whose subjects are source digests. It applies to the assets that match a pattern, and always has an expiry.
 
 Spec: docs/spec/reviews.md.
 """
@@ -18,51 +18,66 @@ from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import matches_pattern, sha256
 
 AUTHORED: Final = "authored"
-"""The claim that the signer wrote the code. Its outcome is `observed`."""
+"""The claim that the signer wrote the code. The observation's outcome is `observed`."""
 REVIEWED: Final = "reviewed"
-"""The claim that a person has reviewed the code, or that a forge has recorded a review. Its outcome is `approved`."""
+"""The claim that a person reviewed the code, or that a code hosting service recorded a review. The observation's
+outcome is `approved`.
+"""
 OUTCOMES: Final = {AUTHORED: "observed", REVIEWED: "approved"}
 CODE_REVIEW: Final = "code_review"
-"""The need of a review. `class` and `member` may say whose."""
+"""The code of the need for a code review. Its optional parameters `class` and `member` specify who must review."""
 
 AUTHORS_MAX: Final = 10
-"""Authors that one review names. An observation has 16 parameters, and the others need the rest."""
+"""The maximum number of authors that one review lists. An observation can have 16 parameters, and the rest are needed
+for other values.
+"""
 _ASSETS: Final = "assets"
 _AUTHOR: Final = "author_"
 
 
 def hash_file_list(files: Mapping[str, bytes]) -> bytes:
-    """The digest of one list of files, each with its path and the digest of its content."""
+    """Return the digest of a list of files, given as a mapping from each path to the digest of its content."""
     return sha256(encode({"domain": "comity source files v1", "files": sorted(map(list, files.items()))}))
 
 
 def compute_source_digest(lists: Iterable[bytes]) -> bytes:
-    """The digest of a source, from the digests of its lists. Assets share lists, such as the macros of dbt."""
+    """Compute the digest of an asset's source code from the digests of its file lists.
+
+    Several assets can share a file list, such as a dbt project's macros.
+    """
     return sha256(encode({"domain": "comity source v1", "lists": sorted(set(lists))}))
 
 
 def build_sql_file_list(statement: SqlStatement) -> dict[str, bytes]:
-    """The only list in the source of an agent's SQL."""
+    """Return the single-entry file list that represents an agent's SQL statement as source code."""
     return {"(statement)": statement.compute_digest()}
 
 
 def compute_sql_source_digest(statement: SqlStatement) -> bytes:
-    """The digest that a review of an agent's SQL names."""
+    """Compute the source digest that a review of an agent's SQL statement refers to."""
     return compute_source_digest([hash_file_list(build_sql_file_list(statement))])
 
 
 def build_review_parameters(assets: str, authors: Sequence[str] = ()) -> dict[str, Parameter]:
-    """The parameters of a statement: a pattern of whole asset ids, and the SPIFFE ids of the authors."""
+    """Build the parameters of an authorship or review statement.
+
+    Args:
+        assets: a pattern that matches full asset IDs.
+        authors: the SPIFFE IDs of the code's authors.
+    """
     return {_ASSETS: assets, **{f"{_AUTHOR}{n}": author for n, author in enumerate(sorted(authors), 1)}}
 
 
 def get_asset_pattern(statement: Observation) -> str:
-    """The pattern of the assets for which a statement holds; empty if it names none."""
+    """Return the asset pattern that an authorship or review statement applies to, or an empty string."""
     return str(statement.parameters.get(_ASSETS, ""))
 
 
 def list_matchable_names(asset: str) -> tuple[str, ...]:
-    """The names by which statements and credentials can cover an asset. An extract also has that of its table."""
+    """Return the names under which review statements and credentials can match an asset.
+
+    An extract matches under both its own name and the name of its source table.
+    """
     return (asset, table) if (table := get_extract_source(asset)) else (asset,)
 
 
@@ -72,5 +87,5 @@ def covers_asset(statement: Observation, asset: str) -> bool:
 
 
 def get_review_authors(review: Observation) -> frozenset[str]:
-    """The authors that a review names."""
+    """Return the code authors that are listed in a review."""
     return frozenset(str(value) for name, value in review.parameters.items() if name.startswith(_AUTHOR))

@@ -1,7 +1,8 @@
-"""Matches column names to classes, across letter case, wildcards and suffixes of joins, by keys that fit a header.
+"""Matches column names to classes, allowing for letter case, wildcards, and suffixes added by joins.
 
-A state names columns by short keys, because a name can be longer than the whole header. The rules by which classes pass
-from inputs to outputs are in attestation/evaluation/inherited_classes.py.
+A governance state identifies each column by a short hash of its name, called a key, because a name can be longer than a
+whole record header. The rules that propagate classes from inputs to outputs are in
+`attestation/evaluation/inherited_classes.py`.
 
 Spec: docs/spec/lineage.md section 6.
 """
@@ -22,34 +23,45 @@ from comity.protocol.serialization.identifiers import AssetId, ClassName, Digest
 from comity.protocol.serialization.name_escaping import escape_column_name
 
 KEY_BYTES: Final = 4
-"""If two names have the same key, both get the class. So a collision only withholds more."""
+"""The size of a column key. If two names have the same key, both columns get the class, so a collision can only cause
+more data to be withheld.
+"""
 PLAIN: Final = "plain"
-"""The class of columns that need no care. It does not follow a column."""
+"""The class of columns that need no protection. It is not propagated downstream."""
 PERSONAL: Final = "personal"
-"""The class of the columns that an export keeps only if a line of its entry says so."""
+"""The class of columns that are exported only if the export's policy entry explicitly allows them."""
 WITHOUT_CLASS: Final = "without_class"
-"""The obligation of an output that declares no columns: it has no column of the class that the parameter names."""
+"""The obligation, for an output that declares no columns, to contain no column of the class in the `class` parameter.
+"""
 
 _CASED_LETTERS: Final = re.compile("[A-Z\u00b5-\u052f\u1e00-\u1eff]+")
-"""Latin, Greek and Cyrillic letters. All versions of Unicode that Python has fold them alike, so all voters do."""
+"""Matches Latin, Greek, and Cyrillic letters. Every Unicode version that Python ships case-folds them the same way, so
+all voters agree.
+"""
 _JOIN_SUFFIX: Final = re.compile(r"(?s)(.+)(?:_(?:[xy]|left|right)|[_.:][0-9]{1,3})")
-"""The endings that pandas, polars and DuckDB add if both tables of a join have a column of one name."""
+"""Matches the suffixes that pandas, Polars, and DuckDB add when both tables in a join have a column with the same name.
+"""
 JOINS_MAX: Final = 4
-"""Endings that are taken off one name: one for each join in a row."""
+"""The maximum number of join suffixes that are stripped from a name, one for each successive join."""
 WILDCARD: Final = "*"
-"""Begins a name in `column_classes` that stands for all names with the same last words."""
+"""The prefix of a name in `column_classes` that matches all column names that end with the same words."""
 WORDS_MAX: Final = 4
-"""Words that a wildcard can have. Each costs one more key for every column."""
+"""The maximum number of words in a wildcard. Each word costs one more key for every column."""
 _WORD_BOUNDARY: Final = re.compile(r"[\x00-@\[-`{-\x7f]+|(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
-"""Only ASCII separates words, so that all versions of Unicode agree."""
+"""Matches the boundaries between words. Only ASCII characters count, so the result is the same in every Unicode
+version.
+"""
 
 
 class ClassifiedColumns(CanonicalStruct, frozen=True):
-    """The columns of a version that have one class.
+    """The columns of an asset version that have one particular class.
 
-    `origin` is the asset whose entry in a policy, or whose definition, gave the class; absent if there was no room for
-    it. `keys` are the keys of the columns, ascending. If there are too many for a header, `listing` stands for those
-    that a policy lists with this class for the origin, and is the digest of their keys. `every` stands for all columns.
+    Attributes:
+        origin: the asset whose policy entry or definition assigned the class. It is omitted if there is no room for it.
+        keys: the columns' keys (short hashes of their names), in ascending order.
+        listing: used if the keys don't fit in a header. It represents the columns that a policy lists with this class
+            for `origin`, and is the digest of their keys.
+        every: whether all columns have the class.
     """
 
     column_class: ClassName
@@ -68,18 +80,21 @@ def _split_keys(keys: bytes) -> frozenset[bytes]:
 
 @lru_cache(maxsize=2 * COLUMNS_MAX)
 def fold_case(name: str) -> str:
-    """A name without letter case. A list that lets columns through compares these, because keys can collide."""
+    """Return a column name with its Latin, Greek, and Cyrillic letters case-folded.
+
+    Allowlists compare folded names instead of column keys (short hashes), because keys can collide.
+    """
     return _CASED_LETTERS.sub(lambda match: match[0].casefold(), name)
 
 
 @lru_cache(maxsize=2 * COLUMNS_MAX)
 def compute_column_key(name: str) -> bytes:
-    """The key of a column's name, as records hold it. Names that differ only in letter case have the same key."""
+    """Return the short hash that identifies a column in records. The hash ignores letter case."""
     return sha256(fold_case.__wrapped__(name).encode())[:KEY_BYTES]
 
 
 def list_pre_join_names(name: str) -> list[str]:
-    """The names that a column may have had before joins renamed it, such as `email` for `email_x`."""
+    """Return the names that a column may have had before joins added suffixes, such as `email` for `email_x`."""
     names: list[str] = []
     while len(names) < JOINS_MAX and (suffix_match := _JOIN_SUFFIX.fullmatch(name)):
         names.append(name := suffix_match[1])
@@ -87,18 +102,19 @@ def list_pre_join_names(name: str) -> list[str]:
 
 
 def split_into_words(name: str) -> list[str]:
-    """The words of a name, such as `contact` and `Email` for `contactEmail2`."""
+    """Split a column name into words, such as `contact` and `Email` for `contactEmail2`."""
     return [word for word in _WORD_BOUNDARY.split(name) if word]
 
 
 def _compute_wildcard_key(words: Iterable[str]) -> bytes:
-    # No name in a record has a NUL. These keys stay out of the cache of names.
+    # Names in records never contain NUL, so the prefix is unambiguous. `__wrapped__` keeps these keys out of the name
+    # cache.
     return compute_column_key.__wrapped__("\0" + "_".join(words))
 
 
 @lru_cache(maxsize=COLUMNS_MAX)
 def compute_policy_column_key(name: str) -> bytes:
-    """The key of a name in `column_classes`, which may be a wildcard."""
+    """Return the key (short hash) for a name in a policy's `column_classes`, which may be a wildcard."""
     return (
         _compute_wildcard_key(split_into_words(name))
         if name.startswith(WILDCARD)
@@ -107,7 +123,7 @@ def compute_policy_column_key(name: str) -> bytes:
 
 
 def list_name_and_wildcard_keys(name: str) -> list[bytes]:
-    """The keys of a column's name, and of the wildcards that match it."""
+    """Return the keys (short hashes) of a column name and of every wildcard that matches the name."""
     words = split_into_words(name)
     return [
         compute_column_key(name),
@@ -117,19 +133,27 @@ def list_name_and_wildcard_keys(name: str) -> list[bytes]:
 
 @lru_cache(maxsize=2 * COLUMNS_MAX)
 def compute_matching_keys(name: str) -> frozenset[bytes]:
-    """The keys of a column's name, of its stems, and of the wildcards that match one of these."""
+    """Return every key (short hash) through which a column can match a class.
+
+    These are the keys of the column's name, of that name without join suffixes, and of the wildcards that match any of
+    those names.
+    """
     return frozenset(
         key for stem in (name, *list_pre_join_names(name)) for key in list_name_and_wildcard_keys(stem)
     )
 
 
 def compute_exemption_key(asset: str, name: str) -> bytes:
-    """Among the keys of a class in a state of this asset: the column lacks the class, whichever other key it has."""
+    """Return the key (short hash) that exempts one column of `asset` from a class.
+
+    If this key is among a class's keys in the asset's governance state, the column doesn't have the class, even if
+    another key matches the column.
+    """
     return compute_column_key.__wrapped__(f"\1{asset}\0{name}")
 
 
 def get_withheld_classes(obligations: Iterable[Obligation]) -> frozenset[str]:
-    """The classes that obligations withhold from an output."""
+    """Return the column classes that the obligations require to be withheld from an output."""
     return frozenset(
         str(obligation.parameters.get("class"))
         for obligation in obligations
@@ -140,7 +164,7 @@ def get_withheld_classes(obligations: Iterable[Obligation]) -> frozenset[str]:
 def get_withheld_keys(
     classified: Iterable[ClassifiedColumns], obligations: Iterable[Obligation]
 ) -> frozenset[bytes]:
-    """The keys of the columns that an output must not have under these obligations."""
+    """Return the keys (short hashes) of the columns that the obligations require an output to omit."""
     classes = get_withheld_classes(obligations)
     return frozenset(
         key for entry in classified if entry.column_class in classes for key in entry.to_key_set()
@@ -148,7 +172,7 @@ def get_withheld_keys(
 
 
 def drop_withheld_columns(names: Iterable[str], keys: bytes, exempt: Iterable[str] = ()) -> list[str]:
-    """The names of a table's columns, without those that have one of these keys and are not exempt."""
+    """Return the column names that either match none of the withheld column `keys` or are in `exempt`."""
     withheld, exempt_keys = (
         _split_keys(keys),
         {compute_column_key(escape_column_name(name)) for name in exempt},
@@ -163,12 +187,18 @@ def drop_withheld_columns(names: Iterable[str], keys: bytes, exempt: Iterable[st
 
 
 def filter_listed_columns(names: Iterable[str], listed: Iterable[str]) -> list[str]:
-    """The names of a table's columns that a list has, in any letter case. Both are spelled as in the table."""
+    """Return the column names that appear in `listed`, ignoring case.
+
+    Both arguments use the table's spelling of the names, not the spelling in records.
+    """
     allowed = {fold_case(escape_column_name(name)) for name in listed}
     return [name for name in names if fold_case(escape_column_name(name)) in allowed]
 
 
 def find_exempt_columns(names: Iterable[str], keys: bytes, asset: str) -> list[str]:
-    """The names of a table's columns whose exempting key is among the keys of one class."""
+    """Return the columns of `asset` that are exempt from a class, given the keys of that class.
+
+    A column is exempt if the key from `compute_exemption_key` is among `keys`.
+    """
     class_keys = _split_keys(keys)
     return [name for name in names if compute_exemption_key(asset, escape_column_name(name)) in class_keys]

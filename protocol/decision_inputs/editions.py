@@ -1,8 +1,8 @@
-"""Lists the editions of the rules of judging, with the sizes and features that each allows, and picks an epoch's.
+"""Defines the editions of the evaluation rules and their limits, and selects the edition for an epoch.
 
-An epoch names the engines that it accepts, and each engine judges by one edition. All members have to read every
-record, so a record may be as large as the oldest accepted edition allows. The forms and limits.py have the bounds of
-the newest edition.
+An epoch lists the evaluation engines that it accepts, and each engine implements one edition. Every member must be able
+to read every record, so a record may only be as large as the oldest accepted edition allows. The record schemas and
+`protocol/limits.py` use the limits of the newest edition.
 
 Spec: docs/spec/judgement.md section 4.
 """
@@ -44,42 +44,46 @@ from comity.protocol.serialization.encoding import CanonicalStruct
 
 
 class Edition(enum.IntEnum):
-    """An edition of the rules by which engines judge."""
+    """A version of the rules that engines use to evaluate intents."""
 
     FIRST = 1
-    """Release 1: small intents. Their asks name every record that is needed to check an input."""
+    """Release 1, which supports only small intents. Vote requests list every record that is needed to verify an input.
+    """
     SECOND = 2
-    """Intents as large as real projects. Asks rely on the lineage of all inputs without naming it."""
+    """Intents can be as large as real projects. Vote requests depend on the lineage of all inputs without listing it.
+    """
     THIRD = 3
-    """Rules follow the data: into the tables that are made from it, and into other coalitions."""
+    """Rules propagate with the data, both to derived tables and into other coalitions."""
     FOURTH = 4
-    """Evidence of devices is read as their makers mean it: longer chains, the host's data, and unknown firmware.
-
-    Classes also follow a column that a join has renamed, and a policy can class columns without listing all.
-    Authors and reviewers of code follow from signed records. A coalition can recognise another."""
+    """Hardware evidence is interpreted as its vendors intend, including longer certificate chains, host data, and
+    unknown firmware. Classes also propagate to a column that a join renamed, and a policy can classify some columns
+    without listing all of them. Code authors and reviewers are taken from signed records. A coalition can recognize
+    another coalition.
+    """
     FIFTH = 5
-    """A version that is sealed, or whose copy waits for its own approval, has a salted digest.
-
-    A copy of a column under another name gets the classes and the replacements of that column.
-    Rules can group rows by several columns, and mask with any text. A policy can describe tables for pooled queries."""
+    """A version has a salted digest if it is sealed or if releasing it requires its own approval. A copy of a column
+    under another name inherits that column's classes and masking. Rules can group rows by several columns and mask with
+    any text. A policy can define tables for pooled queries.
+    """
     SIXTH = 6
-    """An export has only the columns that its entry lists, and its lines hold for the classes that these inherit.
-
-    The terms of a table can name edges at which questions compare a measure."""
+    """An export contains only the columns that its policy entry lists, and the entry's settings also apply to the
+    classes that those columns inherit. A table definition can list thresholds that pooled queries compare a measure
+    against.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class EditionLimits:
-    """How much the records of an edition may hold.
+    """The size limits that one edition of the evaluation rules places on records.
 
     Attributes:
-        classes: assets that one intent makes, counted once for each set of columns.
-        columns: columns of one table.
-        column_chars: code points in the name of a column.
-        inputs: versions that one asset is made from.
-        ranges: ranges of columns that one decision names.
-        late_s: seconds after an epoch was drafted in which members may continue under the previous epoch, because
-            some members have not signed the new one yet. Votes refuse inputs that were permitted later.
+        classes: the number of assets that one intent writes, counted once for each distinct set of columns.
+        columns: the number of columns in one table.
+        column_chars: the number of code points in a column name.
+        inputs: the number of versions that one asset is derived from.
+        ranges: the number of column ranges in one decision.
+        late_s: the number of seconds after an epoch is drafted during which members may keep working under the previous
+            epoch, because some members haven't signed yet. Voters refuse inputs that were permitted later than that.
     """
 
     classes: int
@@ -116,12 +120,15 @@ UPGRADE_NOTES: Final = {
         ),
     ),
 }
-"""The changes that a coalition notices when it upgrades to an edition, and keeps its policies."""
+"""The changes in behavior that a coalition sees when it upgrades to an edition without changing its policies."""
 
 
 @dataclass(frozen=True, slots=True)
 class LimitViolation:
-    """A value beyond the bounds of an edition: a field of `EditionLimits` or of a form, the count, and the most allowed."""
+    """A count that is checked against an edition's limit, and is reported if it exceeds the limit.
+
+    `field` is the name of a field of `EditionLimits` or of a record body.
+    """
 
     what: str
     count: int
@@ -129,10 +136,10 @@ class LimitViolation:
 
 
 def select_engine(accepted: Iterable[bytes], engines: Mapping[bytes, Edition]) -> tuple[bytes, Edition]:
-    """The engine to judge with, and its edition: the oldest known engine among those that an epoch accepts.
+    """Return the oldest known evaluation engine that an epoch accepts, together with its edition.
 
-    All members therefore judge alike while some of them are already upgraded. If no accepted engine is known, the
-    newest known engine judges, and its votes do not count.
+    Choosing the oldest engine keeps all members' results identical while only some members have upgraded. If none of
+    the accepted engines is known, return the newest known engine, whose votes will be ignored.
     """
     known = [engine for engine in accepted if engine in engines]
     chosen = min(known, key=engines.__getitem__) if known else max(engines, key=engines.__getitem__)
@@ -140,12 +147,12 @@ def select_engine(accepted: Iterable[bytes], engines: Mapping[bytes, Edition]) -
 
 
 def find_limit_violation(body: CanonicalStruct, edition: Edition, size: int = 0) -> LimitViolation | None:
-    """The first value in a body that is beyond an edition's bounds, or None.
+    """Return the first value in a record body that exceeds the limits of `edition`, or `None`.
 
-    Members that only know this edition cannot read a record beyond it, and refuse everything that comes with it.
+    A member that supports only this edition can't read such a record, and rejects everything that is sent with it.
 
     Args:
-        size: the number of bytes of the body, if the body is already encoded.
+        size: the size of the body in bytes, if the body is already encoded.
     """
     return next(
         (value for value in _iter_limit_checks(body, edition, size) if value.count > value.limit), None

@@ -1,4 +1,7 @@
-"""Defines the bytes that a step and its verifiers share: a device's quote, its binding to an intent, a signed output.
+"""Defines the attestation data that a step and its verifiers must encode identically.
+
+This covers hardware evidence, the digest that binds the evidence to an intent, and the signed statement about an
+output.
 
 Spec: docs/spec/evidence.md.
 """
@@ -15,28 +18,30 @@ from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.identifiers import sha256
 
 Hardware: TypeAlias = Literal["tpm2", "snp", "snp_vtpm", "tdx", "nitro"]
-"""The kinds of evidence that a device signs."""
+"""The kinds of attestation evidence that are signed by hardware."""
 
 HARDWARE_EVIDENCE_BYTES_MAX: Final = 65_536
-"""Encoded evidence. A quote of Intel TDX has 5 kB, and the event log of a boot about 20 kB."""
+"""The maximum size of encoded evidence. An Intel TDX quote is 5 kB, and a boot event log is about 20 kB."""
 
 _EvidenceBytes: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=HARDWARE_EVIDENCE_BYTES_MAX)]
 
 PCRS: Final = (0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 14, 15)
-"""The registers that the quote of a TPM has to cover. 10 changes with every file that Linux opens, and from 16 on
-software can reset them."""
+"""The registers that a TPM quote must cover. PCR 10 is excluded because it changes with every file that Linux opens,
+and PCRs from 16 up are excluded because software can reset them.
+"""
 
 
 class HardwareEvidence(CanonicalStruct, frozen=True):
-    """The evidence of a device, as the `blob` of an attestation has it.
+    """Attestation evidence produced by hardware, as stored in the `blob` of an attestation record.
 
     Attributes:
-        report: the report, quote or document, in the form of its maker. For a TPM it is a `TPMS_ATTEST`.
-        certificates: files of certificates that the machine has. For a TPM, the first is that of the endorsement key.
-        event_log: for Intel TDX, the log of its registers.
-        signature, key, registers: for a TPM, the `TPMT_SIGNATURE`, the `TPMT_PUBLIC` of the attestation key, and the
-            values of the quoted registers, joined in their order.
-        secrets: for a TPM, the secrets that it has unwrapped from challenges.
+        report: the report, quote, or document, in the vendor's format. For a TPM, this is a `TPMS_ATTEST`.
+        certificates: the machine's certificate files. For a TPM, the first is the endorsement key's certificate.
+        event_log: for Intel TDX, the event log of its measurement registers.
+        signature: for a TPM, the `TPMT_SIGNATURE`.
+        key: for a TPM, the `TPMT_PUBLIC` of the attestation key.
+        registers: for a TPM, the values of the quoted registers, concatenated in order.
+        secrets: for a TPM, the secrets that it unwrapped from challenges.
     """
 
     report: _EvidenceBytes
@@ -51,7 +56,7 @@ class HardwareEvidence(CanonicalStruct, frozen=True):
 def compute_evidence_binding(
     intent: bytes, node_key: bytes, context_key: bytes, context: CanonicalStruct, challenges: Sequence[bytes]
 ) -> bytes:
-    """The digest that ties evidence to one intent, one node, one context and the challenges that it answers."""
+    """Compute the digest that binds evidence to one intent, node, execution context, and set of challenges."""
     fields = {
         "challenges": list(challenges),
         "context": sha256(encode(context)),
@@ -64,14 +69,14 @@ def compute_evidence_binding(
 
 
 def compute_tpm_digest(certificate: bytes, key: bytes) -> bytes:
-    """The digest by which a challenge names an endorsement certificate and an attestation key."""
+    """Compute the digest that identifies a TPM's endorsement certificate and attestation key in a challenge."""
     return sha256(encode({"certificate": certificate, "domain": "comity tpm v1", "key": key}))
 
 
 def encode_output_statement(
     asset: str, partition: str, digest: bytes, size: int, bound_by: str | None
 ) -> bytes:
-    """The bytes that a context signs about a version that it has made."""
+    """Return the bytes that an attested execution context signs for an asset version that it produced."""
     fields = {
         "asset": asset,
         "bound_by": bound_by or "",

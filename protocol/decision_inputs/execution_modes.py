@@ -1,7 +1,8 @@
-"""Orders the ways of work from the least harmful (`dry_run`, `sampled`, `isolated`, `staged`), and names their realms.
+"""Defines the execution modes, their order from lowest to highest impact, and their environments.
 
-Data that is made in a realm other than production never reaches production (docs/spec/lineage.md section 2). This rule
-alone enforces the less harmful ways.
+The order is `dry_run`, `sampled`, `isolated`, `staged`. Data written in an environment other than production never
+reaches production (docs/spec/lineage.md section 2), and that rule is all that is needed to enforce the lower-impact
+modes.
 
 Spec: docs/spec/governance.md section 4.
 """
@@ -13,28 +14,37 @@ from types import MappingProxyType
 from typing import Final, Literal, TypeAlias
 
 ExecutionMode: TypeAlias = Literal["dry_run", "sampled", "isolated", "staged"]
-"""`dry_run`: made, verified and taken away; `sampled`: a sample of it is kept apart; `isolated`: all of it is kept
-apart; `staged`: it takes the place of the version before, once it is verified."""
+"""How a step's output is handled. `dry_run` builds and verifies the output, and then discards it. `sampled` stores a
+sample of the output separately, and `isolated` stores all of it separately. `staged` replaces the previous version once
+the output is verified.
+"""
 
 EXECUTION_MODES: Final[tuple[ExecutionMode, ...]] = ("dry_run", "sampled", "isolated", "staged")
-"""The least harmful first."""
+"""All execution modes, from lowest to highest impact."""
 EXECUTION_MODES_MAX: Final = 8
-"""Ways that a purpose may name: twice as many as there are now, to allow for ways of later versions."""
+"""The maximum number of execution modes that a purpose may list. It is twice the number of defined modes, to leave room
+for future versions.
+"""
 
 _MODE_ENVIRONMENTS: Final[Mapping[ExecutionMode, str]] = MappingProxyType(
     {"dry_run": "preview/dry_run", "sampled": "preview/sampled", "isolated": "preview/isolated"}
 )
 ISOLATED_ENVIRONMENTS: Final = frozenset(_MODE_ENVIRONMENTS.values())
-"""Realms whose versions are kept apart. A request for an asset gets such a version only if it names the realm."""
+"""The environments whose versions are stored separately. A request for an asset returns such a version only if the
+request specifies the environment.
+"""
 
 
 def get_mode_environment(mode: ExecutionMode) -> str | None:
-    """The realm that a way writes to; None for `staged`, which does not change the realm of the work."""
+    """Return the environment that an execution mode writes to.
+
+    Return `None` for `staged`, which leaves the step's environment unchanged.
+    """
     return _MODE_ENVIRONMENTS.get(mode)
 
 
 def get_execution_mode(realm: str) -> ExecutionMode:
-    """The way of work in a realm."""
+    """Return the execution mode that writes to the environment `realm`, which is `staged` by default."""
     for mode, name in _MODE_ENVIRONMENTS.items():
         if name == realm:
             return mode
@@ -42,6 +52,9 @@ def get_execution_mode(realm: str) -> ExecutionMode:
 
 
 def sort_modes_by_impact(modes: Iterable[str]) -> tuple[ExecutionMode, ...]:
-    """Ways in the order of their harm, each once. Unknown ways, such as those of later versions, are left out."""
+    """Return the distinct execution modes, sorted from lowest to highest impact.
+
+    Unknown modes, such as those of later Comity versions, are omitted.
+    """
     requested = set(modes)
     return tuple(mode for mode in EXECUTION_MODES if mode in requested)

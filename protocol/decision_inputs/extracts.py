@@ -1,7 +1,7 @@
-"""Extracts: the part of a table that an agent may query, and the statement that asks for it.
+"""Defines the asset IDs of extracts (the part of a table that an agent may query), and agents' SQL statements.
 
-An intent names the extract of `clinic.example/patients` as `MEMBER/_extracts/clinic.example/patients`. So a credential
-bounds reading by its patterns of assets, as it bounds making.
+In an intent, the extract of `clinic.example/patients` is called `MEMBER/_extracts/clinic.example/patients`. As a
+result, a credential's asset patterns limit reading in the same way that they limit writing.
 
 Spec: docs/spec/lineage.md section 7.
 """
@@ -18,20 +18,26 @@ from comity.protocol.serialization.name_escaping import AssetName
 
 EXTRACTS: Final = "_extracts"
 ORCHESTRATOR: Final = "comity-mcp"
-"""The orchestrator that an intent names if its code is a statement."""
+"""The orchestrator name in an intent whose code is a SQL statement."""
 STATEMENT_CHARS_MAX: Final = 100_000
-"""A generated query with a list of some thousand values."""
+"""The maximum length of a SQL statement, which is enough for a generated query that lists several thousand values."""
 
 _DOMAIN: Final = b"comity statement v1"
 
 
 def build_extract_id(member: str, source: str) -> str:
-    """The id of a member's extract of an asset. Also of a pattern that names a member, and of `*/**`."""
+    """Return the asset ID of `member`'s extract of the asset `source`.
+
+    `source` can also be `*/**` or a pattern that starts with a member, in which case the result is a pattern.
+    """
     return f"{member}/{EXTRACTS}/{'**' if source == '*/**' else source}"
 
 
 def get_extract_source(asset: str) -> str:
-    """The id of the asset that an extract is of, or the pattern of these assets. Empty for any other id or pattern."""
+    """Return the ID of the asset that an extract is taken from, or an empty string if `asset` isn't an extract.
+
+    For a pattern of extracts, return the pattern of their source assets.
+    """
     first, *source = AssetName.from_id(asset).parts
     if first != EXTRACTS:
         return ""
@@ -39,7 +45,10 @@ def get_extract_source(asset: str) -> str:
 
 
 class SqlStatement(CanonicalStruct, frozen=True):
-    """The SQL of an agent. An intent has only its digest. The salt keeps members from guessing the values in it."""
+    """An agent's SQL query, with a salt.
+
+    An intent contains only the statement's digest, and the salt prevents members from guessing the values in the query.
+    """
 
     salt: Salt
     text: Annotated[str, msgspec.Meta(min_length=1, max_length=STATEMENT_CHARS_MAX)]

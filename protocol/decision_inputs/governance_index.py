@@ -1,7 +1,8 @@
-"""Indexes a coalition's verified governance records in memory (`GovernanceIndex`), and finds adverse ones, rivals, successors.
+"""An in-memory index of a coalition's verified governance records.
 
-Law 5: state is a function of the set. Adding is commutative and idempotent, nothing is ever overwritten, and
-no query depends on the order of arrival.
+`GovernanceIndex` finds adverse records (such as revocations), conflicting records, and newer versions of a record. The
+index depends only on the set of records (law 5): adding a record is commutative and idempotent, nothing is ever
+overwritten, and no query depends on the order of arrival.
 """
 
 from __future__ import annotations
@@ -18,21 +19,29 @@ from comity.protocol.serialization.verified import AnyRecord, Role
 
 _SequenceKey: TypeAlias = tuple[str, str, bytes, str, int]
 _RANKS: Final[dict[Role, int]] = {"members": 0, "organization": 0, "ballot": 1, "node": 1, "subject": 2}
-"""The order of a member's adverse records about a subject, by the key that signed them. Only the first are read."""
+"""The priority of a member's adverse records about a subject, by the role of the signing key. Lower ranks come first,
+and only the first records are read.
+"""
 REVOKING_KINDS: Final = list_kinds_with_trait("revokes")
-"""Kinds that only certain keys may use on a subject. They are counted for each key, so no key crowds out another."""
+"""The record kinds that revoke or suspend a subject, which only certain keys may do. They are limited per key, so one
+key can't displace another key's records.
+"""
 _Signer: TypeAlias = tuple[str, bytes]
-"""A member and the id of one of its keys."""
+"""A member and the ID of one of its keys."""
 _RankedKey: TypeAlias = tuple[int, bytes]
-"""The rank of a key and its id."""
+"""A key's rank and its ID."""
 ORGANIZATION_KEYS: Final = b""
-"""Stands for all keys that are an organization's own."""
+"""A placeholder key ID that represents all of a member's organization keys."""
 NODE_KEYS: Final = b"nodes"
-"""Stands for all keys of an organization's nodes."""
+"""A placeholder key ID that represents the keys of all of a member's nodes."""
 
 
 def get_signer_keys(record: AnyRecord) -> tuple[_Signer, ...]:
-    """The signer of a revocation or suspension: its key, and the group of keys that it belongs to."""
+    """Return the (member, key) pairs under which a revocation or suspension is indexed.
+
+    An organization key is indexed only as `ORGANIZATION_KEYS`. Any other key is indexed by its own ID, and a node key
+    also as `NODE_KEYS`.
+    """
     if record.role == "organization":
         return ((record.member, ORGANIZATION_KEYS),)
     signer = (record.member, record.header.key)
@@ -40,22 +49,26 @@ def get_signer_keys(record: AnyRecord) -> tuple[_Signer, ...]:
 
 
 def _insert_keeping_smallest_ids(ids: list[bytes], record_id: bytes) -> None:
-    # The smallest ids are the same in any order of arrival. The other records are held, but never read as adverse.
+    # Keeping the smallest IDs gives the same result in any arrival order. The other records are stored, but are never
+    # treated as adverse.
     insort(ids, record_id)
     del ids[ADVERSE_PER_SUBJECT_MAX:]
 
 
 def _select_round_robin(by_key: Mapping[_RankedKey, list[bytes]]) -> list[bytes]:
-    """The ids of one member's adverse records about a subject, at most `ADVERSE_PER_SUBJECT_MAX`.
+    """Select at most `ADVERSE_PER_SUBJECT_MAX` IDs from one member's adverse records about a subject.
 
-    Keys of the same rank take turns, so no key crowds out another of its rank.
+    Signing keys of the same rank take turns, so no key can displace the records of another key of that rank.
     """
     turns = sorted((rank, turn, i) for (rank, _), ids in by_key.items() for turn, i in enumerate(ids))
     return [i for _, _, i in turns[:ADVERSE_PER_SUBJECT_MAX]]
 
 
 def get_sequence_key(record: AnyRecord) -> _SequenceKey | None:
-    """The key that must be unique: kind, author (organization and key), name and number. None without a name."""
+    """Return the kind, member, signing key, name, and number that must be unique to this record.
+
+    Return `None` if the record has no name.
+    """
     header = record.header
     if not header.name:
         return None
@@ -63,10 +76,11 @@ def get_sequence_key(record: AnyRecord) -> _SequenceKey | None:
 
 
 class GovernanceIndex:
-    """The governance records that are held, with the indices that judgement needs.
+    """The governance records that a node has, with the indexes that are needed to evaluate intents.
 
     Args:
-        read: adds records that are in `unread` to this state, by their ids. Every query reads those that concern it.
+        read: a callback that takes the IDs of records in `unread` and adds those records to this index. Each query uses
+            it to load the records that the query needs.
     """
 
     def __init__(
@@ -86,7 +100,7 @@ class GovernanceIndex:
             self.add(record)
 
     def add(self, record: AnyRecord) -> bool:
-        """Hold a record. Returns whether it was new."""
+        """Add a record to the index, and return whether it was new."""
         if record.id in self._by_id:
             return False
         self._by_id[record.id] = record
@@ -111,13 +125,13 @@ class GovernanceIndex:
         return True
 
     def _load(self, ids: Iterable[bytes]) -> None:
-        """Read those of the records that are not in memory, and the authorities above them."""
+        """Load any of the given records that are not in memory yet, along with their chains of authority."""
         unloaded_ids = self.unread.pop_with_authorities(ids)
         if unloaded_ids and self._read is not None:
             self._read(unloaded_ids)
 
     def load_records_about(self, subjects: Iterable[bytes]) -> None:
-        """Read the records about some subjects that are not in memory."""
+        """Load the records about the given subjects that are not in memory yet."""
         if self.unread:
             self._load(self.unread.find_ids_by_subject(subjects))
 
@@ -133,7 +147,7 @@ class GovernanceIndex:
         return len(self._by_id) + len(self.unread)
 
     def __iter__(self) -> Iterator[AnyRecord]:
-        """All records in the order of their ids."""
+        """Yield all records in ID order."""
         self._load(self.unread.list_ids())
         for record_id in sorted(self._by_id):
             yield self._by_id[record_id]
@@ -142,7 +156,7 @@ class GovernanceIndex:
         return len(self._kinds.get(kind, ())) + self.unread.count(kind)
 
     def list_by_kind(self, kind: str) -> list[AnyRecord]:
-        """All records of a kind, in the order of their ids."""
+        """Return all records of the given kind, in ID order."""
         self._load(self.unread.list_ids_by_kind(kind))
         if kind not in self._sorted_kinds:
             self._sorted_kinds[kind] = tuple(sorted(self._kinds.get(kind, ())))
@@ -153,18 +167,18 @@ class GovernanceIndex:
         subjects: Iterable[bytes],
         get_allowed_revokers: Callable[[bytes], Collection[_Signer]] | None = None,
     ) -> tuple[AnyRecord, ...]:
-        """Adverse records about any of the subjects, in the order of their ids.
+        """Return the adverse records, such as revocations, about any of the subjects, in ID order.
 
-        For each subject these records are returned, at most `ADVERSE_PER_SUBJECT_MAX` of each key or member:
+        For each subject, the result includes the following, up to `ADVERSE_PER_SUBJECT_MAX` per key or member:
 
-        - Revocations and suspensions by each key that may take the subject back: the first by id.
-        - Other adverse records of each member: first those that the organization's own key signed, then those of its
-          nodes, then those of persons and agents. Within each of these groups the first record by id of every key
-          comes before the second of any key, and so on.
+        - The revocations and suspensions signed by each key that may revoke the subject, lowest IDs first.
+        - Each member's other adverse records: first those signed by the organization key, then by its nodes, and then
+          by people and agents. Within each group, the keys take turns in ID order, so every key's first record precedes
+          any key's second record.
 
         Args:
-            may_take_back: gives the keys that may take a subject back: each a member with the id of one key, or with
-                `ORGANIZATION` or `NODES` for a group of keys. Without it, every organization's own keys may.
+            get_allowed_revokers: returns the keys that may revoke a subject. Each is a member paired with a key ID, or
+                with `ORGANIZATION_KEYS` or `NODE_KEYS` for a group of keys. By default, every organization key may.
         """
         ids: set[bytes] = set()
         subjects = tuple(subjects)
@@ -182,14 +196,17 @@ class GovernanceIndex:
         return tuple(self._by_id[i] for i in sorted(ids))
 
     def find_conflicting_records(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
-        """Other records with the same author, kind, name and number. If there is one, neither record counts."""
+        """Return the other records that have the same author, kind, name, and number as `record`.
+
+        If there are any, all of the conflicting records are ignored.
+        """
         self._load(self.unread.find_ids_by_name(record.header))
         key = get_sequence_key(record)
         ids = self._by_sequence_key.get(key, set()) if key is not None else set[bytes]()
         return tuple(self._by_id[i] for i in sorted(ids - {record.id}))
 
     def find_successors(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
-        """Records of the same organization, kind and name with a higher number."""
+        """Return the records that have the same organization, kind, and name as `record`, but a higher number."""
         header = record.header
         self._load(self.unread.find_ids_by_name(header))
         ids = self._by_name.get((header.kind, header.member, header.name), set())

@@ -1,6 +1,7 @@
-"""The governance state of data: the owners, restrictions and other facts that stay with data wherever it goes.
+"""Defines the governance state: the owners, restrictions, and other facts that travel with the data.
 
-Voters compute it with the decision, the permit carries it, and every actuation states it in its header.
+Voters compute the state as part of a decision. It is then included in the permit and in the header of every
+materialization record.
 
 Spec: docs/spec/lineage.md.
 """
@@ -19,14 +20,17 @@ from comity.protocol.serialization.identifiers import ClassName, Code, MemberId,
 
 
 class GovernanceState(CanonicalStruct, frozen=True):
-    """The facts that a consumer must know about data before it may use the data.
+    """The owners, classes, restrictions, and other facts that a consumer must know before using the data.
 
-    `owners` are the organizations that decide about the use of the data: the writer, and the owners of its inputs
-    until they release it. `tier` is the trust tier of the context that made the data. `restrictions` are the
-    obligations under which the data and its inputs were made. `column_classes` are the classes of its columns; editions
-    before the third leave them out. From tier 2 on, votes and permits have `context_key`, the key that has to sign the
-    output. The state of the output itself does not. `vouched` says that the data were made only from data for which
-    recognised coalitions had vouched at that time.
+    Attributes:
+        tier: the trust tier of the execution context that produced the data.
+        owners: the organizations that control the use of the data. These are the writer, and the owners of its inputs
+            until they waive ownership.
+        restrictions: the obligations under which the data and its inputs were produced.
+        column_classes: the classes of the data's columns. Editions before the third omit them.
+        context_key: at tier 2 and above, the key that must sign the output. It appears in votes and permits, but not in
+            the output's own state.
+        vouched: whether the data was derived only from data that recognized coalitions had vouched for at the time.
     """
 
     tier: Annotated[int, msgspec.Meta(ge=0, le=3)]

@@ -1,4 +1,4 @@
-"""Reads the launch tickets of intents and runs, and detects a second run under a ticket that names no run.
+"""Reads the launch tickets of intents and runs, and detects reuse of a ticket that doesn't specify a run.
 
 Spec: docs/spec/credentials.md section 6.
 """
@@ -13,18 +13,21 @@ from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from comity.protocol.serialization.verified import AnyRecord
 
 MemberTicket: TypeAlias = tuple[str, bytes]
-"""The member whose intents are under a ticket, and the ticket's id."""
+"""The member whose intents use a launch ticket, and the ticket's ID."""
 
 
 def get_ticket_id(record: AnyRecord) -> bytes | None:
-    """The id of the launch ticket that an intent names. None if it names no ticket, and for records of other kinds."""
+    """Return the ID of an intent's launch ticket, or `None` if it has no ticket or the record isn't an intent."""
     if not isinstance(record.body, Intent) or len(record.header.subject) != 1:
         return None
     return record.header.subject[0]
 
 
 def is_second_run(first: AnyRecord, second: AnyRecord, ticket: AnyRecord) -> bool:
-    """Whether two intents of one member are under one ticket that names no run, for different runs."""
+    """Check whether two intents from one member use the same launch ticket for different runs.
+
+    This applies only to a ticket that doesn't specify a run.
+    """
     return (
         isinstance(ticket.body, LaunchTicket)
         and isinstance(first.body, Intent)
@@ -37,9 +40,9 @@ def is_second_run(first: AnyRecord, second: AnyRecord, ticket: AnyRecord) -> boo
 
 
 def decode_ticket_records(data: bytes) -> list[SignedRecord]:
-    """The records in the ticket of a run: one for each coalition that may decide on it, one after the other.
+    """Decode a run's launch ticket, which is one concatenated record for each coalition that may vote on the run.
 
     Raises:
-        DecodeError: the bytes are not records.
+        `DecodeError`: if `data` is not a sequence of records.
     """
     return [decode_record(part) for part in split_encoded_values(data)]

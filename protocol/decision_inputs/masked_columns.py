@@ -1,6 +1,6 @@
-"""Tracks masked columns through a table's lineage, and words the error for pseudonyms of keys that never join.
+"""Tracks masked columns through a table's lineage, and reports pseudonyms whose keys prevent a join.
 
-`node/intents/execution/masking_lineage.py` reads them from records.
+`node/intents/execution/masking_lineage.py` reads the masked columns from records.
 
 Spec: docs/spec/execution.md section 12.2.
 """
@@ -17,7 +17,9 @@ from comity.protocol.decision_inputs.value_obligations import PSEUDONYM, SHARED
 
 KEYS_DIFFER: Final = "pseudonyms_differ"
 OLDER_ROWS_SUFFIX: Final = "; older-rows=possible"
-"""Ends the media type of a version that may have rows of earlier runs. They have not met the lists of its inputs."""
+"""The media type suffix for a version that may contain rows from earlier runs. Those rows were not checked against the
+filter lists among the version's inputs.
+"""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -26,32 +28,40 @@ class MaskedColumn:
 
     code: str
     asset: str
-    """The asset in which the real values were replaced. `writer`, `purpose` and `realm` are those of its version."""
+    """The asset in which the original values were masked. `writer`, `purpose`, and `realm` describe that asset's
+    version.
+    """
     column: str
-    """The name in lower case. It is empty if the table has no such column, so that the values may be in any or none."""
+    """The column name in lowercase. It is empty if the table has no column with that name, in which case the masked
+    values could be in any column or in none.
+    """
     writer: str = ""
     purpose: str = ""
     realm: str = ""
     kind: str = ""
-    """The key of a pseudonym: `own` or `shared`."""
+    """The kind of pseudonym key: `own` or `shared`."""
     keys: tuple[str, ...] = ()
-    """The id of its key. A record with two keys does not say which is which, and then both are here."""
+    """The ID of the pseudonym key. If the record lists two keys, both appear here, because the record doesn't say which
+    key was used for which column.
+    """
     over: tuple[str, ...] = ()
-    """The ids of the keys before, if these are pseudonyms of pseudonyms."""
+    """The IDs of the earlier keys, if the values were pseudonymized more than once."""
     lists: tuple[str, ...] = ()
-    """The lists that were applied to the real values, as `format_list_filter` names them."""
+    """The filter lists that were applied to the original values, in the format of `format_list_filter`."""
     via: str = ""
-    """The input of the step that has the column."""
+    """The step input that contains the column."""
     stays: bool = False
-    """Whether the step's own obligation of this kind is met by these pseudonyms."""
+    """Whether these existing pseudonyms already satisfy the step's own pseudonym obligation."""
     cure: str = ""
-    """How the table gets the pseudonyms that the step would make. It is empty if the table has them."""
+    """Instructions for giving the table the pseudonyms that the step would generate. Empty if the table already has
+    them.
+    """
     is_own: bool = False
     is_stale: bool = False
-    """Whether only the key has changed: writer, purpose and realm are those of the step."""
+    """Whether only the key has changed, while the writer, purpose, and environment match the step's."""
 
     def can_join(self, other: MaskedColumn) -> bool:
-        """Whether equal values have got equal pseudonyms in both."""
+        """Check whether equal original values have equal pseudonyms in this column and in `other`."""
         own_keys, others = set(self.keys), set(other.keys)
         if (self.kind, self.over) != (other.kind, other.over):
             return False
@@ -60,20 +70,27 @@ class MaskedColumn:
         return own_keys <= others or others <= own_keys
 
     def format_assets_to_rematerialize(self) -> str:
-        """The assets to make again."""
+        """Format the names of the assets that must be rematerialized, in order, to regenerate these pseudonyms."""
         return self.asset if self.via in ("", self.asset) else f"{self.asset} and then {self.via}"
 
 
 @dataclass(frozen=True, slots=True)
 class UpstreamMasking:
-    """The masking applied to one output's inputs. Each `lists` contains only the lists that the step also reads."""
+    """The masking that was already applied to the inputs of one output.
+
+    In each entry of `replaced`, `lists` contains only the filter lists that the step also reads.
+    """
 
     replaced: list[MaskedColumn] = field(default_factory=list[MaskedColumn])
     met: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
-    """For an extract: the conditions that its table has met, and that cannot be applied again. Each is a `format_list_filter` or
-    a code, with its columns in lower case or `class=NAME`."""
+    """For an extract, the row filters that its source table already satisfies and that can't be applied again. Each key
+    is an obligation code or a result of `format_list_filter`. Its value lists the columns in lowercase, or
+    `class=NAME`.
+    """
     by_agent: str = ""
-    """For an extract: an asset whose values an agent has chosen, and that its table is or is made from."""
+    """For an extract, an asset whose values were chosen by an agent, if the source table is that asset or is derived
+    from it.
+    """
 
 
 def format_list_filter(code: str, name: object) -> str:
@@ -81,17 +98,23 @@ def format_list_filter(code: str, name: object) -> str:
 
 
 def clear_applied_lists(replacements: Iterable[MaskedColumn]) -> list[MaskedColumn]:
-    """Replacements as they hold for a table with older rows: nobody knows which lists those have met."""
+    """Return copies of the masked columns with no filter lists marked as applied.
+
+    Use this for a table that may contain rows from earlier runs, because it is unknown which lists were applied to
+    those rows.
+    """
     return [replace(replacement, lists=()) for replacement in replacements]
 
 
 def find_common_list_filters(
     tables: Sequence[tuple[Collection[str], Collection[tuple[str, str]]]],
 ) -> set[str]:
-    """The lists that hold for all that is made from some extracts: each extract with the column has met the list.
+    """Return the filter lists that anything derived from the given extracts is guaranteed to satisfy.
+
+    A list qualifies if it was applied to every extract that has the list's column.
 
     Args:
-        tables: the columns of each extract in lower case, and its lists, each with its column.
+        tables: for each extract, its column names in lowercase, and its applied filter lists as (list, column) pairs.
     """
     return {
         list_filter
@@ -110,7 +133,11 @@ def _group_pseudonyms_by_input(replacements: Iterable[MaskedColumn]) -> list[lis
 
 
 def find_column_pseudonyms(replacements: Iterable[MaskedColumn], column: str) -> list[MaskedColumn]:
-    """The pseudonyms that a column may have: those of its name in each input, or else all of that input."""
+    """Return the pseudonymized input columns whose values `column` may contain.
+
+    For each input, these are the pseudonymized columns with the same name or, if there are none, all of that input's
+    pseudonymized columns.
+    """
     pseudonyms: list[MaskedColumn] = []
     for input_columns in _group_pseudonyms_by_input(replacements):
         pseudonyms += [entry for entry in input_columns if entry.column == column.casefold()] or input_columns
@@ -118,12 +145,16 @@ def find_column_pseudonyms(replacements: Iterable[MaskedColumn], column: str) ->
 
 
 def add_masked_column(replacements: Collection[MaskedColumn], new: MaskedColumn) -> set[MaskedColumn]:
-    """The replacements in a table after one more. A mask ends pseudonyms, and another key is stacked on theirs."""
+    """Return a table's masked columns after the masking `new` is also applied.
+
+    Any other kind of masking replaces the column's pseudonyms. A pseudonym with a different key is layered on top of
+    the existing keys.
+    """
     existing = {old for old in replacements if old.code == PSEUDONYM and old.column == new.column}
     if new.code != PSEUDONYM or not existing:
         return {*replacements, new} - existing
     if all(replace(old, over=()).can_join(new) for old in find_column_pseudonyms(replacements, new.column)):
-        # Pseudonyms of this key stay as they are.
+        # Values that are already pseudonymized with this key are left unchanged.
         return {*replacements, *(replace(new, over=old.over) for old in existing)}
     rekeyed = (
         replace(
@@ -137,10 +168,10 @@ def add_masked_column(replacements: Collection[MaskedColumn], new: MaskedColumn)
 def _iter_unjoinable_pairs(
     replacements: Collection[MaskedColumn],
 ) -> Iterator[tuple[MaskedColumn, MaskedColumn, bool]]:
-    """Pairs of pseudonyms that do not join, and whether they were meant to."""
+    """Yield each pair of pseudonymized columns that can't be joined, and whether the pair is expected to join."""
     inputs = _group_pseudonyms_by_input(sorted(set(clear_applied_lists(replacements))))
     for input_columns in inputs:
-        # The partitions of one table.
+        # Compare the partitions of a single table with each other.
         pairs = (pair for pair in combinations(input_columns, 2) if pair[0].column == pair[1].column)
         yield from ((a, b, True) for a, b in pairs if a.writer == b.writer and not a.can_join(b) and a.column)
     for input_columns, others in permutations(inputs, 2):
@@ -153,7 +184,10 @@ def _iter_unjoinable_pairs(
 
 
 def _should_share_pseudonym_key(first: MaskedColumn, other: MaskedColumn) -> bool:
-    """Whether two columns should have one key. Two owners may each have their own, and their tables can be pooled."""
+    """Check whether two pseudonymized columns are expected to use the same key.
+
+    Two owners may each use their own key, and their tables can still be pooled.
+    """
     is_shared = first.kind == other.kind == SHARED and first.purpose == other.purpose
     return bool(first.column and other.column) and (first.writer == other.writer or is_shared)
 
@@ -161,10 +195,14 @@ def _should_share_pseudonym_key(first: MaskedColumn, other: MaskedColumn) -> boo
 def find_pseudonym_key_mismatch(
     replacements: Collection[MaskedColumn], *, is_step: bool = False
 ) -> tuple[str, str]:
-    """Why some tables must not be read together, and else a warning. Both are empty if their pseudonyms join.
+    """Check that the pseudonyms in several tables can be joined, and return an error and a warning message.
+
+    The error is set if the tables must not be read together. Otherwise, the warning is set if their keys may differ.
+    Both are empty if the pseudonyms can be joined.
 
     Args:
-        is_step: a step may have to read tables of two purposes, or with an own and a shared key, without joining them.
+        is_step: whether the reader is a step. A step may need to read tables with different purposes, or with an own
+            key and a shared key, without joining them, so those cases only produce a warning.
     """
     warning = ""
     for first, other, should_join in _iter_unjoinable_pairs(replacements):
@@ -183,7 +221,7 @@ def find_pseudonym_key_mismatch(
 
 
 def suggest_key_mismatch_fix(first: MaskedColumn, other: MaskedColumn) -> str:
-    """Say how two columns get pseudonyms of one key."""
+    """Return instructions for making two pseudonymized columns use the same key."""
     if first.writer != other.writer and (first.kind, other.kind) != (SHARED, SHARED):
         assets = " and ".join(
             side.format_assets_to_rematerialize() for side in (first, other) if side.kind != SHARED

@@ -1,8 +1,9 @@
-"""Collects the records that an ask relies on, and all records that a record depends on, as a bundle needs them.
+"""Collects the records that a vote request or any other record depends on, for example to build a bundle.
 
-An ask relies on the records that it names, its vouchers' epochs, and the lineage of its inputs.
-The lineage of an input holds the records that check it: its actuation and start, the permit with its votes, the
-permit's intent, and the actuations that the same work made the input from.
+A vote request depends on the records that it lists, the epochs of its vouchers, and the lineage of its inputs. An
+input's lineage consists of the records that are needed to verify the input: its materialization record and start
+record, the permit with its votes and intent, and the materialization records of any outputs of the same step that the
+input was derived from.
 
 Spec: docs/spec/decision.md section 1.
 """
@@ -22,7 +23,7 @@ from comity.protocol.serialization.encoding import CanonicalStruct
 def collect_lineage(
     materialization_ids: Iterable[bytes], find: Callable[[bytes], R | None]
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
-    """The lineage of some actuations, by id, and the ids of its missing records."""
+    """Return the records needed to verify the given materializations, keyed by ID, and the IDs of missing records."""
     records: dict[bytes, R | None] = {}
 
     def find_cached(record_id: bytes) -> R | None:
@@ -37,7 +38,7 @@ def collect_lineage(
         find_cached(materialization.body.start)
         intent = find_cached(materialization.body.intent)
         if intent is not None and isinstance(intent.body, Intent) and intent.body.has_parents():
-            # Versions of the same work, under the same permit.
+            # These inputs were written by the same step, under the same permit.
             for parent in set(materialization.body.inputs) - intent.body.collect_input_ids():
                 find_cached(parent)
         if materialization.body.permit in records:
@@ -55,7 +56,10 @@ def collect_request_dependencies(
     intent: DecodedRecord[CanonicalStruct] | None,
     find: Callable[[bytes], R | None],
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
-    """The records that an ask relies on, by id, and the ids of those that are missing. Lineage needs its `intent`."""
+    """Return the records that a vote request depends on, keyed by ID, and the IDs of missing records.
+
+    The lineage of the inputs is included only if `intent` is provided.
+    """
     listed = {i: find(i) for i in vote_request.relied}
     found = {i: record for i, record in listed.items() if record is not None}
     missing = listed.keys() - found.keys()
@@ -75,13 +79,13 @@ def collect_request_dependencies(
 
 
 def list_direct_dependencies(record: DecodedRecord[CanonicalStruct]) -> tuple[bytes, ...]:
-    """The ids of the records without which this one cannot be checked, sorted.
+    """Return the sorted IDs of the records that are directly needed to verify `record`.
 
-    An intent does not depend on its inputs, because the ask names the records that it relies on. An ask also depends on
-    the credentials of the intents among these records, and on lineage that it does not name.
-    Only `collect_with_dependencies` finds both.
+    An intent doesn't depend on its inputs, because the vote request lists the records that it needs. A vote request
+    also depends on the credentials of the intents among those records, and on lineage that it doesn't list. Use
+    `collect_with_dependencies` to include both.
 
-    Every bundle depends on the epoch's taxonomy and policies, so they are not listed here.
+    The epoch's taxonomy and policies are omitted, because every bundle depends on them.
     """
     body = record.body
     dependency_ids: set[bytes] = set()
@@ -97,14 +101,20 @@ def list_direct_dependencies(record: DecodedRecord[CanonicalStruct]) -> tuple[by
 
 
 def list_intent_credentials(records: Iterable[DecodedRecord[CanonicalStruct]]) -> tuple[bytes, ...]:
-    """The credentials of the intents among records. The inputs that an ask relies on were made under them."""
+    """Return the credential IDs of the intents among `records`.
+
+    A vote request depends on these credentials because its inputs were written under them.
+    """
     return tuple(record.body.credential for record in records if isinstance(record.body, Intent))
 
 
 def iter_transitive_dependencies(
     targets: Iterable[bytes], find: Callable[[bytes], R | None]
 ) -> Iterator[tuple[bytes, R | None]]:
-    """The ids of everything that the targets depend on, each with its record. None if a record could not be found."""
+    """Yield the ID and record of each target and of all its direct and indirect dependencies.
+
+    The record is `None` if it can't be found.
+    """
     queue = sorted(set(targets))
     seen = set(queue)
     while queue:
@@ -132,7 +142,7 @@ def iter_transitive_dependencies(
 def collect_with_dependencies(
     targets: Iterable[bytes], find: Callable[[bytes], R | None]
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
-    """Everything that the targets depend on, and the ids that could not be found."""
+    """Return the target records and all their dependencies, keyed by ID, and the IDs of missing records."""
     records = dict(iter_transitive_dependencies(targets, find))
     found = {record_id: record for record_id, record in records.items() if record is not None}
     return found, tuple(sorted(records.keys() - found.keys()))

@@ -1,7 +1,7 @@
-"""The governance records that are stored and not in memory yet, by the keys under which `GovernanceIndex` finds records.
+"""Indexes the stored governance records that `GovernanceIndex` hasn't loaded into memory yet.
 
-A coalition has many thousands of credentials, revocations and acknowledgements after some years. Most of them are never
-asked for again. So a node reads them when a query needs them.
+After a few years, a coalition has many thousands of credentials, revocations, and acknowledgments, most of which are
+never needed again. A node therefore loads them only when a query needs them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgspec
 
 
 class UnreadRecordSummary(msgspec.Struct, frozen=True, gc=False):
-    """The fields of a header under which a record is found."""
+    """The fields of a record header that are used to look up the record."""
 
     kind: str
     member: str
@@ -26,11 +26,11 @@ class UnreadRecordSummary(msgspec.Struct, frozen=True, gc=False):
 decode_header_summary: Final[Callable[[bytes], UnreadRecordSummary]] = msgspec.msgpack.Decoder(
     UnreadRecordSummary
 ).decode
-"""Reads a header that this node has verified before. It checks no more than the types of these fields."""
+"""Decodes a header that this node has already verified. It checks only the types of the summary's fields."""
 
 
 class UnreadRecords:
-    """The records that `GovernanceIndex` has to read before it answers a query that concerns them."""
+    """The stored records that `GovernanceIndex` hasn't loaded yet, and must load before running a query that involves them."""
 
     def __init__(self) -> None:
         self._by_id: dict[bytes, UnreadRecordSummary] = {}
@@ -65,11 +65,14 @@ class UnreadRecords:
         return [i for subject in subjects for i in self._by_subject.get(subject, ())]
 
     def find_ids_by_name(self, header: Any) -> list[bytes]:
-        """The records with the kind, member and name of a header."""
+        """Return the IDs of the records that have the same kind, member, and name as `header`."""
         return self._by_name.get((header.kind, header.member, header.name), [])
 
     def pop_with_authorities(self, ids: Iterable[bytes]) -> list[bytes]:
-        """Remove records and the authorities above them. Returns the ids, each authority before what it vouches for."""
+        """Remove the given records and their chains of authority from this index, and return the removed IDs.
+
+        In the result, each authority (a certificate or credential) comes before the records that it authorizes.
+        """
         removed: list[bytes] = []
         for record_id in ids:
             authority_chain: list[bytes] = []

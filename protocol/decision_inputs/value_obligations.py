@@ -1,6 +1,7 @@
-"""Parses, combines and words the obligations that mask values, or that leave out rows by a list or a flag.
+"""Parses, merges, and describes the obligations that mask values or filter rows by a list or a flag.
 
-Voters, lint and the bridge read them in the same way. `steps/enforcement/masking.py` meets them.
+Voters, the linter, and the Dagster integration all use this module, so they interpret obligations identically.
+`steps/enforcement/masking.py` applies the obligations.
 
 Spec: docs/spec/policy.md section 6.6.
 """
@@ -24,16 +25,18 @@ from comity.protocol.serialization.name_escaping import escape_column_for_rule, 
 
 FIXED, PSEUDONYM, COARSER = "fixed", "pseudonym", "coarser"
 REPLACEMENTS: Final = (FIXED, PSEUDONYM, COARSER)
-"""From the strictest on."""
+"""The obligations that replace a column's values, from most to least strict."""
 WITHOUT_LISTED, ONLY_LISTED, WITHOUT_FLAGGED = "without_listed", "only_listed", "without_flagged"
 LIST_FILTERS: Final = (WITHOUT_LISTED, ONLY_LISTED)
 ROW_FILTERS: Final = (*LIST_FILTERS, WITHOUT_FLAGGED)
 VALUE_OBLIGATIONS: Final = (*REPLACEMENTS, *ROW_FILTERS)
 OWN, SHARED = "own", "shared"
 PERIOD: Final = "within_days"
-"""The parameter of a list: the days after which a change that excludes somebody puts earlier versions out of date."""
+"""The parameter of a filter list obligation that sets its grace period. This many days after a change to the list
+excludes someone, earlier versions become out of date.
+"""
 PERIOD_DAYS_MAX: Final = 3_650
-"""The longest period. A larger number is more likely meant in seconds."""
+"""The longest grace period. A larger number was probably meant as seconds."""
 EXAMPLES: Final = {
     FIXED: "fixed(columns=notes), optionally with value=redacted or text=not_x0020_shown",
     PSEUDONYM: "pseudonym(columns=patient_id|case_id), optionally with key=shared",
@@ -44,18 +47,20 @@ EXAMPLES: Final = {
 }
 _COLUMN_PARAMETERS: Final = ("column", "columns", "class")
 CLASS_KEYS: Final = "_keys"
-"""The parameter in which a node tells its step the keys of a class's columns, in hex, and after a blank
-the asset. No rule or record can have it."""
+"""The parameter that a node uses to pass the keys of a class's columns to its step. The value is the keys in hex, a
+space, and the asset. It can't appear in a rule or a record.
+"""
 Parameters = Mapping[str, Parameter]
 
 
 @dataclass(frozen=True, slots=True)
 class ColumnObligation:
-    """One obligation, for one column.
+    """One masking or row filter obligation, applied to one column.
 
     Attributes:
-        column: as a table names it.
-        how, amount: the other parameter, such as `first` and 2, `key` and `own`, or `list` and an asset.
+        column: the column name, as spelled in the table.
+        option: the name of the obligation's other parameter, such as `first`, `key`, or `list`.
+        value: the value of that parameter, such as 2, `own`, or an asset.
     """
 
     code: str
@@ -65,10 +70,12 @@ class ColumnObligation:
 
 
 def parse_obligation_option(code: str, parameters: Parameters) -> tuple[str, Parameter]:
-    """The parameter of an obligation that does not name columns.
+    """Validate an obligation's parameters, and return the name and value of its option, such as `("first", 2)`.
+
+    The option is the parameter that doesn't select columns. Both results are empty if the obligation has no option.
 
     Raises:
-        DecodeError: the parameters are not those of this obligation.
+        `DecodeError`: if the parameters are not valid for the obligation `code`.
     """
     selectors = [parameters[name] for name in _COLUMN_PARAMETERS if name in parameters]
     others = [
@@ -99,7 +106,10 @@ def parse_obligation_option(code: str, parameters: Parameters) -> tuple[str, Par
 
 
 def escape_mask_text(text: str) -> str:
-    """A mask as `text=` holds it: escaped like a column, and a character beyond U+FFFF as its two surrogates."""
+    """Escape a mask's replacement text for use in the `text=` parameter of an obligation.
+
+    The text is escaped like a column name, and a character above U+FFFF is written as a surrogate pair.
+    """
     return "".join(
         character
         if character.isascii()
@@ -125,7 +135,7 @@ def _unescape_mask_text(escaped: str) -> str:
 
 
 def get_grace_period_days(code: str, parameters: Parameters) -> int | None:
-    """The period of an obligation with a list, in days; None if it names no valid one."""
+    """Return the `within_days` value of a filter list obligation, or `None` if it has no valid value."""
     days = parameters.get(PERIOD)
     return days if code in LIST_FILTERS and isinstance(days, int) and 0 <= days <= PERIOD_DAYS_MAX else None
 
@@ -133,7 +143,11 @@ def get_grace_period_days(code: str, parameters: Parameters) -> int | None:
 def add_class_keys_to_obligation(
     obligation: Obligation, classified: Iterable[ClassifiedColumns], asset: str
 ) -> Obligation:
-    """An obligation for a class with `CLASS_KEYS`, if the state of its claim has the key of each such column."""
+    """Add the keys of a class's columns, as the parameter `CLASS_KEYS`, to an obligation that targets the class.
+
+    Return the obligation unchanged unless `classified`, which comes from the permit's governance state, lists the key
+    of every column with that class.
+    """
     entries = [entry for entry in classified if entry.column_class == obligation.parameters.get("class")]
     if obligation.code not in VALUE_OBLIGATIONS or not entries:
         return obligation
@@ -144,7 +158,10 @@ def add_class_keys_to_obligation(
 
 
 def resolve_obligation_columns(parameters: Parameters, names: Collection[str] = ()) -> list[str]:
-    """The columns that an obligation names, as a table names them. A class stands for those of `names` that have it."""
+    """Return the columns that an obligation applies to, as spelled in the table.
+
+    If the obligation targets a class, return the columns in `names` that have that class.
+    """
     if CLASS_KEYS in parameters:
         digits, _, asset = str(parameters[CLASS_KEYS]).partition(" ")
         keys = bytes.fromhex(digits)
@@ -157,14 +174,18 @@ def resolve_obligation_columns(parameters: Parameters, names: Collection[str] = 
 
 
 def expand_class_to_columns(parameters: Parameters, columns: Iterable[str]) -> Iterator[dict[str, Parameter]]:
-    """The parameters of as few obligations as possible that name these columns in place of a class."""
+    """Yield the parameters for obligations that list `columns` by name instead of targeting a class.
+
+    The names are packed into as few obligations as the parameter size limit allows.
+    """
     others = {
         name: value for name, value in parameters.items() if name not in (*_COLUMN_PARAMETERS, CLASS_KEYS)
     }
     lists = [""]
     for name in (escape_column_for_rule(column).replace("|", "_x007C_") for column in columns):
         if len(name) > NAME_BYTES_MAX:
-            # No step can meet an obligation that still names its class.
+            # The name is too long to list, so keep the class. No step can satisfy an obligation that still targets a
+            # class.
             yield dict(parameters)
         elif len(lists[-1]) + len(name) < NAME_BYTES_MAX:
             lists[-1] += f"|{name}"
@@ -176,13 +197,16 @@ def expand_class_to_columns(parameters: Parameters, columns: Iterable[str]) -> I
 def build_column_obligations(
     obligations: Iterable[tuple[str, Parameters]], names: Collection[str] = ()
 ) -> list[ColumnObligation]:
-    """The conditions among some obligations, and then one replacement for each column. Letter case does not count.
+    """Convert obligations to per-column row filters, followed by one merged masking obligation for each column.
+
+    Column names are compared case-insensitively.
 
     Args:
-        names: the columns among which a class is looked up.
+        names: the columns to search when an obligation targets a class.
 
     Raises:
-        DecodeError: one has other parameters or a class without keys, or two replacements exclude each other.
+        `DecodeError`: if an obligation has invalid parameters or targets a class whose columns are unknown, or if two
+            masking obligations are incompatible.
     """
     row_filters: dict[ColumnObligation, None] = {}
     replacements: dict[str, list[ColumnObligation]] = {}
@@ -207,10 +231,14 @@ def build_column_obligations(
 
 
 def _merge_to_strictest(column_obligations: list[ColumnObligation]) -> ColumnObligation:
-    """The one replacement that meets all rules for a column: `fixed` before `pseudonym` before `coarser`.
+    """Merge the masking obligations for one column into a single obligation that satisfies all of them.
 
-    Different fixed values empty the column. Coarser values take the year, the shortest prefix, or the least common
-    multiple of the steps. Different keys, or different ways to coarsen, raise `DecodeError`.
+    `fixed` takes precedence over `pseudonym`, which takes precedence over `coarser`. Conflicting fixed values clear the
+    column. Conflicting `coarser` settings resolve to the year, the shortest prefix, or the least common multiple of the
+    steps.
+
+    Raises:
+        `DecodeError`: if the obligations use different pseudonym keys or different kinds of generalization.
     """
     code = min((column_obligation.code for column_obligation in column_obligations), key=REPLACEMENTS.index)
     first, *others = (
@@ -232,7 +260,7 @@ def _merge_to_strictest(column_obligations: list[ColumnObligation]) -> ColumnObl
 
 
 def describe_value_obligation(code: str, parameters: Parameters) -> str:
-    """An obligation as a sentence; empty if it has other parameters."""
+    """Describe a masking or row filter obligation in English, or return an empty string if it is invalid."""
     try:
         option, option_value = parse_obligation_option(code, parameters)
     except DecodeError:

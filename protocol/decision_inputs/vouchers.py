@@ -1,7 +1,8 @@
-"""Defines vouchers, which a recognised coalition's quorum signs for data that cross from it into a coalition above.
+"""Defines vouchers, which a quorum signs to endorse data that moves to a coalition that recognizes theirs.
 
-A member of both coalitions, the carrier, collects the signatures below and publishes them above. The records of the
-recognised coalition travel as bytes inside of the carrier's records, so each store holds records of one coalition.
+The carrier, a member of both coalitions, collects signatures in the source coalition and publishes them in the
+receiving coalition. The source coalition's records are embedded as bytes in the carrier's records, so each store
+contains the records of only one coalition.
 
 Spec: docs/spec/recognition.md.
 """
@@ -30,17 +31,17 @@ from comity.protocol.serialization.identifiers import (
 )
 
 VOUCHED: Final = "vouched"
-"""The claim of the observation by which a member signs a statement."""
+"""The claim of the observation record with which a member signs a voucher statement."""
 VOUCHER: Final = "voucher"
-"""The need of a rule that reads `input_vouched`."""
+"""The code of the need for a voucher, which arises from a rule that reads `input_vouched`."""
 
 _EmbeddedRecord: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=32_768)]
-"""An observation, a node certificate or a commit as it travels, with keys of the largest suite foreseen."""
+"""An encoded observation, node certificate, or commit. The limit allows for keys of the largest anticipated suite."""
 _PLACEHOLDER_OWNER: Final = re.compile(r"(?:[a-z0-9-]+\.)?([0-9a-f]{16})\.invalid")
 
 
 class Destination(CanonicalStruct, frozen=True, order=True):
-    """Outputs of another coalition that data may flow into. An empty purpose stands for every purpose."""
+    """The outputs in another coalition that data may flow into. An empty `purpose` matches every purpose."""
 
     to: Digest
     asset: AssetPattern
@@ -48,7 +49,11 @@ class Destination(CanonicalStruct, frozen=True, order=True):
 
 
 class VoucherCandidate(CanonicalStruct, frozen=True):
-    """A crossing as the recognised coalition sees it: its versions, their state, and the output above."""
+    """A cross-coalition input that the source coalition is asked to vouch for.
+
+    It consists of the source versions, their governance state, and the output asset and purpose in the receiving
+    coalition.
+    """
 
     versions: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=VOUCHER_VERSIONS_MAX)]
     state: GovernanceState
@@ -62,10 +67,10 @@ class VoucherCandidate(CanonicalStruct, frozen=True):
 
 
 class VoucherStatement(CanonicalStruct, frozen=True):
-    """The statement that a quorum of `coalition` signs under its `epoch`, for `carrier` in the coalition `to`.
+    """The statement that a quorum of `coalition` signs under `epoch`, for `carrier` to use in the coalition `to`.
 
-    It says of the versions behind each entry: they are sound lineage with the state of the entry. Their owners agree to
-    the crossing, and to each further crossing in `onward`.
+    It asserts that the versions behind each entry have valid lineage and the governance state given in the entry. It
+    also asserts that their owners consent to the transfer, and to each additional transfer in `onward`.
     """
 
     coalition: Digest
@@ -77,21 +82,22 @@ class VoucherStatement(CanonicalStruct, frozen=True):
     onward: Annotated[tuple[Destination, ...], msgspec.Meta(max_length=ONWARD_CROSSINGS_MAX)] = ()
 
     def compute_digest(self) -> bytes:
-        """The subject of the members' observations."""
+        """Compute the statement's digest, which is the subject of the observations that members sign."""
         return sha256(encode({"domain": "comity voucher v1", "statement": self}))
 
 
 class VoucherSignature(CanonicalStruct, frozen=True):
-    """One member's signature of a statement: an observation of its node, and the certificate of that node."""
+    """One member's signature on a voucher statement: an observation from its node, with that node's certificate."""
 
     observation: _EmbeddedRecord
     certificate: _EmbeddedRecord
 
 
 class Voucher(CanonicalStruct, frozen=True):
-    """A statement with the words of a quorum.
+    """A voucher statement, together with the signatures of a quorum.
 
-    `epochs` are the records of kind `recognised_epoch` that bring the chain from the genesis to the statement's epoch.
+    `epochs` lists the `recognised_epoch` records that form the chain from the source coalition's first epoch to the
+    statement's epoch.
     """
 
     salt: Salt
@@ -106,7 +112,10 @@ class Voucher(CanonicalStruct, frozen=True):
 
 
 class RecognizedEpoch(CanonicalStruct, frozen=True):
-    """An epoch of another coalition, and the commits that chose it. The header's subject is the epoch before it."""
+    """An epoch of another coalition, with the ballot commits that chose it.
+
+    The header's subject identifies the previous epoch.
+    """
 
     salt: Salt
     epoch: Annotated[bytes, msgspec.Meta(max_length=524_288)]
@@ -115,24 +124,30 @@ class RecognizedEpoch(CanonicalStruct, frozen=True):
 
 
 def compute_origin_digest(to: bytes, versions: Iterable[bytes]) -> bytes:
-    """The name of some versions in a coalition above. Only those who know the ids of their records can test it."""
+    """Compute the digest that identifies a set of versions in the receiving coalition `to`.
+
+    Only someone who knows the versions' record IDs can verify the digest.
+    """
     return sha256(encode({"domain": "comity origin v1", "to": to, "versions": sorted(versions)}))
 
 
 def compute_voucher_entry(origin: bytes, state: GovernanceState, asset: str, purpose: str) -> bytes:
-    """The digest by which a statement names one crossing into one output."""
+    """Compute the digest that represents one cross-coalition input of one output in a voucher statement."""
     fields = {"asset": asset, "origin": origin, "purpose": purpose, "state": state}
     return sha256(encode({**fields, "domain": "comity entry v1"}))
 
 
 def build_placeholder_owner(coalition: bytes, name: str) -> str:
-    """The one owner that stands above for the owners in a recognised coalition, such as `north.9c41….invalid`."""
+    """Return the single owner name that represents a recognized coalition's owners in the receiving coalition.
+
+    An example is `north.9c41….invalid`.
+    """
     label = "-".join(re.findall("[a-z0-9]+", name.encode().lower().decode()))[:32].rstrip("-")
     domain = f"{coalition.hex()[:16]}.invalid"
     return f"{label}.{domain}" if label else domain
 
 
 def is_placeholder_owner(owner: str, coalition: bytes | None = None) -> bool:
-    """Whether an owner is the stand-in of a coalition, or of any."""
+    """Check whether `owner` is the placeholder for the owners in `coalition`, or in any coalition if it is `None`."""
     match = _PLACEHOLDER_OWNER.fullmatch(owner)
     return match is not None and (coalition is None or coalition.hex().startswith(match[1]))

@@ -1,1 +1,1 @@
-"""How records and data travel: frames and notices between nodes, bundles, sidecars, sealed files."""
+"""Formats for transferring records and data: peer frames, gossip notices, bundles, sidecars, and sealed files."""

@@ -1,8 +1,8 @@
-"""Encodes and decodes a bundle: a file of records that a stranger can verify offline.
+"""Encodes and decodes bundles, which are files of records that a third party can verify offline.
 
-A bundle names its targets. It is complete if it holds everything that the targets depend on, and it claims nothing
-about any other event. Records are in the order of their ids, epochs in the order of the chain. Every byte of a bundle
-is authenticated.
+A bundle lists its target records. It is complete if it contains everything that the targets depend on, and it implies
+nothing about any other event. Records are sorted by ID, and epochs are in chain order. Every byte of a bundle is
+authenticated.
 
 Spec: docs/spec/bundle.md.
 """
@@ -32,7 +32,7 @@ _RecordBytes = Annotated[bytes, msgspec.Meta(max_length=RECORD_BYTES_MAX)]
 
 
 class SerializedBundle(CanonicalStruct, frozen=True, forbid_unknown_fields=True):
-    """The bundle as it is written. An unknown field would be a byte that nothing authenticates."""
+    """The file format of a bundle. Unknown fields are rejected, because nothing would authenticate them."""
 
     v: Literal[1]
     coalition: Digest
@@ -43,7 +43,7 @@ class SerializedBundle(CanonicalStruct, frozen=True, forbid_unknown_fields=True)
 
 @dataclass(frozen=True, slots=True)
 class Bundle:
-    """A well-formed bundle whose records are not verified yet."""
+    """A well-formed bundle whose records have not been verified yet."""
 
     coalition: bytes
     targets: tuple[bytes, ...]
@@ -63,7 +63,12 @@ class Bundle:
 
 
 def decode_bundle(data: bytes) -> Bundle:
-    """Raises: DecodeError: malformed, not canonical, over a limit, or records or targets out of order."""
+    """Decode a bundle file without verifying its records.
+
+    Raises:
+        `DecodeError`: if the data is malformed, noncanonical, or over a limit, or if its records or targets are out of
+            order.
+    """
     serialized = decode(data, SerializedBundle, BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX)
     epochs = tuple(
         _decode_bundle_record(item, "epoch", index) for index, item in enumerate(serialized.epochs)
@@ -93,7 +98,7 @@ def _decode_bundle_record(data: bytes, label: str, index: int) -> SignedRecord:
 def collect_taxonomy_and_policy_digests(
     epochs: Mapping[bytes, Epoch], used_epoch_ids: Iterable[bytes]
 ) -> frozenset[tuple[str, bytes]]:
-    """Kind and body digest of the taxonomy and policies of the epochs that votes were cast under."""
+    """Return the record kind and body digest of the taxonomy and policies of each epoch that votes were cast under."""
     return frozenset(
         body
         for epoch in used_epoch_ids

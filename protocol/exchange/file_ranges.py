@@ -1,6 +1,7 @@
-"""The request for a range of shared files, and its answer. They travel on a stream of their own.
+"""Defines the request and response for a byte range of shared files, which use a dedicated stream.
 
-An answer is the length of a `FileRangeHeader` in four bytes, that form, and then the bytes. So no node has to copy them.
+A response consists of a four-byte header length, a `FileRangeHeader`, and then the raw file bytes. This layout means
+that neither node has to copy the file bytes.
 
 Spec: docs/spec/sharing.md.
 """
@@ -22,11 +23,11 @@ _HEADER_BYTES_MAX: Final = 16 * KEYS_MAX
 
 
 class FileRangeRequest(CanonicalStruct, frozen=True):
-    """Please send the files of these versions of yours, one after the other. This permit names them as inputs.
+    """A request to a writer for the concatenated files of versions that `permit` lists as inputs.
 
     Attributes:
-        offset: the bytes of the first file that are not wanted.
-        records: the permit, and the records on which it rests.
+        offset: the number of bytes to skip at the start of the first file.
+        records: the permit and the records that it depends on.
     """
 
     permit: Digest
@@ -36,29 +37,30 @@ class FileRangeRequest(CanonicalStruct, frozen=True):
 
 
 class FileRangeHeader(CanonicalStruct, frozen=True):
-    """The whole sizes of the files that an answer has bytes of, or why it has none.
+    """The header of a file response, with either the full sizes of the included files or an error.
 
-    It has `FILE_RANGE_BYTES` of the first file, or else the rest of that file and the whole of the others.
+    The response contains either `FILE_RANGE_BYTES` bytes of the first file, or the rest of that file followed by the
+    other files in full.
     """
 
     sizes: Annotated[tuple[Natural, ...], msgspec.Meta(max_length=KEYS_MAX)] = ()
     problem: ProblemFrame | None = None
 
     def to_prefixed_bytes(self) -> bytes:
-        """The first bytes of the answer."""
+        """Encode this header with its length prefix, as it appears at the start of a response."""
         header = encode(self)
         return len(header).to_bytes(_LENGTH_BYTES) + header
 
     def compute_payload_length(self, offset: int) -> int:
-        """The number of bytes that follow the heading."""
+        """Return the number of file bytes that follow this header in the response to a request with `offset`."""
         return min(FILE_RANGE_BYTES, sum(self.sizes) - offset) if self.sizes else 0
 
 
 def parse_file_range_response(response: bytes, offset: int) -> tuple[FileRangeHeader, memoryview]:
-    """The form and the bytes of the answer to a request with this offset.
+    """Split the response to a file request with the given `offset` into its header and its file bytes.
 
     Raises:
-        DecodeError: the answer is malformed, or has more or fewer bytes than its form says.
+        `DecodeError`: if the response is malformed, or if its length doesn't match its header.
     """
     end = _LENGTH_BYTES + int.from_bytes(response[:_LENGTH_BYTES])
     header = decode(response[_LENGTH_BYTES:end], FileRangeHeader, _HEADER_BYTES_MAX)

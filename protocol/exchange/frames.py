@@ -1,7 +1,7 @@
-"""The frames between nodes: requests and their answers, in canonical MessagePack.
+"""Defines the request and response frames that nodes exchange, encoded as canonical MessagePack.
 
-A frame is a hint or a request, never evidence: only the records in it count. Each request gets exactly one answer,
-or a `problem`.
+A frame is only a hint or a request and is never evidence. Only the signed records inside it are trusted. Each request
+gets exactly one response, which may be a `problem` frame.
 
 Spec: docs/spec/peer.md.
 """
@@ -53,26 +53,29 @@ _Text: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=NOTE_BYTES_MAX)]
 _Notes: TypeAlias = Annotated[tuple[_Text, ...], msgspec.Meta(max_length=NOTES_MAX)]
 _Signature: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=64)]
 Detail: TypeAlias = Annotated[str, msgspec.Meta(max_length=255)]
-"""Text for a log. It may quote unreadable input, so it may hold any characters."""
+"""Text for a log message. It may contain any characters, because it may quote invalid input."""
 Incarnation: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=32)]
 SiteResponseState: TypeAlias = Literal["answered", "working", "waits", "declined"]
 
 
 class VoteRequestFrame(CanonicalStruct, frozen=True, tag="ask", tag_field="frame"):
-    """Please vote on this ask. `records` are those that the ask names and that other nodes may lack."""
+    """A request that a peer vote on an intent.
+
+    `ask` is the signed vote request. `records` contains records that it references and that other nodes may not have.
+    """
 
     ask: RecordBytes
     records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=VOTE_REQUEST_RECORDS_MAX)] = ()
 
 
 class VoteFrame(CanonicalStruct, frozen=True, tag="vote", tag_field="frame"):
-    """The answer to an ask: this organization's vote."""
+    """The response to a vote request that contains the organization's vote."""
 
     vote: RecordBytes
 
 
 class DeclineFrame(CanonicalStruct, frozen=True, tag="decline", tag_field="frame"):
-    """The answer to an ask: no vote, and why."""
+    """The response to a vote request from a node that declines to vote, with the reason."""
 
     code: Code
     detail: Detail = ""
@@ -80,17 +83,17 @@ class DeclineFrame(CanonicalStruct, frozen=True, tag="decline", tag_field="frame
 
 
 class FetchFrame(CanonicalStruct, frozen=True, tag="fetch", tag_field="frame"):
-    """Please send those of the records with these ids that you hold."""
+    """A request for whichever of the records with the given IDs the peer has."""
 
     ids: _Ids
 
 
 class HistoryCursor(CanonicalStruct, frozen=True):
-    """Records that a node asks for: those that its organization has written since a time, the newest first.
+    """A cursor for fetching the records that the requesting organization wrote since a given time, newest first.
 
     Attributes:
-        at, before: time and id of the last record that has arrived. Without an id, all records from before the time are
-            still wanted.
+        at: the time of the last record received.
+        before: the ID of the last record received. If it is `None`, all records from before `at` are still needed.
     """
 
     at: Natural
@@ -99,11 +102,12 @@ class HistoryCursor(CanonicalStruct, frozen=True):
 
 
 class FeedFrame(CanonicalStruct, frozen=True, tag="feed", tag_field="frame"):
-    """Please send the governance records that arrived at your node after this position of this store.
+    """A request for the governance records that a peer received after a given position in its store.
 
     Attributes:
-        lost: please send these records instead. Release 0.1.0 ignores this field, and answers with the page.
-        version: the version of Comity that the asking node runs, for people.
+        lost: if set, requests the records that this cursor selects instead. Release 0.1.0 ignores this field and
+            responds with the normal page.
+        version: the Comity version of the requesting node, for display only.
     """
 
     after: Natural = 0
@@ -113,12 +117,11 @@ class FeedFrame(CanonicalStruct, frozen=True, tag="feed", tag_field="frame"):
 
 
 class PageFrame(CanonicalStruct, frozen=True, tag="page", tag_field="frame"):
-    """One page of a node's governance records, in the order in which they arrived there.
+    """One page of a node's governance records, in the order in which the node received them.
 
-    `epochs` are the epochs among them, each after the commits that chose it. The last page also has the drafts of the
-    next epoch.
-
-    If `incarnation` differs from the requested one, the page starts at the first record.
+    `epochs` contains the page's epochs, each preceded by the ballot commits that chose it. The last page also contains
+    the drafts of the next epoch. If `incarnation` (the identity of the node's store) differs from the value in the
+    request, the page starts at the first record.
     """
 
     incarnation: Incarnation
@@ -129,65 +132,71 @@ class PageFrame(CanonicalStruct, frozen=True, tag="page", tag_field="frame"):
 
 
 class HeadFrame(CanonicalStruct, frozen=True, tag="head", tag_field="frame"):
-    """Please send the newest promoted actuation of this asset with its certificate."""
+    """A request for an asset's latest committed materialization record, with the records that certify it."""
 
     asset: AssetId
     partition: ShortText = ""
     realm: Realm | None = None
-    """A preview whose own version is wanted, too. None asks for the version of production only."""
+    """A preview environment whose own version should also be returned. `None` requests only the production version."""
 
 
 class OfferFrame(CanonicalStruct, frozen=True, tag="offer", tag_field="frame"):
-    """Here are records that concern you: adverse ones, approvals of your intents."""
+    """An unsolicited delivery of records that affect a peer, such as revocations or approvals of its intents."""
 
     records: _Records
 
 
 class RecordsFrame(CanonicalStruct, frozen=True, tag="records", tag_field="frame"):
-    """The answer to fetch, head, offer, ask_challenge and ask_voucher. The answer to an offer has no records."""
+    """The response to a `fetch`, `head`, `offer`, `ask_challenge`, or `ask_voucher` frame.
+
+    The response to an `offer` contains no records.
+    """
 
     records: _Records = ()
 
 
 class StatementRequestFrame(CanonicalStruct, frozen=True, tag="ask_statement", tag_field="frame"):
-    """Please send the SQL behind this intent of yours, for a person who is asked to approve it."""
+    """A request for the SQL behind one of a peer's intents, so that it can be shown to an approver."""
 
     intent: Digest
 
 
 class StatementFrame(CanonicalStruct, frozen=True, tag="statement", tag_field="frame"):
-    """The SQL behind an intent. It counts if its digest is that of the intent's code."""
+    """A response with the SQL behind an intent. It is valid only if its digest matches the intent's code digest."""
 
     statement: SqlStatement
 
 
 class VoteHistoryRequestFrame(CanonicalStruct, frozen=True, tag="ask_votes", tag_field="frame"):
-    """Please name the intents on which your organization has voted in a time, the newest vote first."""
+    """A request for the intents that a peer's organization voted on during a period, newest vote first."""
 
     votes: HistoryCursor
 
 
 class VoteHistoryFrame(CanonicalStruct, frozen=True, tag="votes", tag_field="frame"):
-    """The intent of each vote. `more` is the request for the votes before these, if there may be some."""
+    """A response that lists the intent of each vote. If older votes may exist, `more` is the cursor for them."""
 
     intents: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=REPORTED_VOTES_MAX)] = ()
     more: HistoryCursor | None = None
 
 
 class ChallengeRequestFrame(CanonicalStruct, frozen=True, tag="ask_challenge", tag_field="frame"):
-    """Please send a new challenge. With an endorsement certificate and an attestation key, it is for that TPM."""
+    """A request for a new attestation challenge.
+
+    If the request includes an endorsement certificate and an attestation key, the challenge is for that TPM.
+    """
 
     certificate: Annotated[bytes, msgspec.Meta(max_length=8_192)] = b""
     key: Annotated[bytes, msgspec.Meta(max_length=1_024)] = b""
 
 
 class CosignFrame(CanonicalStruct, frozen=True, tag="cosign", tag_field="frame"):
-    """Please cosign this checkpoint of my log, and send the newest ones that you hold of my logs.
+    """A request that a witness cosign a checkpoint, and return its newest checkpoints of the sender's logs.
 
     Attributes:
-        request: the body of `add-checkpoint` of C2SP tlog-witness; empty if the node has no checkpoint.
-        old_root: the root that the log has at the old size of the request.
-        seen: notes that the asking node has cosigned, to compare.
+        request: the body of a C2SP tlog-witness `add-checkpoint` request. Empty if the sender has no checkpoint.
+        old_root: the log's root hash at the old size that `request` specifies.
+        seen: signed checkpoints that the sender has cosigned, for the witness to compare with its own.
     """
 
     request: _Text = b""
@@ -196,20 +205,25 @@ class CosignFrame(CanonicalStruct, frozen=True, tag="cosign", tag_field="frame")
 
 
 class CosignatureFrame(CanonicalStruct, frozen=True, tag="cosigned", tag_field="frame"):
-    """The cosignature as a line of a note, if the witness gives one, and its newest note of each log of the node."""
+    """A witness's response to a cosigning request.
+
+    `line` is the cosignature as a signed note line, if the witness cosigned. `held` contains the witness's newest
+    signed checkpoint for each of the requester's logs.
+    """
 
     line: _Text = b""
     held: _Notes = ()
 
 
 class KeysRequestFrame(CanonicalStruct, frozen=True, tag="ask_keys", tag_field="frame"):
-    """Please wrap the keys of these versions of yours for `recipient`. This permit names them as inputs.
+    """A request that a writer wrap the decryption keys of a permit's input versions for `recipient`.
 
     Attributes:
-        signature: of the node that has signed the permit, over the permit's id and `recipient`.
-        attested: of the attested context, over `recipient`, from tier 2 on.
-        records: the permit, and the records on which it rests.
-        same_bytes: the file of the one version may be that of another version with the same plaintext.
+        signature: a signature over the permit's ID and `recipient`, from the node that signed the permit.
+        attested: at tier 2 and above, the attested execution context's signature over `recipient`.
+        records: the permit and the records that it depends on.
+        same_bytes: whether the file of the single requested version may belong to another version with the same
+            plaintext.
     """
 
     permit: Digest
@@ -222,15 +236,16 @@ class KeysRequestFrame(CanonicalStruct, frozen=True, tag="ask_keys", tag_field="
 
 
 class KeysFrame(CanonicalStruct, frozen=True, tag="keys", tag_field="frame"):
-    """The keys, which only the holder of the recipient's private key can unwrap."""
+    """A response with wrapped decryption keys, which can be unwrapped only with the recipient's private key."""
 
     wrapped: Annotated[bytes, msgspec.Meta(max_length=FRAME_BYTES_MAX)]
 
 
 class VoucherRequestFrame(CanonicalStruct, frozen=True, tag="ask_voucher", tag_field="frame"):
-    """Please sign this statement. `crossings` are behind its entries, in their order.
+    """A request that a peer sign a voucher statement.
 
-    `records` are those that the other node may lack for its checks.
+    `crossings` describes the input behind each of the statement's entries, in the same order. `records` contains
+    records that the peer needs for its checks and may not have.
     """
 
     statement: VoucherStatement
@@ -239,11 +254,12 @@ class VoucherRequestFrame(CanonicalStruct, frozen=True, tag="ask_voucher", tag_f
 
 
 class SiteQueryFrame(CanonicalStruct, frozen=True, tag="ask_answer", tag_field="frame"):
-    """Please send your answer to this question of mine. `records` are the question and its credentials.
+    """A request for a site's response to the sender's pooled query.
 
     Attributes:
-        pooled: the version of your answer that I have pooled already.
-        again: send only an answer that has left before, and make no new one.
+        records: the query's record and its credentials.
+        pooled: the version of the site's response that the sender has already pooled.
+        again: whether the site should only resend a response that it sent before, and not compute a new response.
     """
 
     question: Digest
@@ -253,7 +269,10 @@ class SiteQueryFrame(CanonicalStruct, frozen=True, tag="ask_answer", tag_field="
 
 
 class SiteResponseFrame(CanonicalStruct, frozen=True, tag="answer", tag_field="frame"):
-    """A site's answer with its records, or else its state. A `reason` names no rule and no value of the site."""
+    """A site's response to a pooled query with its records, or the query's status if there is no result.
+
+    `reason` never reveals any of the site's rules or values.
+    """
 
     state: SiteResponseState
     reason: Detail = ""
@@ -262,7 +281,11 @@ class SiteResponseFrame(CanonicalStruct, frozen=True, tag="answer", tag_field="f
 
 
 class SharedPartition(CanonicalStruct, frozen=True):
-    """A partition of a shared asset. A node that lacks `record` asks for its head. Without one, there is no version."""
+    """One partition of a shared asset, with the record ID of its latest version.
+
+    A node that doesn't have `record` requests it with a `head` frame. If `record` is `None`, the partition has no
+    version.
+    """
 
     asset: AssetId
     partition: ShortText = ""
@@ -270,11 +293,11 @@ class SharedPartition(CanonicalStruct, frozen=True):
 
 
 class ShareTerms(CanonicalStruct, frozen=True):
-    """What a writer tells one member about an asset that it shares or has shared.
+    """The sharing settings that a writer reports to one member for an asset that it shares or once shared.
 
     Attributes:
-        is_shared: whether that member is a recipient. Only recipients get `recipients` and `partitioning`.
-        is_restricted: whether passing the data on to anyone but `recipients` needs the writer's consent.
+        is_shared: whether that member is a recipient. Only recipients receive `recipients` and `partitioning`.
+        is_restricted: whether passing the data to anyone other than `recipients` requires the writer's consent.
     """
 
     asset: AssetId
@@ -285,9 +308,9 @@ class ShareTerms(CanonicalStruct, frozen=True):
 
 
 class SharesRequestFrame(CanonicalStruct, frozen=True, tag="ask_shares", tag_field="frame"):
-    """Please list the partitions that you share with my organization, after this one.
+    """A request for the partitions that a peer shares with the sender's organization, starting after `after`.
 
-    With `wants_terms`, list the terms of each asset instead, unless they still have this `revision`.
+    If `wants_terms` is true, it requests each asset's sharing settings instead, unless they are still at `revision`.
     """
 
     after: SharedPartition | None = None
@@ -296,7 +319,10 @@ class SharesRequestFrame(CanonicalStruct, frozen=True, tag="ask_shares", tag_fie
 
 
 class SharesFrame(CanonicalStruct, frozen=True, tag="shares", tag_field="frame"):
-    """One page of shared partitions or of terms, in ascending order. A full page of `slots` may have a next one."""
+    """One page of shared partitions or of sharing settings, in ascending order.
+
+    If `slots` fills the page, another page may follow.
+    """
 
     slots: Annotated[tuple[SharedPartition, ...], msgspec.Meta(max_length=SHARED_SLOTS_MAX)] = ()
     terms: Annotated[tuple[ShareTerms, ...], msgspec.Meta(max_length=SHARED_SLOTS_MAX)] = ()
@@ -305,7 +331,7 @@ class SharesFrame(CanonicalStruct, frozen=True, tag="shares", tag_field="frame")
 
 
 class ProblemFrame(CanonicalStruct, frozen=True, tag="problem", tag_field="frame"):
-    """The request could not be answered."""
+    """An error response, which is sent when a node can't handle a request."""
 
     code: Code
     detail: Detail = ""
@@ -347,7 +373,11 @@ def encode_frame(frame: Frame) -> bytes:
 
 
 def decode_request(data: bytes) -> PeerRequest:
-    """Raises: DecodeError: the data is malformed, not canonical, over the limit, or not a request."""
+    """Decode a request frame from a peer.
+
+    Raises:
+        `DecodeError`: if the data is malformed, noncanonical, over the size limit, or not a request.
+    """
     frame = _decode_frame(data)
     if isinstance(frame, PeerRequest):
         return frame
@@ -355,7 +385,11 @@ def decode_request(data: bytes) -> PeerRequest:
 
 
 def decode_response(data: bytes) -> PeerResponse:
-    """Raises: DecodeError: the data is malformed, not canonical, over the limit, or not an answer."""
+    """Decode a response frame from a peer.
+
+    Raises:
+        `DecodeError`: if the data is malformed, noncanonical, over the size limit, or not a response.
+    """
     frame = _decode_frame(data)
     if isinstance(frame, PeerResponse):
         return frame

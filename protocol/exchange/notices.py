@@ -1,6 +1,7 @@
-"""The notices that nodes gossip: heads and digests. Other nodes see from them which records they lack.
+"""Defines the gossip notices in which nodes announce new record IDs and their latest asset versions.
 
-A notice is a hint, and its content is not trusted. A node that lacks a named record pulls the record and verifies it.
+Other nodes use notices to find out which records they are missing. A notice is only a hint, and its content is not
+trusted. A node pulls each listed record that it doesn't have, and verifies it.
 
 Spec: docs/spec/peer.md section 7.
 """
@@ -18,7 +19,7 @@ from comity.protocol.serialization.identifiers import AssetId, Digest, Natural, 
 
 
 class PartitionHead(CanonicalStruct, frozen=True):
-    """The newest promoted actuation of one asset and partition of the author."""
+    """The latest committed materialization record for one partition of one of the sender's assets."""
 
     asset: AssetId
     generation: Natural
@@ -27,12 +28,12 @@ class PartitionHead(CanonicalStruct, frozen=True):
 
 
 class GossipNotice(CanonicalStruct, frozen=True, tag="heads", tag_field="notice"):
-    """The records that the author's organization has published since the previous notice.
+    """A gossip message that lists the records that the sender's organization has published since its last notice.
 
     Attributes:
-        coalition: the id of the genesis. A node ignores notices of other coalitions.
-        records: ids of governance records.
-        heads: the promoted actuations.
+        coalition: the ID of the coalition's first epoch. A node ignores notices from other coalitions.
+        records: the IDs of new governance records.
+        heads: the newly committed materialization records.
     """
 
     coalition: Digest
@@ -45,7 +46,11 @@ def encode_notice(notice: GossipNotice) -> bytes:
 
 
 def decode_notice(data: bytes) -> GossipNotice:
-    """Raises: DecodeError: the data is malformed, not canonical, over the limit, or not a notice."""
+    """Decode a gossip notice from a peer.
+
+    Raises:
+        `DecodeError`: if the data is malformed, noncanonical, over the size limit, or not a notice.
+    """
     value = decode_value(data, NOTICE_BYTES_MAX)
     try:
         return msgspec.convert(value, GossipNotice, strict=True, builtin_types=(bytes,))

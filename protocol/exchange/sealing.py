@@ -1,8 +1,11 @@
-"""Sealed versions: the frame of their files, their keys, and the bytes that are signed to get a key.
+"""Defines the file format and keys of sealed versions, and the bytes that are signed to request a key.
 
-    heading     `MAGIC`, two bytes with the length of a `SealedFileHeader`, and the `SealedFileHeader`: the context of the encryption
-    ciphertext  Cobblestone-256 of C2SP: the plaintext, and then the salt of its digest if it has one
-    ending      the digest and the size of the plaintext, so that a store tells its versions apart without a key
+A sealed file has three parts:
+
+- The header is `MAGIC`, a two-byte length, and a `SealedFileHeader`. It also serves as the encryption context.
+- The ciphertext is in the C2SP Cobblestone-256 format. It encrypts the plaintext, followed by the digest's salt if
+  there is one.
+- The footer contains the plaintext's digest and size, so that a store can tell versions apart without a key.
 
 Spec: docs/spec/sealing.md.
 """
@@ -23,16 +26,19 @@ from comity.protocol.serialization.identifiers import AssetId, ShortText, sha256
 MAGIC: Final = b"comity sealed 1\n"
 SECRET_ID_BYTES: Final = 8
 SEALED_HEADER_BYTES_MAX: Final = 4_096
-"""An asset's id and a partition take a fraction of it."""
+"""The maximum size of a sealed file's header. An asset ID and a partition key need only a fraction of this."""
 SEALED_FOOTER: Final = struct.Struct(">32sQ")
 CONTENT_SALT_BYTES: Final = 32
-"""As long as a digest, so that nobody can try all salts."""
+"""The size of a content salt. It is as long as a digest, so that salts can't be brute-forced."""
 _LENGTH: Final = struct.Struct(">H")
 _PREFIX_BYTES: Final = len(MAGIC) + _LENGTH.size
 
 
 class SealedFileHeader(CanonicalStruct, frozen=True):
-    """The version in a sealed file. `seal` is the id of a secret, and a salt. The asset's id begins with its writer."""
+    """The header of a sealed file, which identifies the asset version in the file.
+
+    `seal` is the ID of a secret, followed by a salt. The asset ID starts with the asset's writer.
+    """
 
     asset: AssetId
     seal: Annotated[bytes, msgspec.Meta(min_length=SEAL_BYTES, max_length=SEAL_BYTES)]
@@ -40,11 +46,11 @@ class SealedFileHeader(CanonicalStruct, frozen=True):
 
     @property
     def secret_id(self) -> bytes:
-        """The id of the secret."""
+        """The ID of the writer's secret from which the file's key is derived."""
         return self.seal[:SECRET_ID_BYTES]
 
     def to_bytes(self) -> bytes:
-        """The first bytes of the file."""
+        """Encode this header as it appears at the start of a sealed file, including the magic bytes and length."""
         body = encode(self)
         return MAGIC + _LENGTH.pack(len(body)) + body
 
@@ -53,10 +59,10 @@ class SealedFileHeader(CanonicalStruct, frozen=True):
 
 
 def parse_sealed_header(file_start: bytes) -> SealedFileHeader:
-    """The heading in the first bytes of a sealed file.
+    """Parse the header from the first bytes of a sealed file.
 
     Raises:
-        DecodeError: they do not begin with a heading as `SealedFileHeader.to_bytes` makes it.
+        `DecodeError`: if the bytes don't start with a header as encoded by `SealedFileHeader.to_bytes`.
     """
     length = int.from_bytes(file_start[len(MAGIC) : _PREFIX_BYTES])
     header = decode(
@@ -72,24 +78,34 @@ def compute_secret_id(secret: bytes) -> bytes:
 
 
 def derive_seal_salt(start: bytes, partition: str) -> bytes:
-    """The salt of a version that is made under a start. A step cannot choose it, so it gets no other version's key."""
+    """Derive the salt for a sealed version's key from the ID of its start record and its partition.
+
+    A step can't choose the salt, so it can't obtain the key of another version.
+    """
     return sha256(encode({"domain": "comity seal v1", "partition": partition, "start": start}))
 
 
 def compute_key_release_subject(asset: str) -> bytes:
-    """The subject of the records of an asset's keys. Under its versions, they would crowd out approvals."""
+    """Compute the subject under which the key release records of an asset are indexed.
+
+    If these records were indexed under the asset's versions, they would displace approvals.
+    """
     return sha256(f"comity keys {asset}".encode())
 
 
 def encode_recipient_statement(recipient: bytes, permit: bytes = b"") -> bytes:
-    """The bytes that vouch for the public key for which keys are wrapped. A node signs them with the permit's id."""
+    """Return the bytes that are signed to vouch for the public key that decryption keys will be wrapped for.
+
+    When a node signs them, it includes the permit's ID.
+    """
     return encode({"domain": "comity recipient v1", "permit": permit, "recipient": recipient})
 
 
 def compute_salted_digest(digest: str, salt: bytes) -> str:
-    """The digest (hex) of a version, from the SHA-256 (hex) of its bytes. Without a salt, both are the same.
+    """Compute a version's hex digest from a salt and the hex SHA-256 of its bytes.
 
-    Every member sees the digest, and a plain one confirms a guess at a small table. So the salt goes only with the
-    plaintext: into the sidecar of a file in clear, or into the ciphertext of a sealed file. No record has it.
+    If `salt` is empty, return `digest` unchanged. Every member sees the digest, and an unsalted digest could confirm a
+    guess about a small table. The salt is therefore stored only with the plaintext: in the sidecar of an unencrypted
+    file, or inside the ciphertext of a sealed file. It never appears in a record.
     """
     return hmac.digest(salt, bytes.fromhex(digest), "sha256").hex() if salt else digest

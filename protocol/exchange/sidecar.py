@@ -1,4 +1,4 @@
-"""The sidecar: records that are stored beside the bytes of an asset, in any store, and vouch for the bytes."""
+"""Defines the sidecar: the records that are stored next to an asset's data, in any store, to prove its origin."""
 
 from __future__ import annotations
 
@@ -13,11 +13,16 @@ from comity.protocol.serialization.encoding import CanonicalStruct, decode, enco
 from comity.protocol.serialization.identifiers import Digest
 
 SIDECAR_BYTES_MAX: Final = 1_048_576
-"""A sidecar holds one certificate: some ten records of a few kilobytes."""
+"""The maximum size of a sidecar, which contains the records that certify one version: about ten records of a few
+kilobytes each.
+"""
 
 
 class Sidecar(CanonicalStruct, frozen=True):
-    """The actuation that vouches for the bytes, and its certificate. `salt` is that of bytes in clear."""
+    """The ID of a version's materialization record, plus the records needed to verify it, stored with the data.
+
+    `salt` is the salt of the content digest, for data that is stored unencrypted.
+    """
 
     actuation: Digest
     records: tuple[RecordBytes, ...]
@@ -27,12 +32,12 @@ class Sidecar(CanonicalStruct, frozen=True):
 
 
 def decode_sidecar(data: bytes) -> Sidecar:
-    """Read a sidecar, or raise `DecodeError`. Nothing in it is verified."""
+    """Decode a sidecar without verifying its records, or raise `DecodeError` if it is malformed."""
     return decode(data, Sidecar, SIDECAR_BYTES_MAX)
 
 
 def read_sidecar_salt(sidecar: bytes) -> bytes:
-    """The salt in a sidecar; empty if it has none, or cannot be read."""
+    """Return the salt in an encoded sidecar, or empty bytes if it has no salt or can't be decoded."""
     try:
         return decode_sidecar(sidecar).salt or b""
     except DecodeError:
@@ -40,7 +45,10 @@ def read_sidecar_salt(sidecar: bytes) -> bytes:
 
 
 def replace_sidecar_salt(sidecar: bytes, salt: bytes) -> bytes:
-    """A sidecar with a salt, or without any if `salt` is empty. Bytes that are no sidecar stay as they are."""
+    """Return the encoded sidecar with its salt set to `salt`, or removed if `salt` is empty.
+
+    Bytes that are not a valid sidecar are returned unchanged.
+    """
     try:
         before = decode_sidecar(sidecar)
     except DecodeError:

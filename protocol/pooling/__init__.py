@@ -1,4 +1,4 @@
-"""Pooled queries: the `terms` of a table, the `records` of offers and questions, and the `figures` of answers.
+"""Data types for pooled queries: table definitions, offer and query records, and the aggregates that sites return.
 
 Spec: docs/spec/pooling.md.
 """

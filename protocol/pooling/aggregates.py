@@ -1,4 +1,4 @@
-"""The plan that a question compiles to, and the figures with which a site answers it. An answer is written as JSON."""
+"""Defines the plan that a pooled query compiles to, and the JSON response in which a site returns its aggregates."""
 
 from __future__ import annotations
 
@@ -12,28 +12,32 @@ from comity.protocol.pooling.terms import ColumnType, MinGroupSize
 GROUPS_MAX: Final = 10_000
 SITE_RESPONSE_BYTES_MAX: Final = 1_048_576
 PADDED_SIZE: Final = SITE_RESPONSE_BYTES_MAX
-"""The size in the records of answers, their extracts and pooled figures. The true size would show the groups."""
+"""The size that records state for site responses, their extracts, and pooled results. The true size would reveal
+information about the groups.
+"""
 
 Number: TypeAlias = Annotated[
     str, msgspec.Meta(pattern=r"^-?[0-9]{1,80}(\.[0-9]{1,80})?([eE][-+]?[0-9]{1,3})?\Z")
 ]
 WholeNumber: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,17}\Z")]
 PARTS_MAX: Final = 402
-"""Parts of one plan: a description of 200 columns, overall and by one key."""
+"""The maximum number of parts in a query plan, which is enough to describe 200 columns, both overall and grouped by one
+key.
+"""
 InexactCause: TypeAlias = Literal[
     "", "threshold", "values", "remainder", "earlier", "memory", "full", "rounded"
 ]
-"""Why a figure is not exact.
+"""The reason why an aggregate is not exact.
 
-| cause | meaning |
+| Cause | Meaning |
 |---|---|
-| `threshold` | too few persons are behind it |
-| `values` | its values would reveal a person: two persons dominate them, or nearly all are equal |
-| `remainder` | the table's total and the other figures of this answer would leave a few persons over |
-| `earlier` | the same holds only together with earlier answers |
-| `memory` | the memory of earlier answers is lost |
-| `full` | the memory, or this answer, has its most figures of this kind |
-| `rounded` | the counts of bins are always rounded |
+| `threshold` | It is based on too few people. |
+| `values` | Its values would expose a person, because two people dominate them or nearly all are equal. |
+| `remainder` | Subtracting the response's other aggregates from the table's total would isolate a few people. |
+| `earlier` | The same problem arises only in combination with earlier responses. |
+| `memory` | The site's history of earlier responses was lost. |
+| `full` | The history, or this response, has reached its limit for aggregates of this kind. |
+| `rounded` | Bin counts are always rounded. |
 """
 FIFTH_EDITION_CAUSES: Final[dict[InexactCause, InexactCause]] = {
     "values": "threshold",
@@ -41,34 +45,40 @@ FIFTH_EDITION_CAUSES: Final[dict[InexactCause, InexactCause]] = {
     "rounded": "threshold",
     "full": "memory",
 }
-"""The cause that stands for a newer one, as long as an asker may run Comity 0.4."""
+"""The older cause to report in place of each newer cause, as long as a requester might be running Comity 0.4."""
 
 
 class PooledQueryError(ComityError):
-    """A question cannot be answered as it is written. The message says what to write instead, and quotes no data."""
+    """Raised when a pooled query can't be run as written.
+
+    The message suggests what to write instead, and never quotes data.
+    """
 
 
 class PoolingStruct(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """The base of all parts of an answer."""
+    """The base class of the JSON structs in query plans, site responses, and pooled results."""
 
 
 class GroupExpression(PoolingStruct, frozen=True):
-    """A key, or bins of one key, in DuckDB's SQL. The compiler has written it, and no value makes it fail."""
+    """A grouping expression in DuckDB SQL, which is either a key column or bins of a key column.
+
+    The query compiler generates the expression, and it can't fail for any value.
+    """
 
     sql: str
     type: ColumnType
 
 
 class Aggregate(PoolingStruct, frozen=True):
-    """Something that a site computes for each group.
+    """A statistic that a site computes for each group.
 
-    | kind | cell | about |
+    | Kind | Cell | Meaning |
     |---|---|---|
-    | `rows`, `persons` | `Count` | the rows, and their distinct persons |
-    | `values` | `Count` | the rows in which `column` has a value |
-    | `sum` | `Sum` | the values of the measure `column` |
-    | `squares` | `Sum` | their squared deviations from their mean. The plan then also has their `sum` |
-    | `bins` | `Bins` | the values in the bins that the terms give the measure |
+    | `rows`, `persons` | `Count` | The number of rows, or of distinct people. |
+    | `values` | `Count` | The number of rows in which `column` has a value. |
+    | `sum` | `Sum` | The sum of the measure `column`. |
+    | `squares` | `Sum` | The sum of squared deviations from the mean. The plan must also include `sum`. |
+    | `bins` | `Bins` | The number of values in each bin that the table definition specifies for the measure. |
     """
 
     kind: Literal["rows", "persons", "values", "sum", "squares", "bins"]
@@ -76,10 +86,11 @@ class Aggregate(PoolingStruct, frozen=True):
 
 
 class QueryPlan(PoolingStruct, frozen=True):
-    """A site's part of a question. `columns` are the keys and measures that it uses, and `where` is SQL.
+    """The part of a pooled query that each site runs.
 
-    `parts` are further groupings that the same answer holds: the totals for shares, or with `describes` the lines of a
-    Table 1. They have no parts of their own, and `columns` includes their columns.
+    `columns` lists the keys and measures that the plan uses, and `where` is a SQL filter. `parts` contains additional
+    groupings to return in the same response: the totals for computing shares or, if `describes` is true, the rows of a
+    Table 1. Parts can't be nested, and `columns` includes their columns.
     """
 
     table: str
@@ -92,7 +103,7 @@ class QueryPlan(PoolingStruct, frozen=True):
 
 
 class Count(PoolingStruct, frozen=True, tag="count"):
-    """A count from `low` to `high`. It is exact if both are equal. Without `high` it has no upper bound."""
+    """A count that lies between `low` and `high`. It is exact if they are equal, and unbounded if `high` is `None`."""
 
     low: WholeNumber
     high: WholeNumber | None = None
@@ -100,23 +111,24 @@ class Count(PoolingStruct, frozen=True, tag="count"):
 
 
 class Sum(PoolingStruct, frozen=True, tag="sum"):
-    """An exact sum, and the number of values behind it."""
+    """An exact sum, and the number of values that it is based on."""
 
     total: Number
     values: WholeNumber
 
 
 class Bins(PoolingStruct, frozen=True, tag="bins"):
-    """Runs of neighbouring bins, each as its last bin and its count. They ascend, and cover all bins.
+    """A histogram, stored as runs of adjacent bins. Each run is the index of its last bin and its count.
 
-    Only the sums from either end hold: the first and the last run carry the rounding of all others as ranges.
+    The runs are in ascending order and cover all bins. Only cumulative sums from either end are reliable, because the
+    ranges of the first and last runs absorb the rounding of all other runs.
     """
 
     runs: tuple[tuple[int, Count], ...]
 
 
 class WithheldCell(PoolingStruct, frozen=True, tag="withheld"):
-    """A figure that stays at the site. A count stays only for the cause `threshold`."""
+    """A placeholder for an aggregate that the site withheld. A count is withheld only for the cause `threshold`."""
 
     cause: InexactCause
 
@@ -125,18 +137,22 @@ Cell: TypeAlias = Count | Sum | Bins | WithheldCell
 
 
 class AggregateRow(PoolingStruct, frozen=True, array_like=True):
-    """The value of each group of the plan, as SQL casts it to text, and a cell for each figure."""
+    """One row of a site's response: the value of each grouping expression, cast to text, and a cell per aggregate."""
 
     group: tuple[str | None, ...]
     cells: tuple[Cell, ...]
 
 
 class SiteResponse(PoolingStruct, frozen=True):
-    """All that leaves a site for one question.
+    """Everything that a site returns for one pooled query.
 
-    A group without a row has fewer than `least_group` persons, perhaps none. With `no_others` it has none: only terms
-    with `zeros` let a site say so. `parts` has the rows of each part of the plan. With `one_row_each`, the table has
-    as many persons as rows, so a small group has few rows, too.
+    A group that has no row contains fewer than `least_group` people, and possibly none.
+
+    Attributes:
+        no_others: whether every group that has no row is empty. A site may state this only if the table definition sets
+            `zeros`.
+        parts: the rows for each part of the plan.
+        one_row_each: whether the table has one row per person, which means that a small group also has few rows.
     """
 
     plan: QueryPlan
@@ -147,7 +163,7 @@ class SiteResponse(PoolingStruct, frozen=True):
     one_row_each: bool = False
 
     def get_part_response(self, index: int) -> SiteResponse:
-        """The answer to one part of the plan."""
+        """Return the site's response to the part of the query plan at `index`."""
         return SiteResponse(
             self.plan.parts[index], self.least_group, self.parts[index], one_row_each=self.one_row_each
         )

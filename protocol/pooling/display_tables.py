@@ -1,6 +1,6 @@
-"""Rounds and labels pooled figures as a table for people, with notes on withheld figures and missing sites.
+"""Formats the aggregates of a pooled query as a readable table, with notes on withheld values and missing sites.
 
-The table shows all that the answers hold, so an officer can judge an answer.
+The table can show everything that the site responses contain, so that an approver can review a response.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ WITHHELD: Final = "withheld"
 NO_VALUE: Final = "(missing)"
 QUANTILES_NOTE: Final = "A median or quantile is reported as the range of the bins that contain it."
 _FULL_FLOAT_CHARS_MAX: Final = 12
-"""Characters of a float that is shown with all its digits."""
+"""The maximum length of a float that is displayed without rounding."""
 _CHARACTERISTIC: Final = "characteristic"
 _BINS: Final = "bins of {}"
 _HEADINGS: Final = {
@@ -53,7 +53,7 @@ _LABELS: Final = {
     "median": "{0}, median [quartiles]",
 }
 _TABLE_ONE_HEADINGS: Final = ("mean of {}", "stddev of {}", "median of {}")
-"""The figures that the lines of a Table 1 already show."""
+"""The headings of the statistics that the regular rows of a Table 1 already show."""
 _CAUSE_MESSAGES: Final = {
     "threshold": "they are based on too few people. Query larger groups, and check your filter for typos.",
     "values": (
@@ -94,19 +94,24 @@ class DisplayTable:
     notes: tuple[str, ...]
 
     def is_bins_row(self, row: tuple[DisplayCell, ...]) -> bool:
-        """Whether a row has the bins behind a median. Only a Table 1 has such rows: other tables have columns."""
+        """Check whether `row` lists the histogram bins behind a median.
+
+        Only a Table 1 has such rows. Other tables show the bins in a column.
+        """
         return self.headings[0] == _CHARACTERISTIC and row[0].text.startswith(_BINS.format(""))
 
 
 _TableOneRow: TypeAlias = tuple[str, list[tuple[DisplayCell, str]], bool]
-"""A label, each group's cell with the sites that it rests on, and whether the row is exact."""
+"""A row's label, each group's cell with the sites that it is based on, and whether the row is exact."""
 
 
 def build_display_table(terms: TableTerms, pooled: PooledResult, *, detailed: bool = True) -> DisplayTable:
-    """The figures of a plan and of its parts. Unless `in_full`, bins and the sums behind a Table 1 are left out.
+    """Build a display table from the pooled aggregates of a query plan and its parts.
+
+    Unless `detailed` is true, omit histogram bins and the sums behind a Table 1.
 
     Raises:
-        DecodeError: no question has such a plan, or the counts of a Table 1 contradict each other.
+        `DecodeError`: if no valid query produces this plan, or if the counts of a Table 1 contradict each other.
     """
     if pooled.plan.describes:
         return format_table_one(terms, pooled, TableOne(terms, pooled), detailed=detailed)
@@ -159,7 +164,10 @@ def build_display_table(terms: TableTerms, pooled: PooledResult, *, detailed: bo
 def format_table_one(
     terms: TableTerms, pooled: PooledResult, table: TableOne, *, detailed: bool = False
 ) -> DisplayTable:
-    """A Table 1 in the layout of a paper. `in_full` adds all other figures of the answers, and the column `exact`."""
+    """Lay out a Table 1 as it would appear in a research paper.
+
+    If `detailed` is true, also include all other aggregates in the site responses, and an `exact` column.
+    """
     key = find_group_key_columns(terms, pooled.parts[0].plan)[0] if table.by else None
     names = ["all", *(format_group_value(group[0]) for group in table.groups[1:])]
     if "all" in names[1:] or any(group.type != "text" for group in table.by):
@@ -213,12 +221,20 @@ def _iter_table_one_rows(table: TableOne) -> Iterator[_TableOneRow]:
 
 
 def _format_level_label(column: str, level: str) -> str:
-    """Join a column and a level. `packyears=<10` would read as a comparison, so such levels get a colon."""
+    """Format a column name and one of its values as a label, such as `sex=female`.
+
+    A value that starts with a comparison sign gets a colon instead, because `packyears=<10` would look like a
+    comparison.
+    """
     return f"{column}: {level}" if level.startswith(tuple("<>=≤≥")) else f"{column}={level}"
 
 
 def _format_site_coverage(aggregates: Mapping[str, Estimate], site_count: int) -> str:
-    """Describe the sites behind a cell. A site can release a mean but withhold its SD."""
+    """Format how many of the queried sites contributed to a cell, such as `2 of 3`.
+
+    The mean and the standard deviation are listed separately if a site released the mean but withheld the standard
+    deviation.
+    """
     sites, sd_sites = next(iter(aggregates.values())).sites, aggregates.get("sd", Estimate()).sites
     return (
         f"{sites} of {site_count}"
@@ -230,7 +246,11 @@ def _format_site_coverage(aggregates: Mapping[str, Estimate], site_count: int) -
 def _format_table_one_cell(
     line: TableOneLine, aggregates: Mapping[str, Estimate], site_count: int
 ) -> DisplayCell:
-    """The text of a cell. Only percentages have bounds for a bar: other figures of a column have no common scale."""
+    """Format one cell of a Table 1.
+
+    Only percentages get numeric bounds for drawing a bar, because the other statistics in a column have no common
+    scale.
+    """
     if line.kind in ("mean", "median"):
         sites = min((aggregate.sites for aggregate in aggregates.values() if aggregate.sites), default=0)
         template, format_number = (
@@ -285,13 +305,16 @@ def format_group_value(value: str | None) -> str:
     return NO_VALUE if value is None else escape_column_name(value)
 
 
-def _get_heading_templates(aggregate: Aggregate, detailed: bool) -> tuple[str, ...]:  # noqa: FBT001  the caller's own switch
+def _get_heading_templates(aggregate: Aggregate, detailed: bool) -> tuple[str, ...]:  # noqa: FBT001  forwards the caller's flag
     templates = _HEADINGS[aggregate.kind]
     return templates[:1] if aggregate.kind == "bins" and not detailed else templates
 
 
 def _is_exact_at_all_sites(column: Column | None, cell: PooledCell, site_count: int) -> bool:
-    """Whether all sites gave the figure exactly. Bins are always rounded, and their median needs equal bounds."""
+    """Check whether every queried site reported the aggregate exactly.
+
+    Histogram bins are always rounded, so they count as exact if the lower and upper bounds of their median are equal.
+    """
     if not isinstance(cell, PooledBins):
         return cell.exact
     if len(cell.sites) < site_count:
@@ -351,14 +374,18 @@ def _format_number_cell(value: float | None) -> DisplayCell:
 
 
 def format_float(value: float) -> str:
-    """A float in full if it is short, and otherwise to four places, or to four digits if it is below 1."""
+    """Format a float, rounding a long value to four decimal places, or to four significant digits if below 1."""
     if len(repr(value)) > _FULL_FLOAT_CHARS_MAX:
         value = round(value, 4) if abs(value) >= 1 else float(f"{value:.4g}")
     return repr(value).removesuffix(".0")
 
 
 def format_range(low: str | None, high: str | None, *, least: str | None = None) -> str:
-    """A range in words. A range from the `least` possible value without end says nothing."""
+    """Format a range as text, such as `3 to 7` or `at least 3`.
+
+    A range that starts at `least`, the lowest possible value, and has no upper bound carries no information, so it is
+    shown as withheld.
+    """
     if low is None:
         return "unknown" if high is None else f"at most {high}"
     if high is None:
@@ -367,13 +394,16 @@ def format_range(low: str | None, high: str | None, *, least: str | None = None)
 
 
 def format_coverage_suffix(cell: PooledCell, site_count: int) -> str:
-    """The mark behind a figure that leaves sites out. The range of a count covers all sites."""
+    """Return a suffix such as ` (2 of 3)` if only some sites contributed to the aggregate, or an empty string.
+
+    Counts never get the suffix, because a count's range covers all sites.
+    """
     is_partial = not isinstance(cell, PooledCount) and 0 < len(cell.sites) < site_count
     return f" ({len(cell.sites)} of {site_count})" if is_partial else ""
 
 
 def iter_result_notes(pooled: PooledResult) -> Iterator[str]:
-    """Sentences on all that the figures leave out."""
+    """Yield notes that explain what a pooled result omits, such as missing sites and withheld aggregates."""
     if pooled.missing:
         yield (
             f"No response was received from {', '.join(pooled.missing)}. As a result, no aggregate is exact"
@@ -402,12 +432,15 @@ def iter_result_notes(pooled: PooledResult) -> Iterator[str]:
 
 
 def _has_bins_from_site(cell: PooledCell, site: int) -> bool:
-    """Whether a site gave bins. Before the sixth edition, their rounding has the cause `threshold`."""
+    """Check whether `cell` is a histogram that `site` contributed to.
+
+    Before the sixth edition, the routine rounding of bins has the cause `threshold`, although nothing was withheld.
+    """
     return isinstance(cell, PooledBins) and site in cell.sites
 
 
 def format_data_cut_dates(cuts: Mapping[str, int]) -> dict[str, str | None]:
-    """The day in UTC of each site's data cut. A site with the time 0 has none."""
+    """Return the UTC date of each site's data cut, or `None` for a site without one (timestamp 0)."""
     return {site: format_utc_timestamp(time)[:10] if time else None for site, time in sorted(cuts.items())}
 
 

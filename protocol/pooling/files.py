@@ -1,4 +1,4 @@
-"""The file of an answer or of pooled figures, and the proof that holds all answers to one question.
+"""Defines the file for a site response or pooled result, and the proof that contains all responses to one query.
 
 Spec: docs/spec/proofs.md section 6.
 """
@@ -17,12 +17,15 @@ from comity.protocol.serialization.identifiers import MemberId, Salt, sha256
 
 PROOF_MAGIC: Final = b"comity pooled 1\n"
 POOLED_STORED_BYTES_MAX: Final = 2 * 1_048_576
-"""A node keeps pooled figures up to this size for its page. In base64 they fit into one request."""
+"""The largest pooled result that a node stores for its web UI. Encoded as Base64, it still fits in one request."""
 _Bytes = Annotated[bytes, msgspec.Meta(max_length=BUNDLE_BYTES_MAX)]
 
 
 class AggregatesFile(CanonicalStruct, frozen=True, forbid_unknown_fields=True):
-    """A JSON file with the salt for its digest, or a sealed file, which contains its own salt."""
+    """A site response or pooled result, as either a JSON file plus its digest's salt or a sealed file.
+
+    A sealed file contains its own salt.
+    """
 
     content: _Bytes
     salt: Annotated[bytes, msgspec.Meta(min_length=CONTENT_SALT_BYTES, max_length=CONTENT_SALT_BYTES)] = b""
@@ -33,16 +36,20 @@ class AggregatesFile(CanonicalStruct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def digest(self) -> bytes:
-        """The digest for its record. A sealed file only claims it, until it is opened."""
+        """The content digest that the file's record contains.
+
+        For a sealed file, the digest is read from the footer and is unverified until the file is decrypted.
+        """
         if self.is_sealed:
             return self.content[-SEALED_FOOTER.size :][:32]
         return bytes.fromhex(compute_salted_digest(sha256(self.content).hex(), self.salt))
 
 
 class PooledProof(CanonicalStruct, frozen=True, forbid_unknown_fields=True):
-    """All that a stranger needs to pool the answers again. In its file, `PROOF_MAGIC` comes first.
+    """Everything that a third party needs to recompute a pooled result from the site responses.
 
-    `salt` is that of the pooled figures. `missing` are the sites without whose answers the asker has pooled.
+    `salt` is the salt of the pooled result's digest. `missing` lists the sites whose responses the requester didn't
+    include. A proof file starts with `PROOF_MAGIC`.
     """
 
     bundle: _Bytes
@@ -55,7 +62,11 @@ class PooledProof(CanonicalStruct, frozen=True, forbid_unknown_fields=True):
 
 
 def decode_pooled_proof(data: bytes) -> PooledProof:
-    """Raises: DecodeError: the file is cut or changed."""
+    """Decode the proof file of a pooled query.
+
+    Raises:
+        `DecodeError`: if the file is truncated or was modified.
+    """
     try:
         return decode(data.removeprefix(PROOF_MAGIC), PooledProof, BUNDLE_BYTES_MAX)
     except DecodeError as exc:

@@ -1,4 +1,4 @@
-"""Lists and orders the levels of a key for a Table 1, so that `<10` comes before `10-20` and `>20`."""
+"""Lists and sorts the values (levels) of a key for a Table 1, so that `<10` comes before `10-20` and `>20`."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ _NUMBER: Final = re.compile(r"(?:(<=|>=|[<>≤≥]) ?)?((?:(?<![^(\[<>=≤≥])-
 
 
 def list_levels(column: Column | None, group: GroupExpression) -> list[GroupValues]:
-    """Return the values that the terms list for a key, spelled as in pooled rows."""
+    """Return the values that the table definition lists for a key column, spelled as in pooled result rows."""
     if column is None:
         return []
     plan, levels = QueryPlan("", (), "", (group,), ()), list[GroupValues]()
     is_by_year = (column.type, group.type) == ("date", "integer")
     for value in column.values:
-        # No site can report a value that does not have the key's type.
+        # Skip values that don't match the key's type, because no site can report them.
         with suppress(DecodeError):
             levels.append(
                 normalize_group_values(
@@ -38,7 +38,10 @@ def list_levels(column: Column | None, group: GroupExpression) -> list[GroupValu
 def order_levels(
     levels: Iterable[GroupValues], listed: list[GroupValues], group: GroupExpression
 ) -> list[GroupValues]:
-    """Sort distinct levels by value, with the missing level last. Text listed in a custom order keeps that order."""
+    """Sort a key's distinct values (levels), with the missing value last.
+
+    Text values that the table definition lists in a custom order keep that order.
+    """
     is_custom = group.type == "text" and listed != sorted(listed)
     positions = {level: position for position, level in enumerate(listed)} if is_custom else {}
 

@@ -1,6 +1,6 @@
-"""Pools the answers of sites into counts, sums, means, variances and bounds of medians.
+"""Merges site responses into pooled counts, sums, means, variances, and bounds on medians.
 
-All arithmetic is in fractions, so every machine gets the same bytes.
+All arithmetic uses exact fractions, so every machine produces identical bytes.
 
 Spec: docs/spec/proofs.md sections 4 and 5.
 """
@@ -36,13 +36,20 @@ from comity.protocol.pooling.response_validation import (
 from comity.protocol.pooling.terms import Column, TableTerms
 
 DIGITS: Final = 50
-"""Significant digits of a pooled sum. Sums of integers and decimals have at most 38, so they stay exact."""
+"""The number of significant digits in a pooled sum. Integer and decimal sums have at most 38 digits, so they remain
+exact.
+"""
 
 
 class PooledAggregate(PoolingStruct, frozen=True):
-    """`sites` gave the figure, and `causes` say why a site gave none or a range. Both name places in `PooledResult.sites`.
+    """The base class of aggregates that are merged across sites.
 
-    A figure is `exact` if every site that was asked gave it exactly.
+    Sites are given as indices into `PooledResult.sites`.
+
+    Attributes:
+        sites: the sites that reported the aggregate.
+        causes: for each site that withheld the aggregate or reported a range, the reason.
+        exact: whether every queried site reported the aggregate exactly.
     """
 
     sites: tuple[int, ...]
@@ -51,21 +58,21 @@ class PooledAggregate(PoolingStruct, frozen=True):
 
 
 class PooledCount(PooledAggregate, frozen=True, tag="count"):
-    """A range that holds the count of all sites that were asked."""
+    """A range that contains the total count across all queried sites."""
 
     low: str
     high: str | None
 
 
 class PooledSum(PooledAggregate, frozen=True, tag="sum"):
-    """The sum, or the centred squares, of so many `values` at `sites`."""
+    """A sum, or a sum of squared deviations from the mean, over `values` values from `sites`."""
 
     total: str
     values: str
 
 
 class BinSpan(PoolingStruct, frozen=True, array_like=True):
-    """The values that sites counted together in the bins `first` to `last`."""
+    """Bounds on the number of values that sites reported together for the bins `first` through `last`."""
 
     first: int
     last: int
@@ -74,7 +81,10 @@ class BinSpan(PoolingStruct, frozen=True, array_like=True):
 
 
 class PooledBins(PooledAggregate, frozen=True, tag="bins"):
-    """The values at `sites`. Each value is in one span. Spans overlap if sites have joined different bins."""
+    """A histogram that is merged from `sites`.
+
+    Each value is counted in exactly one span. Spans overlap if the sites combined different bins.
+    """
 
     spans: tuple[BinSpan, ...]
 
@@ -88,9 +98,9 @@ class PooledRow(PoolingStruct, frozen=True, array_like=True):
 
 
 class PooledResult(PoolingStruct, frozen=True):
-    """The figures of `sites`, without those that are `missing`. With `no_others`, groups without a row are empty.
+    """The result of a pooled query: the merged aggregates from `sites`, excluding the sites in `missing`.
 
-    `parts` has the figures of each part of the plan.
+    If `no_others` is true, every group that has no row is empty. `parts` contains the result for each part of the plan.
     """
 
     plan: QueryPlan
@@ -109,10 +119,14 @@ def pool_responses(
     *,
     groups: Sequence[GroupValues] | None = None,
 ) -> PooledResult:
-    """Pool the answers, by their sites. `groups` chooses the rows; by default they are all that any site shows.
+    """Merge site responses, keyed by site, into one pooled result.
+
+    Args:
+        groups: the groups to include as rows. By default, every group that any site reported is included.
 
     Raises:
-        DecodeError: there is no answer, or one does not fit the terms or the others.
+        `DecodeError`: if there are no responses, or if a response doesn't match the table definition or the other
+            responses.
     """
     sites = sorted(responses)
     if not sites:
@@ -225,7 +239,8 @@ class _ResponseMerger:
 
     def _merge_sums_of_squares(self, cells: Sequence[Cell], totals: Sequence[Cell]) -> PooledSum:
         if len(cells) > 1:
-            # A site's squares are centred on its own mean, so they merge only beside its sum.
+            # A site's squares are centered on its own mean, so they can be merged only if the site also reported its
+            # sum.
             cells = [
                 total if isinstance(total, WithheldCell) else cell
                 for cell, total in zip(cells, totals, strict=True)
@@ -280,13 +295,16 @@ def _merge_bin_spans(cells: Iterable[Cell]) -> tuple[BinSpan, ...]:
 
 
 def format_decimal(number: Fraction) -> str:
-    """A number with at most `DIGITS` significant digits, without exponent and without zeros at its end."""
+    """Format a fraction with at most `DIGITS` significant digits, and with no exponent or trailing zeros."""
     context = Context(DIGITS, ROUND_HALF_EVEN, -999_999, 999_999, clamp=0, traps=[])
     return format(context.normalize(context.divide(number.numerator, number.denominator)), "f")
 
 
 def compute_mean_or_variance(cell: PooledSum, ddof: int = 0) -> float | None:
-    """The total divided by its values, less some: a mean or a variance. None if there are too few values."""
+    """Divide a pooled total by its number of values minus `ddof`, which gives a mean or a variance.
+
+    Return `None` if there are too few values.
+    """
     divisor = int(cell.values) - ddof
     return float(format_decimal(Fraction(cell.total) / divisor)) if divisor > 0 else None
 
@@ -294,7 +312,10 @@ def compute_mean_or_variance(cell: PooledSum, ddof: int = 0) -> float | None:
 def compute_quantile_bounds(
     column: Column, cell: PooledBins, quantile: Fraction
 ) -> tuple[float | None, float | None]:
-    """The range that holds a quantile of the values in the bins, whether it is interpolated or not."""
+    """Return lower and upper bounds on a quantile of a pooled histogram.
+
+    The bounds are valid whether or not the quantile is interpolated.
+    """
 
     def may_be_below(edge: int) -> bool:
         _, below = _sum_count_ranges([span for span in cell.spans if span.first <= edge])

@@ -1,7 +1,7 @@
-"""Offers and questions, and the names by which the records of steps refer to them.
+"""Defines the records for offers and pooled queries, and the names that steps use to refer to them.
 
-The intent of an answer, and that of a pooled result, has the id of the question as the digest of its code. An answer's
-intent also has, as the revision of its code, the id of the offer.
+In the intent for a site response or a pooled result, the code digest is the ID of the query. The intent for a site
+response also has the offer's ID as its code revision.
 """
 
 from __future__ import annotations
@@ -34,23 +34,32 @@ POOLED_TYPE: Final = "application/vnd.comity.pooled+json"
 EXTRACT_TYPE: Final = "application/vnd.comity.offered+arrow"
 """The permitted rows of an offered table. They are recorded as discarded, and never stored."""
 QUERY_OPEN_S_MAX: Final = 14 * 86_400
-"""A question stays open so long: an officer's holiday."""
+"""The longest time that a pooled query stays open, which allows for an approver's vacation."""
 QUERY_CHARS_MAX: Final = 20_000
-"""SQL with a list of two thousand codes. Every member keeps each question for ever."""
+"""The maximum length of a pooled query's SQL, which is enough to list 2,000 codes. Every member stores each query
+forever.
+"""
 NO_REASON: Final = "no reason is given"
-"""The reason in each decline of an answer."""
+"""The reason that a site gives whenever it declines to respond."""
 AGGREGATES_RELEASED: Final = "figures_let_go"
-"""The claim about an answer by which an officer lets the figures go that earlier answers hold back (`approved`)."""
+"""The claim with which an approver releases the aggregates in a response that were withheld because of earlier
+responses. The observation's outcome is `approved`.
+"""
 _ASSET: Final = re.compile(rf"[^/]+/({SITE_RESPONSES}|{POOLED})/[^/]+/([0-9a-f]{{16}})-[0-9a-f]{{16}}")
 
 
 class Offer(CanonicalStruct, frozen=True):
-    """A site's consent that members ask about its table, and pool the answers. A revocation withdraws it.
+    """A site's consent to let members query its table and pool the responses. A revocation withdraws the offer.
 
-    `terms` is the digest of the terms that the site agrees to. `least_group`, `askers`, `approval` and
-    `questions_per_day` hold beside those of the terms. `lacks` are the columns that the site does not offer. `memory`
-    names the site's memory of earlier answers. With `forgets`, its operator accepts the loss of the memory before.
-    `cut` is the time of a data cut: rows that the table has got since then are in no answer under this offer.
+    `least_group`, `askers`, `approval`, and `questions_per_day` apply in addition to the same settings in the table
+    definition.
+
+    Attributes:
+        terms: the digest of the table definition that the site agrees to.
+        memory: the identifier of the site's history of earlier responses.
+        lacks: the columns that the site doesn't offer.
+        forgets: whether the site's operator accepts the loss of the previous history.
+        cut: the time of the data cut. Rows added after this time are excluded from all responses under this offer.
     """
 
     salt: Salt
@@ -69,10 +78,10 @@ class Offer(CanonicalStruct, frozen=True):
 
 
 class PooledQuery(CanonicalStruct, frozen=True):
-    """One `SELECT` for some sites, under a credential of the asker. `terms` is the digest of the table's terms.
+    """One `SELECT` statement that is sent to a set of sites, under one of the requester's credentials.
 
-    With `fixed_sites`, a proof must include each of `sites` or list it as missing. Releases up to 0.5 did not set the
-    field, and reused a question for a subset of its sites.
+    `terms` is the digest of the table definition. If `fixed_sites` is true, a proof must either include each of `sites`
+    or list it as missing. Releases up to 0.5 don't set that field, and can reuse a query for a subset of its sites.
     """
 
     salt: Salt
@@ -92,7 +101,10 @@ def compute_terms_digest(terms: TableTerms) -> bytes:
 
 
 def build_query_asset_id(member: str, kind: str, table: str, coalition: bytes, query_id: bytes) -> str:
-    """The id of a member's `ANSWERS` or `POOLED` figures for one question. So one answer never outdates another."""
+    """Return the asset ID for a member's site response or pooled result for one query.
+
+    `kind` is `SITE_RESPONSES` or `POOLED`. Each query gets its own asset, so one response never supersedes another.
+    """
     return f"{member}/{kind}/{table}/{coalition.hex()[:16]}-{query_id.hex()[:16]}"
 
 
@@ -102,7 +114,7 @@ def is_site_response_asset(asset: str) -> bool:
 
 
 def belongs_to_other_coalition(asset: str, coalition: bytes) -> bool:
-    """Whether an asset belongs to a question of another coalition."""
+    """Check whether `asset` is a response or result of a pooled query from a coalition other than `coalition`."""
     parts = _ASSET.fullmatch(asset)
     return parts is not None and not coalition.hex().startswith(parts[2])
 

@@ -1,4 +1,7 @@
-"""Checks that an answer is consistent, and fits its terms. Sites can lie. No message quotes an answer."""
+"""Validates that a site's response to a pooled query is consistent and matches the table definition.
+
+Sites are not trusted. Error messages never quote data from a response.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ def _require(condition: object, problem: str) -> None:
 
 
 def normalize_group_values(plan: QueryPlan, row: AggregateRow) -> GroupValues:
-    """The group of a row, in the one spelling by which the rows of all sites are matched."""
+    """Return a row's group values in the canonical spelling that is used to match rows across sites."""
     pairs = zip(row.group, plan.groups, strict=True)
     return tuple(None if text is None else _normalize_group_value(text, group.type) for text, group in pairs)
 
@@ -70,13 +73,13 @@ def _normalize_group_value(text: str, column_type: ColumnType) -> str:
 
 
 def find_group_key_columns(terms: TableTerms, plan: QueryPlan) -> list[Column | None]:
-    """For each group its key, unless it has bins."""
+    """Return the key column that each of the plan's groups uses directly, or `None` for a binned group."""
     by_sql = {'"' + column.name.replace('"', '""') + '"': column for column in terms.columns}
     return [by_sql.get(group.sql) for group in plan.groups]
 
 
 def require_consistent_response(response: SiteResponse) -> None:
-    """Raises: DecodeError: parts of the answer contradict each other."""
+    """Raise `DecodeError` if parts of a site's response contradict each other."""
     plan, aggregates = response.plan, set(response.plan.figures)
     _require(
         0 < len(aggregates) == len(plan.figures),
@@ -141,10 +144,10 @@ def _require_valid_range(count: Count) -> None:
 
 
 def require_poolable_response(terms: TableTerms, plan: QueryPlan, response: SiteResponse) -> None:
-    """Check that an answer can be pooled with all others that pass this check.
+    """Check that a site's response can be pooled with any other response that passes this check.
 
     Raises:
-        DecodeError: it is inconsistent, has another plan, or contradicts the terms.
+        `DecodeError`: if the response is inconsistent, is for a different query plan, or violates the table definition.
     """
     _require((response.plan, plan.table) == (plan, terms.name), "the response is for a different query")
     require_consistent_response(response)
@@ -194,7 +197,11 @@ def _require_cell_matches_column(column: Column, aggregate: Aggregate, cell: Cel
 
 
 def decode_site_response(data: bytes) -> SiteResponse:
-    """Raises: DecodeError: the bytes are too many, malformed or inconsistent."""
+    """Decode and validate a site's JSON response to a pooled query.
+
+    Raises:
+        `DecodeError`: if the data is too large, malformed, or inconsistent.
+    """
     if len(data) > SITE_RESPONSE_BYTES_MAX:
         raise DecodeError(f"a site response must be at most {SITE_RESPONSE_BYTES_MAX} bytes")
     try:

@@ -1,4 +1,4 @@
-"""Defines the parts of a Table 1, and derives its counts, percentages, means and quartiles from pooled figures."""
+"""Defines the groupings of a Table 1, and derives its counts, percentages, means, and quartiles from pooled data."""
 
 from __future__ import annotations
 
@@ -24,16 +24,20 @@ from comity.protocol.pooling.response_validation import GroupValues, find_group_
 from comity.protocol.pooling.terms import Column, TableTerms
 
 CELLS_MAX: Final = 100_000
-"""Levels times groups. An answer lists only the pairs that have enough persons, and a Table 1 has all pairs."""
+"""The maximum number of key values (levels) multiplied by groups. A site response lists only the combinations that have
+enough people, but a Table 1 shows every combination.
+"""
 _QUARTILES: Final = {"median": Fraction(1, 2), "q1": Fraction(1, 4), "q3": Fraction(3, 4)}
 
 Grouping: TypeAlias = tuple[tuple[GroupExpression, ...], tuple[Aggregate, ...]]
 _Levels: TypeAlias = dict[GroupValues, dict[str, PooledCell]]
-"""The cells of one column in one group, by level and kind of figure. A measure has only the level `()`."""
+"""The cells for one column in one group, keyed by key value (level) and then by kind of aggregate. A measure has only
+the level `()`.
+"""
 
 
 class Estimate(NamedTuple):
-    """The bounds of a figure, and the number of sites that it rests on."""
+    """The lower and upper bounds of a statistic, and the number of sites that it is based on."""
 
     low: float | None = None
     high: float | None = None
@@ -45,7 +49,7 @@ class Estimate(NamedTuple):
 
 
 class TableOneLine(NamedTuple):
-    """A row of the table. For each group, `cells` has its figures by the name of their statistic."""
+    """One row of a Table 1. `cells` contains a mapping from statistic name to estimate for each group."""
 
     kind: Literal["n", "persons", "count", "missing", "mean", "median"]
     column: str | None
@@ -58,7 +62,7 @@ def get_total_aggregates(terms: TableTerms) -> tuple[Aggregate, ...]:
 
 
 def get_column_grouping(column: Column) -> Grouping:
-    """The groups and the figures that describe a column."""
+    """Return the grouping expressions and aggregates that summarize a column in a Table 1."""
     if column.measure and not column.values:
         name = column.name
         sums = (Aggregate("values", name), Aggregate("sum", name), Aggregate("squares", name))
@@ -77,7 +81,11 @@ def get_column_grouping(column: Column) -> Grouping:
 def iter_table_one_groupings(
     terms: TableTerms, by: tuple[GroupExpression, ...], columns: Sequence[Column]
 ) -> Iterator[tuple[str, Grouping]]:
-    """The parts of a Table 1 by one group or none, each with the name of the column that it describes."""
+    """Yield each grouping that a Table 1 needs, with the name of the column that it summarizes.
+
+    Args:
+        by: the single expression that the table is grouped by, or an empty tuple.
+    """
     if by:
         yield "", (by, get_total_aggregates(terms))
     for column in columns:
@@ -88,7 +96,7 @@ def iter_table_one_groupings(
 
 
 def estimate_share(count: Estimate, total: Estimate, scale: int = 1) -> Estimate:
-    """The share of a count in a total that contains it."""
+    """Return bounds on `count` as a fraction of a `total` that includes it, multiplied by `scale`."""
     low = scale * (count.low or 0) / total.high if total.high else 0.0
     high = scale * count.high / total.low if total.low and count.high is not None else scale
     return Estimate(low, float(min(high, scale)), min(count.sites, total.sites))
@@ -101,10 +109,12 @@ def estimate_count(cell: PooledCell | None) -> Estimate:
 
 
 def bound_counts_by_total(total: Estimate, counts: Sequence[Estimate]) -> list[Estimate]:
-    """Counts of separate rows of a total. Each count is at most the total less the other counts.
+    """Tighten the upper bounds of the counts of disjoint sets of rows that are part of `total`.
+
+    Each count can be at most the total minus the other counts.
 
     Raises:
-        DecodeError: the counts exceed their total.
+        `DecodeError`: if the counts add up to more than the total.
     """
     if total.high is None:
         return list(counts)
@@ -119,7 +129,10 @@ def bound_counts_by_total(total: Estimate, counts: Sequence[Estimate]) -> list[E
 def _parse_table_one_plan(
     terms: TableTerms, pooled: PooledResult
 ) -> tuple[tuple[GroupExpression, ...], list[Column]]:
-    """The group and the columns of a Table 1. A plan with any further figure is refused, so the table shows all."""
+    """Return the grouping expression and the summarized columns of a Table 1 query plan.
+
+    Raise `DecodeError` if the plan contains any other aggregate, so that the table always shows everything in the plan.
+    """
     plans = [part.plan for part in pooled.parts]
     parts = [(plan.groups, plan.figures) for plan in plans]
     by = plans[0].groups[:1] if plans[2:] and plans[2].groups[:1] == plans[0].groups else ()
@@ -140,13 +153,14 @@ def _parse_table_one_plan(
 
 
 class TableOne:
-    """The figures of a plan that `describes`. The first of the `groups` is `()`, and has all rows.
+    """The descriptive statistics (Table 1) that are derived from a pooled result whose plan sets `describes`.
 
-    Levels and groups include every value that the terms list, unless that would exceed `CELLS_MAX`. In that case
-    `has_all_levels` is false, and only the values that a site has reported are included.
+    The first entry of `groups` is `()`, which represents all rows. The key values (levels) and groups include every
+    value that the table definition lists, unless that would exceed `CELLS_MAX`. In that case, `has_all_levels` is
+    false, and only the values that a site reported are included.
 
     Raises:
-        DecodeError: the plan has another form, or the counts contradict each other.
+        `DecodeError`: if the plan is not a Table 1 plan, or if the counts contradict each other.
     """
 
     def __init__(self, terms: TableTerms, pooled: PooledResult) -> None:
@@ -184,7 +198,10 @@ class TableOne:
         ]
 
     def _add_listed_levels(self, by_key: Column | None) -> bool:
-        """Order all levels and groups, and add those that no site has reported. Return whether they fit."""
+        """Sort all key values and groups, and add those that the table definition lists but no site reported.
+
+        Return whether the additions fit within `CELLS_MAX`. If they don't fit, nothing is added.
+        """
         keys = {column: group for column in self.columns for group in get_column_grouping(column)[0]}
         listed = {column.name: list_levels(column, group) for column, group in keys.items()}
         listed_groups = list_levels(by_key, self.by[0]) if self.by else []
@@ -201,7 +218,7 @@ class TableOne:
     def get_cell(
         self, name: str, group: GroupValues, kind: str, level: GroupValues = ()
     ) -> PooledCell | None:
-        """A figure as the sites gave it. None if no site lists its group."""
+        """Return the pooled aggregate for a column and group, or `None` if no site reported that group."""
         return self._reported_cells.get((name, group), {}).get(level, {}).get(kind)
 
     def _get_count(self, name: str, group: GroupValues, kind: str, level: GroupValues = ()) -> Estimate:
@@ -209,11 +226,14 @@ class TableOne:
         return self._unreported_count if cell is None else estimate_count(cell)
 
     def _attribute_to_all_sites(self, count: Estimate) -> Estimate:
-        """Label a count that has an upper bound with all sites: its range includes the sites that withheld it."""
+        """Mark a count as based on all queried sites if it has an upper bound.
+
+        The range of such a count also covers the sites that withheld it.
+        """
         return count if count.high is None else count._replace(sites=self.site_count)
 
     def _bound_group_counts(self, counts: Sequence[Estimate]) -> list[Estimate]:
-        """The count of all rows, and then those of the groups, which it bounds."""
+        """Return the overall count (the first entry), followed by each group's count bounded by the overall count."""
         return [
             *map(self._attribute_to_all_sites, (counts[0], *bound_counts_by_total(counts[0], counts[1:])))
         ]

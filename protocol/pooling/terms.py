@@ -1,4 +1,8 @@
-"""Defines a policy's terms for pooled queries on a table at several sites: keys, measures, `least_group`, askers."""
+"""Defines the terms that a policy sets for pooled queries on a table.
+
+The terms, also called the table definition, include the table's keys and measures, the minimum group size, and the
+members that may query it.
+"""
 
 from __future__ import annotations
 
@@ -11,20 +15,22 @@ from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import ClassName, Code, MemberId
 
 GROUP_SIZE_MIN: Final = 5
-"""No terms allow a figure about fewer persons."""
+"""The lowest minimum group size that a table definition may set."""
 QUERIES_PER_DAY: Final = 500
-"""By default, a site answers so many questions of one member about one table in a day."""
+"""The default number of queries per day that a site accepts from one member for one table."""
 TABLES_MAX: Final = 64
 VALUES_MAX: Final = 20_000
-"""Values that a key lists: all codes of a classification of diseases."""
+"""The maximum number of values that a key lists, which is enough for all codes in a classification of diseases."""
 EDGES_MAX: Final = 256
-"""Edges of the bins of a measure: each year of age twice over."""
+"""The maximum number of bin edges for a measure, which is enough for two per year of age."""
 CUTOFFS_MAX: Final = 8
-"""Each value at which questions may compare a measure tells more about single values."""
+"""The maximum number of thresholds that queries may compare a measure against. Each threshold reveals more about
+individual values.
+"""
 
 ColumnType: TypeAlias = Literal["text", "integer", "decimal", "float", "date", "boolean"]
 Name: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
-"""The name of a column, as questions write it."""
+"""A column name, as written in pooled queries."""
 MinGroupSize: TypeAlias = Annotated[int, msgspec.Meta(ge=GROUP_SIZE_MIN, le=1_000_000)]
 DailyLimit: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=1_000_000)]
 _Number: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^-?[0-9]{1,28}(\.[0-9]{1,18})?\Z")]
@@ -72,11 +78,14 @@ class Column(CanonicalStruct, frozen=True):
 
 
 class TableTerms(CanonicalStruct, frozen=True):
-    """A table that sites may offer.
+    """The definition of a table that sites may offer for pooled queries, including its privacy settings.
 
-    `person` names the column that identifies a person; without it, each row is a person. A figure leaves only if
-    `least_group` persons are behind it. `askers` are the members that may ask; without any, all may. `approval` is the
-    class of authority that approves each answer at its site. With `zeros`, an answer may show that a group is empty.
+    Attributes:
+        least_group: the minimum number of people that an aggregate must be based on to be returned.
+        person: the column that identifies a person. If it is `None`, each row is one person.
+        askers: the members that may query the table. If it is empty, every member may.
+        approval: the authority class that must approve each response at its site.
+        zeros: whether a response may reveal that a group is empty.
     """
 
     name: Code
@@ -98,9 +107,9 @@ class TableTerms(CanonicalStruct, frozen=True):
 
     @property
     def names(self) -> list[str]:
-        """All columns, beginning with that of the person."""
+        """The names of all columns, starting with the column that identifies a person."""
         return [*filter(None, [self.person]), *(column.name for column in self.columns)]
 
     def find_column(self, name: str) -> Column | None:
-        """A key or a measure, by its name in any letter case."""
+        """Return the key or measure with the given name, ignoring case, or `None` if there is no such column."""
         return next((column for column in self.columns if column.name.casefold() == name.casefold()), None)

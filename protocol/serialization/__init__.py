@@ -1,1 +1,1 @@
-"""How a record is written: encoding, names, envelope and kinds. Also the TOML files that people write."""
+"""Record serialization (encoding, identifiers, envelopes, and kinds), and parsing of hand-written TOML files."""

@@ -1,4 +1,4 @@
-"""Read the body of a record in the form of its kind. Nothing here verifies a record."""
+"""Decodes a record's body using the schema for the record's kind, without verifying the record."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ B_co = TypeVar("B_co", bound=CanonicalStruct, covariant=True)
 
 @dataclass(frozen=True, slots=True)
 class DecodedRecord(Generic[B_co]):
-    """A record as it came, with its body in the form of its kind.
+    """A signed record together with its decoded body.
 
-    That is enough to show or to prune a record of the own store, which was verified when it was stored. Only a
-    `VerifiedRecord` counts in a decision.
+    This is sufficient for displaying or pruning a record from the node's own store, because the record was verified
+    when it was stored. Decisions use only a `VerifiedRecord`.
     """
 
     record: SignedRecord
@@ -50,11 +50,11 @@ def decode_body(record: SignedRecord) -> CanonicalStruct: ...
 @overload
 def decode_body(record: SignedRecord, body_type: type[B]) -> B: ...
 def decode_body(record: SignedRecord, body_type: type[CanonicalStruct] = CanonicalStruct) -> CanonicalStruct:
-    """Read the body of a record in the form of its kind.
+    """Decode a record's body using the schema for the record's kind.
 
     Raises:
-        DecodeError: the kind has another form than `form`; the body is absent, sealed, malformed, or over the limit of
-            its kind; or the header has a critical field that is not known here.
+        `DecodeError`: if the kind's schema is not `body_type`; if the body is absent, sealed, malformed, or over the
+            kind's size limit; or if the header has a critical field that this version doesn't support.
     """
     if not issubclass(record.kind.form, body_type):
         raise DecodeError(
@@ -68,7 +68,7 @@ def decode_body(record: SignedRecord, body_type: type[CanonicalStruct] = Canonic
 
 
 def try_decode_record(record: SignedRecord | None, body_type: type[B]) -> DecodedRecord[B] | None:
-    """A record with its body; None if there is no record, or if `decode_body` cannot read it."""
+    """Return the record with its decoded body, or `None` if `record` is `None` or its body can't be decoded."""
     try:
         return DecodedRecord(record, decode_body(record, body_type)) if record is not None else None
     except DecodeError:

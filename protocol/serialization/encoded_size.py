@@ -1,6 +1,6 @@
-"""Measures the depth and size of a MessagePack value from its heads alone, before the value is built.
+"""Checks the depth and size of a MessagePack value from its type and length prefixes, before decoding it.
 
-A map of one byte takes hundreds of bytes in memory once it is built, so a bound on bytes alone bounds little.
+A one-byte map takes hundreds of bytes of memory once it is decoded, so limiting only the encoded size is not enough.
 
 Spec: docs/spec/encoding.md section 5.
 """
@@ -17,10 +17,10 @@ _SIZE_IN_FIRST_BYTE: Final = -1
 
 
 def _build_format_table() -> tuple[tuple[int, int, int], ...]:
-    """For each first byte: the kind of value, how many bytes hold its size, and the mask of a size in the head.
+    """Build a table that maps each MessagePack first byte to its kind, size field width, and inline size mask.
 
-    The width of a plain value is that of the value itself. Extensions and the byte that is never used end the
-    walk: the codec rejects them before it builds what follows.
+    For a scalar, the width is that of the value itself. Extension types and the unused byte stop the scan, because the
+    codec rejects them before it decodes what follows.
     """
     table = [(_PLAIN, 0, 0)] * 256
     table[0x80:0x90] = [(_MAP, _SIZE_IN_FIRST_BYTE, 0x0F)] * 16
@@ -42,14 +42,16 @@ _FORMAT_TABLE: Final = _build_format_table()
 
 
 def check_encoded_limits(data: bytes, array_max: int) -> None:
-    """Walk over the heads of a value.
+    """Check the nesting depth and element counts of an encoded MessagePack value without decoding it.
+
+    Any other problem with the data is left for the codec to detect.
 
     Raises:
-        DecodeError: it is nested deeper than `DEPTH_MAX`, holds more than `VALUES_MAX` values, or an array of it is
-            longer than `array_max`. Whatever else is wrong is left to the codec.
+        `DecodeError`: if the value is nested deeper than `DEPTH_MAX`, contains more than `VALUES_MAX` values, or has an
+            array that is longer than `array_max`.
     """
     position, values, end = 0, 0, len(data)
-    # How many values each open array or map still lacks, the innermost last.
+    # The number of values that remain in each enclosing array or map, with the innermost last.
     remaining_stack: list[int] = []
     remaining = 1
     while True:

@@ -1,12 +1,12 @@
-"""Canonical MessagePack: every value has exactly one encoding.
+"""Canonical MessagePack, in which every value has exactly one encoding.
 
-The value model is small on purpose: booleans, integers of 64 bits signed, UTF-8 text, byte strings, arrays,
-and maps with text keys. There is no nil (absent values are left out), no float and no extension type. Map
-keys are unique and sorted by their UTF-8 bytes; every length and integer takes its shortest form.
+The value model is deliberately small: booleans, signed 64-bit integers, UTF-8 strings, byte strings, arrays, and maps
+with string keys. There is no nil (absent values are omitted), no float, and no extension type. Map keys are unique and
+sorted by their UTF-8 bytes, and every length and integer uses its shortest encoding.
 
-`decode` reads, checks the type, writes again and compares (law 1): bytes that another encoder could have
-written for the same value are rejected, so one value has one digest. Nothing is ever re-encoded in order to
-verify a signature; the bytes themselves travel.
+`decode` parses the data, checks its type, encodes it again, and compares the bytes (law 1). Any other encoding of the
+same value is rejected, so each value has exactly one digest. Signatures are always verified against the original bytes,
+which are transmitted unchanged and never re-encoded.
 
 Spec: docs/spec/encoding.md.
 """
@@ -30,25 +30,27 @@ Value: TypeAlias = "bool | int | str | bytes | list[Any] | dict[str, Any]"
 T = TypeVar("T")
 
 _SHORT_STRING_CHARS: Final = STRING_BYTES_MAX // 4
-"""UTF-8 takes at most four bytes for one code point: a text of fewer characters fits."""
+"""A string with fewer characters than this is always within the size limit, because UTF-8 uses at most four bytes per
+code point.
+"""
 
 
-# gc=False: a frozen object refers to older objects only, so it cannot be part of a cycle.
+# gc=False is safe because a frozen object refers only to older objects, so it can't be part of a cycle.
 class CanonicalStruct(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """Base of every structure that is written in canonical MessagePack.
+    """The base class of every struct that is serialized as canonical MessagePack.
 
-    A required field is always written. An optional one has the empty value of its type as its default, or
-    None, and is absent when it is empty: no optional field, known or not, is ever written empty. Unknown
-    fields are kept in the bytes, which are never rewritten, and are ignored by this reader unless a field
-    `critical` of the same map, a list of names, lists them.
+    Required fields are always encoded. An optional field defaults to `None` or to its type's empty value, and must be
+    omitted when it is empty, whether or not the reader recognizes the field. Unknown fields remain in the original
+    bytes, which are never rewritten. The reader ignores an unknown field unless its name is listed in the `critical`
+    field of the same map.
     """
 
 
 def pack(value: Value) -> bytes:
-    """Write an already canonical value (sorted maps, allowed types).
+    """Encode a value that is already canonical, meaning that it has sorted maps and only allowed types.
 
     Raises:
-        LocalProtocolError: the value is outside of the model.
+        `LocalProtocolError`: if the value is outside the value model.
     """
     try:
         packed: bytes = msgpack.packb(value, use_bin_type=True, strict_types=False)
@@ -58,11 +60,12 @@ def pack(value: Value) -> bytes:
 
 
 def encode(obj: msgspec.Struct | Value) -> bytes:
-    """Write a form, or a plain value, canonically.
+    """Encode a struct or a plain value as canonical MessagePack.
 
     Raises:
-        LocalProtocolError: the value holds a float, a null, an integer beyond 64 bits signed, a text longer than
-            `STRING_BYTES_MAX`, or a map with keys that are not text; or it is nested deeper than `DEPTH_MAX`.
+        `LocalProtocolError`: if the value contains a float, a null, an integer outside the signed 64-bit range, a
+            string longer than `STRING_BYTES_MAX`, or a map with non-string keys, or if it is nested deeper than
+            `DEPTH_MAX`.
     """
     encoded = _encode_fast(obj) if isinstance(obj, CanonicalStruct) else None
     if encoded is not None:
@@ -75,11 +78,11 @@ def encode(obj: msgspec.Struct | Value) -> bytes:
 
 
 def decode_value(data: bytes, bytes_max: int, array_max: int = INTENT_PARTITIONS_MAX) -> Value:
-    """Read one canonical value. `array_max` bounds the length of each array in it.
+    """Decode one canonical MessagePack value, allowing at most `array_max` elements in each array.
 
     Raises:
-        DecodeError: longer than `bytes_max`, malformed, outside of the value model, nested deeper than
-            `DEPTH_MAX`, or not canonical.
+        `DecodeError`: if the data is longer than `bytes_max`, is malformed, contains an unsupported value, is nested
+            deeper than `DEPTH_MAX`, or is not canonical.
     """
     value = _unpack(data, bytes_max, array_max)
     _require_canonical(value, data)
@@ -95,33 +98,33 @@ def _require_canonical(value: Value, data: bytes) -> None:
 
 
 def decode(data: bytes, schema: type[T], bytes_max: int, array_max: int = INTENT_PARTITIONS_MAX) -> T:
-    """Read one canonical value of the given form.
+    """Decode one canonical MessagePack value as the type `schema`.
 
     Raises:
-        DecodeError: as `decode_value`; or the value is not of the form; or a field is written although it equals
-            its default; or a field named in `critical` is not known here.
+        `DecodeError`: for the same reasons as `decode_value`, or if the value doesn't match `schema`, a field is
+            present although it equals its default, or `critical` lists an unknown field.
     """
     typed = try_decode_fast(data, schema, bytes_max, array_max)
     if typed is not None:
         return typed
     value = _unpack(data, bytes_max, array_max)
     try:
-        # Without `builtin_types` a base64 text would be accepted for bytes.
+        # Without `builtin_types`, msgspec would accept a Base64 string as bytes.
         typed = msgspec.convert(value, schema, strict=True, builtin_types=(bytes,))
     except (msgspec.ValidationError, ValueError, TypeError, RecursionError, OverflowError) as exc:
         raise DecodeError(f"not a {schema.__name__}: {exc}") from exc
     round_tripped = msgspec.to_builtins(typed, builtin_types=(bytes,), order="sorted")
     if pack(round_tripped) == data:
-        # The form has a field for every value, its types are within the model, and the bytes are canonical.
+        # The round trip shows that the schema covers every field, all types are allowed, and the bytes are canonical.
         return typed
-    # The data is outside of the model, not canonical, or has fields that this reader does not know.
+    # The data contains an unsupported value, is not canonical, or has fields that this version doesn't recognize.
     _require_canonical(value, data)
     _compare_known_fields(round_tripped, value, schema.__name__)
     return typed
 
 
 _decoders: dict[type[Any], msgspec.msgpack.Decoder[Any]] = {}
-"""One decoder for each form that was read: making a decoder takes longer than reading."""
+"""A cached decoder for each schema, because creating a decoder takes longer than decoding."""
 
 
 def _get_decoder(schema: type[T]) -> msgspec.msgpack.Decoder[T]:
@@ -135,10 +138,10 @@ _encoder = msgspec.msgpack.Encoder(order="sorted")
 
 
 def _encode_fast(struct: CanonicalStruct) -> bytes | None:
-    """Write a form on a fast path. Return None if it is long, or if a value is not of its field's type.
+    """Encode a struct on the fast path, or return `None` if it is large or a field has the wrong type.
 
-    Most forms take this path; `encode` checks the others fully. The types of fields are within the value model, so a
-    form that can be read back is, too. A test checks that both encoders write the same bytes.
+    Most structs take this path, and `encode` fully validates the rest. All field types are within the value model, so a
+    struct that decodes back successfully is also within it. A test checks that both paths produce the same bytes.
     """
     try:
         data = _encoder.encode(struct)
@@ -153,11 +156,11 @@ def _encode_fast(struct: CanonicalStruct) -> bytes | None:
 def try_decode_fast(
     data: bytes, schema: type[T], bytes_max: int, array_max: int = INTENT_PARTITIONS_MAX
 ) -> T | None:
-    """Read a form on a fast path. Return None if it is long, has unknown fields, or would be written differently.
+    """Decode data on the fast path, or return `None` if it is large, has unknown fields, or isn't canonical.
 
-    Most forms take this path. The data is read straight into its type, so nothing is built that the form has no field
-    for. Data longer than the bounds of arrays and texts is left to the full check, which counts them.
-    None does not mean that the data is wrong: `decode_value` or `decode` then checks the data fully.
+    Most structs take this path. The data is decoded directly into `schema`, so no objects are built for unknown fields.
+    Data that is long enough to exceed the array or string limits is left to the full check, which enforces them. `None`
+    doesn't mean that the data is invalid: call `decode_value` or `decode` to check it fully.
     """
     if len(data) > min(bytes_max, array_max, STRING_BYTES_MAX):
         return None
@@ -180,19 +183,20 @@ def _unpack(data: bytes, bytes_max: int, array_max: int) -> Value:
             strict_map_key=True,
             max_str_len=min(len(data), STRING_BYTES_MAX),
             max_bin_len=len(data),
-            # A list is allocated as soon as its length is read, so nested lists with false lengths must stay cheap.
+            # msgpack allocates a list as soon as it reads the length, so cap the cost of nested lists with false
+            # lengths.
             max_array_len=min(len(data), array_max),
             max_map_len=len(data),
             max_ext_len=0,
         )
     except (ValueError, TypeError, RecursionError, OverflowError, msgpack.UnpackException) as exc:
-        # ExtraData, StackError, FormatError, OutOfData and bad UTF-8 are all ValueErrors or UnpackExceptions.
+        # ExtraData, StackError, FormatError, OutOfData, and invalid UTF-8 are all ValueErrors or UnpackExceptions.
         raise DecodeError(f"malformed MessagePack: {type(exc).__name__}") from exc
     return value
 
 
 def _find_value_problem(value: Any, depth: int) -> str | None:
-    """The reason why a value is outside of the value model, or None."""
+    """Return the reason why a value can't be represented in canonical MessagePack, or `None` if it can."""
     kind: type[object] = value.__class__
     if kind is str:
         return "a string is too long" if _is_too_long(value) else None
@@ -230,7 +234,10 @@ def _find_value_problem(value: Any, depth: int) -> str | None:
 
 
 def _is_trivially_valid(value: Any) -> bool:
-    """Whether a quick check shows that a value is within the model. Most values pass it and need no full check."""
+    """Check cheaply whether a value is a scalar that canonical MessagePack can certainly represent.
+
+    Most values pass this check and don't need full validation.
+    """
     kind: type[object] = value.__class__
     return (
         kind is bytes
@@ -240,7 +247,7 @@ def _is_trivially_valid(value: Any) -> bool:
 
 
 def _is_too_long(text: str) -> bool:
-    # UTF-8 takes at most four bytes for one code point, so most texts need not be written to be measured.
+    # UTF-8 uses at most four bytes per code point, so most strings don't need to be encoded to check their size.
     return len(text) * 4 > STRING_BYTES_MAX and len(text.encode(errors="surrogatepass")) > STRING_BYTES_MAX
 
 
@@ -253,10 +260,10 @@ def _is_array(value: Any) -> TypeGuard[Sequence[Any]]:
 
 
 def _compare_known_fields(round_tripped: Any, value: Any, path: str) -> None:
-    """Reject written defaults and unknown critical fields; accept other unknown fields.
+    """Reject explicitly encoded defaults and unknown critical fields, but accept other unknown fields.
 
-    `again` is the value as this reader understands it; a difference means a field that is unknown here, or
-    one that is written although it equals its default.
+    `round_tripped` is `value` after conversion to the schema and back. Any difference between the two is either an
+    unknown field or a field that is present although it equals its default.
     """
     if _is_map(round_tripped) and _is_map(value):
         for key in value:
@@ -279,7 +286,7 @@ def _compare_known_fields(round_tripped: Any, value: Any, path: str) -> None:
 def _check_unknown_fields(unknown: dict[str, Any], critical: Any, path: str) -> None:
     if not _is_array(critical) or not all(isinstance(name, str) for name in critical):
         raise DecodeError(f"{path}: `critical` must be a list of field names")
-    # The field `critical` itself is known in every form, even if the form does not declare it.
+    # Every schema implicitly supports the `critical` field itself, even if it doesn't declare the field.
     names = frozenset(critical) - {"critical"}
     for key, item in unknown.items():
         if key in names:
@@ -292,7 +299,10 @@ def _check_unknown_fields(unknown: dict[str, Any], critical: Any, path: str) -> 
 
 
 def split_encoded_values(data: bytes) -> list[bytes]:
-    """The bytes of each of some values that follow each other. Malformed bytes are the last value."""
+    """Split concatenated MessagePack values into the bytes of each value.
+
+    Any malformed remainder is returned as the last element.
+    """
     reader, ends = msgpack.Unpacker(max_buffer_size=max(len(data), 1)), [0]
     reader.feed(data)
     with contextlib.suppress(ValueError, msgpack.UnpackException):

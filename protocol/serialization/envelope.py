@@ -1,12 +1,12 @@
-"""Encodes and decodes a record's envelope (signed header, signatures and body), and computes the record's id.
+"""Encodes and decodes a record's envelope (signed header, signatures, and body), and computes the record's ID.
 
-A record has two parts. The *header* is signed: it names the author, the kind, the coalition and the digest of the
-body. The *body* travels beside the header. It can be sealed or erased, and the signature, the id and every proof
-over the id stay valid.
+Only the *header* is signed. It contains the author, the kind, the coalition, and the digest of the body. The *body* is
+sent alongside the header, and can be sealed or erased without invalidating the signature, the ID, or any proof that
+refers to the ID.
 
-The signature covers the pre-authentication encoding of DSSE v1 (https://github.com/secure-systems-lab/dsse,
-protocol.md) over the header's bytes. The id of a record is the SHA-256 of exactly this encoding. Header and body
-bytes are kept as they came and never encoded again.
+The signature covers the DSSE v1 pre-authentication encoding of the header's bytes (see protocol.md in
+https://github.com/secure-systems-lab/dsse). A record's ID is the SHA-256 of that same encoding. Header and body bytes
+are stored exactly as received and are never re-encoded.
 
 Spec: docs/spec/record.md.
 """
@@ -54,11 +54,11 @@ PAYLOAD_TYPE: Final = "application/vnd.comity.record.v1+msgpack"
 SIGNATURE_BYTES_MAX: Final = 4_096
 SUITE_BYTES_MAX: Final = 32
 _encode_parts: Final = msgspec.msgpack.Encoder().encode
-"""Writes the parts of a record, whose order and types are fixed, in a quarter of the time that `pack` takes."""
+"""Encodes the parts of a record, whose order and types are fixed, four times as fast as `pack`."""
 
 
 class BodyReference(CanonicalStruct, frozen=True):
-    """The header's commitment to the body: the digest and length of the body's bytes, salt included."""
+    """A header's commitment to its record's body: the digest and size of the body's bytes, including the salt."""
 
     form: Literal["clear", "sealed"]
     digest: Digest
@@ -66,19 +66,20 @@ class BodyReference(CanonicalStruct, frozen=True):
 
 
 class Header(CanonicalStruct, frozen=True):
-    """The signed part of a record. It has the same form for every kind.
+    """The signed part of a record, which has the same schema for every record kind.
 
     Attributes:
-        coalition: the id of the genesis epoch record. Only that record itself has none.
-        member, key: the author: an organization and one of the keys that it answers for.
-        authority: the id of the node certificate or credential that vouches for the key. Absent if the key is the
-            organization's own.
-        name, number: the order of an author's records under one name. If two different records have the same author,
-            kind, name and number, neither counts.
+        member: the organization that authored the record.
+        key: the signing key, which is one of the keys that `member` is responsible for.
+        authority: the ID of the node certificate or credential that authorizes the key. Absent for an organization key.
+        coalition: the ID of the coalition's first (genesis) epoch record. Absent only in that record itself.
+        name: the name of a sequence of records from this author.
+        number: the record's position in that sequence. If two different records have the same author, kind, name, and
+            number, both are ignored.
         subject: the records that this record is about.
-        outcome: the part of a body that decides whether the record is adverse (docs/spec/record.md section 4). It
-            stays when the body is erased.
-        governance: the governance state of the data that an actuation made. It stays when the body is erased.
+        outcome: the result that determines whether the record is adverse (docs/spec/record.md section 4). It is in the
+            header so that it survives erasure of the body.
+        governance: in a materialization record, the governance state of the data. It also survives erasure of the body.
     """
 
     v: Literal[1]
@@ -101,7 +102,7 @@ class Header(CanonicalStruct, frozen=True):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Signature:
-    """One signature, naming its suite and the id of its key."""
+    """One signature on a record, with its signature suite and the ID of the signing key."""
 
     key: bytes
     suite: str
@@ -110,13 +111,13 @@ class Signature:
 
 @dataclass(frozen=True, slots=True)
 class SignedRecord:
-    """A well-formed record whose signatures are not verified yet.
+    """A well-formed record whose signatures have not been verified yet.
 
     Attributes:
-        id: SHA-256 of the pre-authentication encoding.
-        header_bytes: the header as it was signed.
-        body_bytes: the body that the header commits to, or None if the body was erased or left out.
-        signatures: in the order of their key ids, one per key.
+        id: the SHA-256 of the header's pre-authentication encoding.
+        header_bytes: the header exactly as it was signed.
+        body_bytes: the body that the header commits to, or `None` if the body was erased or omitted.
+        signatures: one signature per key, sorted by key ID.
     """
 
     id: RecordId
@@ -130,7 +131,10 @@ class SignedRecord:
         return hash(self.id)
 
     def to_bytes(self) -> bytes:
-        """The record as it travels: an array of payload type, header, signatures and body (empty if absent)."""
+        """Encode the record for transfer as an array of payload type, header, signatures, and body.
+
+        An absent body is encoded as empty bytes.
+        """
         signatures = [[signature.key, signature.suite, signature.value] for signature in self.signatures]
         return _encode_parts([PAYLOAD_TYPE, self.header_bytes, signatures, self.body_bytes or b""])
 
@@ -139,7 +143,10 @@ class SignedRecord:
 
 
 def encode_dsse_pae(payload_type: str, payload: bytes) -> bytes:
-    """DSSE v1 PAE: `"DSSEv1" SP LEN(type) SP type SP LEN(body) SP body`, lengths in ASCII decimal."""
+    """Return the DSSE v1 pre-authentication encoding (PAE) of a payload.
+
+    The format is `"DSSEv1" SP LEN(type) SP type SP LEN(body) SP body`, with lengths in ASCII decimal.
+    """
     type_bytes = payload_type.encode()
     return b"DSSEv1 %d %s %d %s" % (len(type_bytes), type_bytes, len(payload), payload)
 
@@ -149,7 +156,7 @@ def compute_record_id(header_bytes: bytes) -> RecordId:
 
 
 def encode_header(header: Header) -> bytes:
-    """The bytes of a header that are to be signed."""
+    """Return the canonical bytes of a header, ready to be signed."""
     return encode(header)
 
 
@@ -158,18 +165,24 @@ def build_body_reference(body_bytes: bytes, form: Literal["clear", "sealed"] = "
 
 
 def _is_sorted_and_unique(values: tuple[bytes, ...]) -> bool:
-    """Most records have no value here, or one, and need no sorting."""
-    return len(values) < 2 or list(values) == sorted(set(values))  # noqa: PLR2004 - two can be out of order
+    """Check whether `values` is sorted and has no duplicates.
+
+    Most records have at most one value, so that case skips the sort.
+    """
+    return len(values) < 2 or list(values) == sorted(set(values))  # noqa: PLR2004 - two values can be out of order
 
 
 def assemble_record(
     header_bytes: bytes, body_bytes: bytes | None, signatures: tuple[Signature, ...]
 ) -> SignedRecord:
-    """Join the parts of a record, without verifying signatures. Only a record of an erasable kind may lack its body.
+    """Build a record from its header, body, and signatures, without verifying the signatures.
+
+    The body may be `None` only if the record's kind is erasable.
 
     Raises:
-        DecodeError: the header is malformed or does not fit a known kind; the body is missing or has another digest or
-            size than the header states; nobody signed; or subjects, scopes or signing keys are unsorted or repeated.
+        `DecodeError`: if the header is malformed or doesn't match a known kind; if the body is missing or doesn't match
+            the header's digest and size; if there are no signatures; or if the subjects, scopes, or signing keys are
+            unsorted or duplicated.
     """
     header = decode(header_bytes, Header, HEADER_BYTES_MAX)
     kind = KINDS.get(header.kind)
@@ -208,14 +221,15 @@ _Suite: TypeAlias = Annotated[str, msgspec.Meta(max_length=SUITE_BYTES_MAX)]
 _Signature: TypeAlias = tuple[Digest, _Suite, Annotated[bytes, msgspec.Meta(max_length=SIGNATURE_BYTES_MAX)]]
 _Signatures: TypeAlias = Annotated[tuple[_Signature, ...], msgspec.Meta(max_length=SIGNATURES_MAX)]
 _EncodedRecord: TypeAlias = tuple[str, bytes, _Signatures, bytes]
-"""An encoded record: payload type, header, signatures (key id, suite, value) and body."""
-_ENCODED_RECORD: Final[Any] = _EncodedRecord  # a type to msgspec, and a special form to mypy
+"""The wire format of a record: payload type, header, signatures (key ID, suite, and value), and body."""
+_ENCODED_RECORD: Final[Any] = _EncodedRecord  # msgspec accepts this as a type, but mypy sees a special form
 
 
 def peek_record_id(data: bytes) -> RecordId | None:
-    """The id of an encoded record, without decoding its header and body.
+    """Return the ID of an encoded record without decoding its header or body.
 
-    None if the fast decoder cannot read the data, or the payload type is unknown. Call `decode_record` then.
+    Return `None` if the fast decoder can't read the data or if the payload type is unknown. In that case, use
+    `decode_record`.
     """
     parts: _EncodedRecord | None = try_decode_fast(data, _ENCODED_RECORD, RECORD_BYTES_MAX)
     if parts is None:
@@ -225,10 +239,13 @@ def peek_record_id(data: bytes) -> RecordId | None:
 
 
 def decode_record(data: bytes) -> SignedRecord:
-    """Decode a record, and check its body against the header's digest. No signature is verified, and no body decoded.
+    """Decode a record's envelope and header, and check its body against the digest in the header.
+
+    This doesn't verify signatures or decode the body.
 
     Raises:
-        DecodeError: malformed, not canonical, over a limit, of an unknown payload type or kind, or with a wrong body.
+        `DecodeError`: if the data is malformed, noncanonical, or over a limit, has an unknown payload type or kind, or
+            has a body that doesn't match the header.
     """
     parts: _EncodedRecord | None = try_decode_fast(data, _ENCODED_RECORD, RECORD_BYTES_MAX)
     if parts is not None and parts[0] == PAYLOAD_TYPE:
@@ -236,7 +253,7 @@ def decode_record(data: bytes) -> SignedRecord:
         return assemble_record(
             header_bytes, body or None, tuple(Signature(*fields) for fields in signature_fields)
         )
-    # The fast path did not apply. Read a value of any type, so that the error can say what is wrong.
+    # The fast path failed. Decode without a schema, so that the error can explain what is wrong.
     value: Any = decode_value(data, RECORD_BYTES_MAX)
     match value:
         case [str(payload_type), bytes(header_bytes), list(), bytes(body)]:

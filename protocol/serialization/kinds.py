@@ -1,11 +1,13 @@
-"""The table of all kinds of record.
+"""The table of all record kinds.
 
-A row has everything that the code asks of a kind: the form and size of its body, the log that it is kept in, whether it
-counts for or against, whose key signs it, the records that it depends on, and its traits. Numbers are never used twice.
+Each row specifies everything that the code needs to know about a kind: its body's schema and size limit, the log that
+stores it, its polarity, the key that signs it, the records that it depends on, and its traits. Kind numbers are never
+reused.
 
-*Polarity*: a favourable record counts only if an ask relies on it. An adverse record counts as soon as a voter holds
-it. If polarity is by outcome, the header says the outcome, and the table lists the adverse outcomes. An adverse record
-of any kind is kept in the governance log, because every member needs it.
+*Polarity* is whether a record counts for or against an intent. A favorable record takes effect only if a vote request
+depends on it. An adverse record takes effect as soon as a voter has it. For polarity `by_outcome`, the header contains
+the outcome, and the table lists which outcomes are adverse. Adverse records of every kind are stored in the governance
+log, because every member needs them.
 
 Spec: docs/spec/kinds.md.
 """
@@ -30,8 +32,9 @@ from comity.protocol.serialization.encoding import CanonicalStruct
 Log: TypeAlias = Literal["governance", "execution"]
 Polarity: TypeAlias = Literal["favourable", "adverse", "neutral", "by_outcome"]
 Signer: TypeAlias = Literal["members", "organization", "ballot", "node", "subject", "any"]
-"""The key that signs: the organization keys of all members, the organization's key, its key for ballots, a node's key,
-a person's or agent's own key, or any key of the organization but the one for governance."""
+"""The key that must sign a record: the organization keys of all members, one organization key, an organization's ballot
+key, a node key, a person's or agent's own key, or any of the organization's keys except the governance key.
+"""
 Trait: TypeAlias = Literal[
     "submitted",
     "signed_again",
@@ -45,35 +48,35 @@ Trait: TypeAlias = Literal[
     "lapses",
     "logged",
 ]
-"""How nodes treat records of a kind:
+"""A property that determines how nodes handle records of a kind.
 
-- `submitted`: people sign them and submit them to their node. Commits come beside the epoch that they chose. Nodes make
-  all other records, or get them from peers.
-- `signed_again`: they count while the newest epoch has the organization's key that signed them. The organization can
-  sign them again with its new key.
-- `shown`: open pages and the webhook look for new ones.
-- `followed`: when one arrives, the node updates its peers and its list of governed assets.
-- `has_rules`: they have rules to compile, so they take the longest to admit, up to a fifth of a second.
-- `read_later`: they become many, and are found by subject, name or id. A node does not read them when it starts.
-- `never_pruned`: they stay when old records are removed from a store.
-- `revokes`: they take other records back, for a time or for good, and every member acknowledges them. Other adverse
-  records concern one intent, or need no trust in their author.
-- `revocable`: they can be taken back. Votes, permits, starts and actuations cannot. Otherwise a voter could revoke its
-  old votes, and make everything that rests on them unusable.
-- `lapses`: they stop counting when the authority over their key is taken back. Certificates and lineage do not.
-  Decisions and work under a key that was in force remain valid, and are marked when they are used next
-  (docs/spec/decision.md section 3).
-- `logged`: they change who is in control, so each node appends them to its log, whoever has signed them.
+- `submitted`: People sign these records and submit them to their node. Commits are submitted with the epoch that they
+  chose. Nodes create all other records, or receive them from peers.
+- `signed_again`: The records are valid only while the newest epoch lists the organization key that signed them. The
+  organization can re-sign them with its new key.
+- `shown`: The web UI and the webhook watch for new records of this kind.
+- `followed`: When such a record arrives, the node updates its peers and its list of governed assets.
+- `has_rules`: The records contain rules that must be compiled, so they take the longest to admit, up to 0.2 seconds.
+- `read_later`: The records accumulate, and are looked up by subject, name, or ID. A node doesn't load them at startup.
+- `never_pruned`: The records are retained when old records are pruned from a store.
+- `revokes`: The records revoke other records, temporarily or permanently, and every member acknowledges them. Other
+  adverse records either affect only one intent or don't require trust in their author.
+- `revocable`: The records can be revoked. Votes, permits, start records, and materialization records can't be, because
+  otherwise a voter could revoke its old votes and make everything that depends on them unusable.
+- `lapses`: The records become invalid when the authority behind their signing key is revoked. Certificates and lineage
+  don't lapse. Decisions and work signed with a key that was in force at the time remain valid, and are marked as
+  tainted the next time they are used (docs/spec/decision.md section 3).
+- `logged`: The records change who is in control, so every node appends them to its log, regardless of who signed them.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class RecordKind:
-    """One row of the table.
+    """The properties of one kind of record, such as its body schema, its signer, and the log that stores it.
 
     Attributes:
-        form: the form of the body. It changes only with the version of the record.
-        depends_on: the fields of the body that name records without which this record cannot be checked.
+        body_type: the schema of the body. It changes only with the record format's version.
+        depends_on: the body fields that reference the records needed to verify a record of this kind.
     """
 
     number: int
@@ -97,7 +100,7 @@ class RecordKind:
 
 
 _EXECUTION_KIND_NUMBERS: Final = range(32, 64)
-"""The numbers of the execution family."""
+"""The range of kind numbers that is reserved for execution records."""
 
 
 def _define_kind(
@@ -113,7 +116,10 @@ def _define_kind(
     bytes_max: int = BODY_BYTES_MAX,
     log: Log | None = None,
 ) -> RecordKind:
-    """A row from lists of words. The adverse outcomes come after a bar."""
+    """Build a `RecordKind` from space-separated lists of traits, outcomes, and dependency fields.
+
+    In `outcomes`, the adverse outcomes follow a `|`.
+    """
     log = log or ("execution" if number in _EXECUTION_KIND_NUMBERS else "governance")
     favorable, _, adverse = outcomes.partition("|")
     return RecordKind(
@@ -123,7 +129,8 @@ def _define_kind(
         polarity=polarity,
         signer=signer,
         log=log,
-        # The state of a coalition rests on governance records. They are never erased, so erasure never changes state.
+        # A coalition's state is derived from governance records. They are never erased, so erasure can't change the
+        # state.
         erasable=log == "execution",
         outcomes=frozenset((favorable + adverse).split()),
         adverse_outcomes=frozenset(adverse.split()),
@@ -184,7 +191,7 @@ _TABLE: Final = (
           depends_on="intent permit start inputs transitions attestation", bytes_max=MATERIALIZATION_BYTES_MAX),
     _define_kind(44, "verification", execution.Verification, "by_outcome", "any",
           "submitted read_later revocable lapses", outcomes="passed | failed"),
-    # A transition changes the owners of data for every member that uses the data, so every member holds it.
+    # A transition changes the data's owners for every member that uses the data, so every member stores it.
     _define_kind(45, "transition", execution.Transition, "favourable", "organization",
           "submitted signed_again revocable", log="governance"),
     _define_kind(46, "share_release", execution.ShareRelease, "neutral", "node", "never_pruned"),
@@ -197,11 +204,11 @@ _TABLE: Final = (
 )  # fmt: skip
 
 KINDS: Final = MappingProxyType({kind.name: kind for kind in _TABLE})
-"""Every kind by its name."""
+"""All record kinds, keyed by name."""
 KIND_BY_BODY_TYPE: Final = MappingProxyType({kind.form: kind.name for kind in _TABLE})
-"""The name of every kind, by the form of its body."""
+"""The name of each record kind, keyed by the class of its body."""
 
 
 def list_kinds_with_trait(trait: Trait) -> tuple[str, ...]:
-    """The names of the kinds that have a trait."""
+    """Return the names of the record kinds that have `trait`."""
     return tuple(kind.name for kind in KINDS.values() if trait in kind.traits)

@@ -1,8 +1,8 @@
-"""Parses the names and patterns of assets (`AssetName`), and escapes the names of assets and columns for records.
+"""Parses asset names and patterns (`AssetName`), and escapes asset and column names for use in records.
 
-Records name assets in ASCII, so that no two names look alike, and columns without invisible characters. Any other
-character is escaped, and `unescape_asset_names` and `unescape_column_name` restore it. Every name that a record can hold
-stays as it is.
+Records use only ASCII in asset names, so that two different names can't look alike, and allow no invisible characters
+in column names. Other characters are escaped, and `unescape_asset_names` and `unescape_column_name` restore them. A
+name that is already valid in a record is left unchanged.
 
 Spec: docs/spec/names.md section 8.
 """
@@ -28,15 +28,17 @@ _ESCAPED_CHARACTER: Final = re.compile(r"_x([0-9A-F]{4})_")
 _RULE_CHARS_TO_ESCAPE: Final = re.compile(
     r"[^!#-'*+\--:<>-\[\]-~\U00010000-\U0010FFFF]|\A-?[0-9](?=[0-9]*\Z)"
 )
-"""Characters that a rule cannot have in the value of a term. A value of digits alone would be a number."""
+"""Matches characters that can't appear in a parameter value in a rule. It also matches the start of an all-digit value,
+which would be parsed as a number.
+"""
 _VOWEL_SOUND: Final = re.compile(r"[aio]|e(?!u)|u(?![a-z][aeiou]|[iu])", re.IGNORECASE)
 
 
 class AssetName(msgspec.Struct, frozen=True):
-    """The name of an asset, or a pattern of assets. Both fields are escaped as in records.
+    """An asset name or pattern, split into its member and path. Both fields are escaped as they are in records.
 
     Attributes:
-        member: the domain of the writer, `*` in a pattern for every member, or empty if the name has none.
+        member: the writer's domain, `*` in a pattern that matches every member, or empty if the name has no member.
         path: the rest of the name, such as `study/released`.
     """
 
@@ -45,7 +47,7 @@ class AssetName(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_id(cls, asset: str) -> AssetName:
-        """Parse an id or a pattern from a record. The first part is the member, also if no path follows."""
+        """Parse an asset ID or pattern from a record. The first segment is the member, even if no path follows."""
         member, _, path = asset.partition("/")
         return cls(member, path)
 
@@ -53,13 +55,19 @@ class AssetName(msgspec.Struct, frozen=True):
     def from_user_input(
         cls, text: str, own_member: str = "", domains: Container[str] | None = None
     ) -> AssetName:
-        """Parse a name as people write it. It belongs to `own`, unless it has a member (`has_member_prefix`)."""
+        """Parse and escape an asset name as a user typed it.
+
+        The asset belongs to `own_member` unless the name starts with a member (see `has_member_prefix`).
+        """
         escaped = escape_asset_name(text)
         return cls.from_id(escaped) if has_member_prefix(text, domains) else cls(own_member, escaped)
 
     @classmethod
     def from_user_pattern(cls, text: str, own_member: str, domains: Collection[str] = ()) -> AssetName:
-        """Parse a pattern as people write it. `*` and `own` count as members, beside the known `domains`."""
+        """Parse and escape an asset pattern as a user typed it.
+
+        The first segment is treated as the member if it is `*`, `own_member`, or one of the known `domains`.
+        """
         escaped = escape_asset_pattern(text)
         if has_member_prefix(text, ("*", own_member, *domains)) or (not domains and has_member_prefix(text)):
             return cls.from_id(escaped)
@@ -67,69 +75,73 @@ class AssetName(msgspec.Struct, frozen=True):
 
     @property
     def id(self) -> str:
-        """The name as records hold it. Without a member, this is the path."""
+        """The full name as it appears in records, or only the path if there is no member."""
         return f"{self.member}/{self.path}" if self.member else self.path
 
     @property
     def parts(self) -> tuple[str, ...]:
-        """The parts of the path."""
+        """The slash-separated segments of the path."""
         return split_asset_name(self.path)
 
     @property
     def unescaped_path(self) -> str:
-        """The path as people wrote it."""
+        """The path in its original, unescaped spelling."""
         return unescape_asset_names(self.path)
 
     @property
     def unescaped_parts(self) -> tuple[str, ...]:
-        """The parts of the path as people wrote them."""
+        """The segments of the path in their original, unescaped spelling."""
         return split_asset_name(self.unescaped_path)
 
     def to_relative_name(self, own_member: str) -> str:
-        """The path of an asset of `own`, and the id of any other asset."""
+        """Return only the path if the asset belongs to `own_member`, and otherwise the full asset ID."""
         return self.path if self.member == own_member else self.id
 
 
 class AssetPartitionKey(NamedTuple):
-    """An asset and one of its partitions, as a form or a record names them. An empty partition is the whole asset."""
+    """An asset name and a partition key, as given in a request or record. An empty key means the whole asset."""
 
     asset: str
     partition: str
 
     def strip_member(self) -> AssetPartitionKey:
-        """The slot as its writer names it. `asset` must be an id."""
+        """Return a copy with the member's domain removed from `asset`, which must be a full asset ID."""
         return AssetPartitionKey(AssetName.from_id(self.asset).path, self.partition)
 
 
 def has_member_prefix(text: str, domains: Container[str] | None = None) -> bool:
-    """Whether a name begins with a member: one of `domains`, or any part with a dot if the domains are not known."""
+    """Check whether an asset name starts with a member's domain.
+
+    The first segment must be one of `domains`. If `domains` is `None`, any first segment that contains a dot qualifies.
+    """
     first, slash, _ = text.partition("/")
     return bool(slash) and ("." in first if domains is None else first in domains)
 
 
 def parse_asset_partition(text: str) -> tuple[str, str | None]:
-    """The parts of `ASSET` or `ASSET@PARTITION`, as people type it. Without the sign, the partition is None."""
+    """Split `ASSET` or `ASSET@PARTITION` into the asset and the partition, which is `None` if there is no `@`."""
     asset, at_sign, partition = text.partition("@")
     return asset, partition if at_sign else None
 
 
 def split_asset_name(name: str) -> tuple[str, ...]:
-    """The parts of a name or a pattern in any form, with the member if it has one. No part is escaped or restored."""
+    """Split an asset name or pattern at slashes, keeping any member prefix and without escaping or unescaping."""
     return tuple(name.split("/"))
 
 
 def escape_asset_name(name: str) -> str:
-    """An asset's name as records hold it: a part with other characters is written in base64url.
+    """Escape an asset name for use in records, encoding each segment that has unsupported characters in base64url.
 
-    A name that is already spelled this way does not change.
+    A name that is already escaped is returned unchanged.
     """
     return "/".join(_escape_segment(part) for part in split_asset_name(name))
 
 
 def escape_asset_pattern(pattern: str) -> str:
-    """A pattern of assets as records hold it.
+    """Escape an asset pattern for use in records.
 
-    A star within a part, as in `monthly*`, stays as it is. So the result is not a valid pattern, and is refused.
+    A segment that mixes `*` with other characters, such as `monthly*`, is left unchanged, so that validation rejects
+    the resulting pattern.
     """
     return "/".join(part if "*" in part else _escape_segment(part) for part in split_asset_name(pattern))
 
@@ -137,14 +149,17 @@ def escape_asset_pattern(pattern: str) -> str:
 def qualify_asset_pattern(
     pattern: str, *, member: str, domains: Collection[str] = (), of_everybody: bool = False
 ) -> str:
-    """A pattern of assets as people write it, as records hold it: the own assets of `member` need no domain.
+    """Convert a user's asset pattern to the escaped, fully qualified pattern that records use.
+
+    A pattern without a domain refers to the assets of `member`.
 
     Args:
-        domains: the domains in which members write assets. If they are not known, each first part with a dot is one.
-        of_everybody: whether `**` alone means the assets of all members.
+        domains: the domains in which members write assets. If it is empty, any first segment that contains a dot is
+            treated as a domain.
+        match_all_members: whether `**` on its own matches the assets of all members.
 
     Raises:
-        ConfigError: it is not a pattern.
+        `ConfigError`: if `pattern` is not a valid asset pattern.
     """
     if of_everybody and pattern == "**":
         return "*/**"
@@ -154,7 +169,7 @@ def qualify_asset_pattern(
         )
     name = AssetName.from_user_pattern(pattern, member, domains)
     try:
-        # Unlike `name.id`, this is refused if the member is empty.
+        # Unlike `name.id`, this string fails validation if the member is empty.
         return msgspec.convert(f"{name.member}/{name.path}", AssetPattern)
     except msgspec.ValidationError as exc:
         raise ConfigError(
@@ -171,14 +186,15 @@ def _escape_segment(part: str) -> str:
 
 
 def unescape_asset_names(text: str) -> str:
-    """The text with the names of assets as people wrote them."""
+    """Return `text` with every escaped asset name restored to its original spelling."""
     return _ESCAPED.sub(_unescape_segment, text) if _ESCAPE_PREFIX in text else text
 
 
 def quote_asset_for_shell(name: str) -> str:
-    """A name as people wrote it, as one word of a command for a POSIX shell.
+    """Unescape an asset name, and quote it as a single argument for a POSIX shell.
 
-    No escape is left in it: restored later, within the command, it could end the word.
+    Unescaping is repeated until no escapes remain. Otherwise, unescaping the whole command later could break out of the
+    quotes.
     """
     unescaped = unescape_asset_names(name)
     return shlex.quote(name) if unescaped == name else quote_asset_for_shell(unescaped)
@@ -190,28 +206,34 @@ def _unescape_segment(match: re.Match[str]) -> str:
         part = urlsafe_b64decode(encoded + "=" * (-len(encoded) % 4)).decode()
     except ValueError:
         return match[0]
-    # Only a part that this module has written is an escape; any other part is an ordinary name. A part has no slash, so
-    # that no name looks like a longer one.
+    # Treat the segment as an escape only if `_escape_segment` would have produced it. Otherwise, it is an ordinary
+    # name. A decoded segment must not contain a slash, so that a name can't pose as a longer path.
     return part if "/" not in part and _escape_segment(part) == match[0] else match[0]
 
 
 def escape_column_name(name: str) -> str:
-    """A column's name as records hold it: a line break, say, is `_x000A_`, as spreadsheets write it."""
+    """Escape invisible characters in a column name for use in records.
+
+    For example, a line break becomes `_x000A_`, as in spreadsheet files.
+    """
     return _COLUMN_CHARS_TO_ESCAPE.sub(lambda match: f"_x{ord(match[0]):04X}_", name)
 
 
 def escape_column_for_rule(name: str) -> str:
-    """A column's name as a rule names it: `Fälle` as in `min_count(column=F_x00E4_lle, least=5)`."""
+    """Escape a column name for use as a parameter value in a rule.
+
+    For example, `Fälle` is escaped as in `min_count(column=F_x00E4_lle, least=5)`.
+    """
     return _RULE_CHARS_TO_ESCAPE.sub(
         lambda match: "".join(f"_x{ord(character):04X}_" for character in match[0]), escape_column_name(name)
     )
 
 
 def unescape_column_name(name: str) -> str:
-    """The name that a table has, of a column in a record."""
+    """Convert an escaped column name from a record back to the name that the table uses."""
     return _ESCAPED_CHARACTER.sub(lambda match: chr(int(match[1], 16)), name)
 
 
 def add_indefinite_article(noun: str) -> str:
-    """A name after its indefinite article: `an officer`, `a user`, `a DataFrame`."""
+    """Prefix a noun with its indefinite article, as in `an officer`, `a user`, or `a DataFrame`."""
     return f"an {noun}" if _VOWEL_SOUND.match(noun) else f"a {noun}"

@@ -1,8 +1,8 @@
-"""The reader of all TOML files that people write: settings, coalition files, cards, roots, policies, intent files.
+"""Parses all hand-written TOML files: settings, coalition files, cards, roots, policies, and intent files.
 
-Every error names the file, the line and the key. `parse_toml` reads a text; `read_toml` in `node/node_dir/private_files.py`
-reads a file. `TomlDocument.read` makes a value whose class says how a file writes each field. `TomlDocument.convert`
-reads a file by a schema of msgspec, which is fast for long lists.
+Every error reports the file, line, and key. `parse_toml` parses a string, and `read_toml` in
+`node/node_dir/private_files.py` reads a file. `TomlDocument.read` builds an object whose class annotates the file
+format of each field. `TomlDocument.convert` uses a msgspec schema instead, which is fast for long lists.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ import msgspec
 from comity.protocol.errors import ConfigError, DecodeError
 
 KeyPath: TypeAlias = tuple[str | int, ...]
-"""Names of tables and keys, and indices in arrays of tables, from the top."""
+"""The path to a value from the root of a document, made up of table names, keys, and indices into arrays of tables."""
 T = TypeVar("T")
 
 CARD: Final = "a node card"
@@ -51,29 +51,32 @@ _KEYS_BY_FILE_KIND: Final[tuple[tuple[str, frozenset[str]], ...]] = (
     (POLICY, frozenset({"rules", "assets", "purposes", "tables"})),
     (SETTINGS, frozenset({"listen"})),
 )
-"""Keys that only files of one kind have. A coalition file also has all keys of a roots file."""
+"""The keys that identify each kind of file. A coalition file also contains all keys of a roots file."""
 
 _BYTE_ORDER_MARK: Final = b"\xef\xbb\xbf"
 _DISPLAY_CHARS_MAX: Final = 80
 _AT_LINE: Final = re.compile(r" \(at (?:line (\d+), column (\d+)|(end of document))\)$")
 _KEY: Final = re.compile(r"\s*(?:\[\[?\s*)?([A-Za-z0-9_.\"-]{1,80})\s*(?:=|\])")
 _DUPLICATE_KEY_ERRORS: Final = ("Cannot overwrite a value", "Cannot declare", "Cannot mutate")
-"""The errors of `tomllib` for a key or a table that the file already has."""
+"""The prefixes of the `tomllib` error messages for a key or table that is defined twice."""
 _TOKEN: Final = re.compile(
     r'''"""(?:[^"\\]+|\\.|"(?!""))*"{3,5}|\'\'\'(?:[^']+|'(?!''))*'{3,5}'''
     r"""|"(?:[^"\\]+|\\.)*"|'[^']*'|\#[^\n]*|[][{}=\n]""",
     re.DOTALL,
 )
-"""Strings and comments as a whole, and the signs that begin and end a statement."""
+"""Matches whole strings and comments, and the punctuation that starts or ends a statement."""
 
 
 @dataclass(frozen=True, slots=True)
 class TomlFormat:
-    """Says how files write the value of a field: `Annotated[bytes, TomlFormat(DIGEST, digest_of)]`.
+    """An annotation that specifies how a field's value is written in TOML files.
+
+    Use it as in `Annotated[bytes, TomlFormat(description, parse)]`.
 
     Attributes:
-        wanted: a description of the value, for errors.
-        read: makes the value, or raises ValueError or DecodeError. Without it, msgspec reads the type of the field.
+        description: a description of the expected value, for error messages.
+        parse: converts the TOML value, or raises `ValueError` or `DecodeError`. If it is `None`, msgspec converts the
+            value to the field's type.
     """
 
     description: str
@@ -81,20 +84,20 @@ class TomlFormat:
 
     @staticmethod
     def from_annotation(schema: Any) -> TomlFormat:
-        """The way in which values of an annotated type are written."""
+        """Return the `TomlFormat` in an `Annotated` type, or an empty format if the type has none."""
         return next((arg for arg in get_args(schema) if isinstance(arg, TomlFormat)), TomlFormat(""))
 
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """A key of a table: the type of its value, as for `TomlDocument.read`, and whether the key is required."""
+    """The type of one key in a TOML table, as accepted by `TomlDocument.read`, and whether the key is required."""
 
     value_type: Any
     required: bool = False
 
 
 class InconsistentConfigError(ConfigError):
-    """Parts of a file contradict each other. `key` is the part that is wrong."""
+    """Raised when parts of a configuration file contradict each other. `key` is the path of the invalid part."""
 
     def __init__(self, key: KeyPath, problem: str) -> None:
         super().__init__(f"{'.'.join(map(str, key))}: {problem}")
@@ -104,59 +107,64 @@ class InconsistentConfigError(ConfigError):
 
 @dataclass(frozen=True, slots=True)
 class TomlDocument:
-    """The values of a file, and its text. `source` is the name of the file in errors."""
+    """A parsed TOML file with its original text. `source` is the file name to show in error messages."""
 
     source: str
     text: str
     values: dict[str, Any]
 
     def format_location(self, key: KeyPath) -> str:
-        """The place of a key, as errors begin: `coalition.toml:12: members[1].keys`."""
+        """Format a key's location as the prefix of an error message, such as `coalition.toml:12: members[1].keys`."""
         line = self.find_key_line(key)
         return f"{self.source}{'' if line is None else f':{line}'}: {self.format_key(key)}"
 
     def build_error(self, key: KeyPath, problem: str) -> ConfigError:
-        """An error that names file, line and key."""
+        """Build a `ConfigError` that reports `problem` with the file, line, and key."""
         return ConfigError(f"{self.format_location(key)}: {problem}")
 
     def build_unknown_key_error(self, key: KeyPath, known: Sequence[str]) -> ConfigError:
-        """The error for a key that has no meaning. It suggests the most similar key."""
+        """Build the error for an unrecognized key, suggesting the most similar known key."""
         return self.build_error(key, f"unknown key; {suggest_closest_name(str(key[-1]), known)}")
 
     def build_unknown_value_error(
         self, key: KeyPath, what: str, name: str, known: Sequence[str]
     ) -> ConfigError:
-        """The error for a value that names nothing. It suggests the most similar name."""
+        """Build the error for a value that is not one of the `known` names, suggesting the most similar name."""
         return self.build_error(key, f"unknown {what} {name}; {suggest_closest_name(name, known)}")
 
     def format_key(self, key: KeyPath) -> str:
-        """A key as people read it: `members[1].nodes[0].key`."""
+        """Format a key path for display, such as `members[1].nodes[0].key`."""
         parts = (f"[{part}]" if isinstance(part, int) else f".{part:.{_DISPLAY_CHARS_MAX}}" for part in key)
         return "".join(parts).removeprefix(".")
 
     def require_kind(self, expected_kind: str) -> None:
-        """Check that the file is not clearly a file of another kind. Its reader checks the rest.
+        """Check that the file is not obviously a different kind of file than expected.
+
+        All other validation is left to the parser for that kind of file.
 
         Raises:
-            ConfigError: the file is of another kind, which the message names.
+            `ConfigError`: if the file is of another kind. The message says which kind.
         """
         kinds = [kind for kind, keys in _KEYS_BY_FILE_KIND if keys & self.values.keys()]
         if ROOTS in kinds and (COALITION in kinds or not self.values.keys() >= _ROOTS_KEYS):
             kinds.remove(ROOTS)
-        # A file with keys of several kinds may be a wrong file of this kind: its reader names the key and its line.
+        # A file with keys of several kinds may be of the expected kind but contain a mistake. Let its parser report the
+        # key and line.
         if kinds and expected_kind not in kinds:
             raise ConfigError(f"{self.source}: expected {expected_kind}, but this is {kinds[0]}.")
 
     def read(self, schema: Any, key: KeyPath = (), value: Any = None) -> Any:
-        """Read a value, and everything in it, by its type.
+        """Convert a TOML value and everything nested in it to the type `schema`.
 
         Args:
-            form: the fields of a table, or a class that has them; a tuple of such a class, for an array of tables; a
-                mapping whose names the user chooses; or a type that is annotated with `TomlFormat`.
-            key, value: the place of the value, and the value. By default the whole file is read.
+            schema: a mapping of a table's fields, or a class that has such fields; a tuple of such a class, for an
+                array of tables; a `Mapping` type, for a table whose keys the user chooses; or a type annotated with
+                `TomlFormat`.
+            key: the path of the value. By default, the whole file is converted.
+            value: the value at `key`.
 
         Raises:
-            ConfigError: a key is unknown or missing, or a value does not fit.
+            `ConfigError`: if a key is unknown or missing, or if a value is invalid.
         """
         value = value if key else self.values
         if isinstance(schema, Mapping):
@@ -205,7 +213,7 @@ class TomlDocument:
         table: Mapping[str, Any],
         descriptions: Mapping[str, str],
     ) -> None:
-        """Check that a table has all required keys and no unknown one."""
+        """Raise `ConfigError` if a TOML table has an unknown key or is missing a required key."""
         for name in table:
             if name not in fields:
                 raise self.build_unknown_key_error((*key, name), tuple(fields))
@@ -218,14 +226,15 @@ class TomlDocument:
                 raise self.build_error((*key, name), f"required key is missing{expected}")
 
     def convert(self, schema: type[T], descriptions: Mapping[str, str]) -> T:
-        """Read the whole file by a schema.
+        """Convert the whole file using a msgspec schema.
 
         Args:
-            form: a struct of msgspec that forbids unknown fields.
-            wanted: descriptions of the values of fields, for errors. Without one, msgspec describes the value.
+            schema: a msgspec struct that forbids unknown fields.
+            descriptions: descriptions of the expected field values, for error messages. For a field without a
+                description, msgspec's message is used.
 
         Raises:
-            ConfigError: a key is unknown or missing, or a value does not fit.
+            `ConfigError`: if a key is unknown or missing, or if a value is invalid.
         """
         try:
             return msgspec.convert(self.values, schema)
@@ -235,7 +244,7 @@ class TomlDocument:
     def _build_schema_error(
         self, key: KeyPath, value: Any, schema: Any, descriptions: Mapping[str, str], problem: str
     ) -> ConfigError:
-        """The error for the innermost part of a value that does not fit."""
+        """Build the error for the innermost part of `value` that doesn't match `schema`."""
         schemas = get_args(schema) if get_origin(schema) in (Union, UnionType) else (schema,)
         tables = filter(None, map(get_toml_fields, schemas if isinstance(value, dict) else ()))
         fields: Mapping[str, Field] = next(tables, dict[str, Field]())
@@ -246,17 +255,20 @@ class TomlDocument:
                 msgspec.convert(part, part_schema)
             except msgspec.ValidationError as exc:
                 if name in fields:
-                    # The user chooses the names inside of a field, so the description of the field applies to them.
+                    # Keys inside a field are chosen by the user, so they reuse the description of the enclosing field.
                     problem = f"expected {descriptions[str(name)]}" if name in descriptions else str(exc)
                 return self._build_schema_error((*key, name), part, part_schema, descriptions, problem)
         return self.build_error(key, problem.partition(" - at `")[0])
 
     def list_header_lines(self) -> list[int]:
-        """The lines of all table headers."""
+        """Return the line numbers of all table headers."""
         return [line for line, statement in _iter_statements(self.text) if statement.lstrip().startswith("[")]
 
     def find_key_line(self, key: KeyPath) -> int | None:
-        """The line of a key, or of the table that it would be in. None if that is the top of the file."""
+        """Return the line number of a key or, if the key is missing, of the table that would contain it.
+
+        Return `None` if the key is missing and would belong at the top level of the file.
+        """
         exact_lines, prefix_lines = _index_key_lines(self.text)
         if key in prefix_lines:
             return prefix_lines[key]
@@ -266,10 +278,11 @@ class TomlDocument:
 
 
 def parse_toml(text: str | bytes, bytes_max: int, source: str) -> TomlDocument:
-    """Read a text. `source` names it in errors.
+    """Parse TOML text into a `TomlDocument`. `source` is the name to show in error messages.
 
     Raises:
-        ConfigError: the text is longer than `bytes_max`, not UTF-8, or not TOML. The message names line and key.
+        `ConfigError`: if the text is longer than `bytes_max`, or is not valid UTF-8 or TOML. The message reports the
+            line and key.
     """
     data = text.encode(errors="surrogatepass") if isinstance(text, str) else text
     if len(data) > bytes_max:
@@ -280,14 +293,14 @@ def parse_toml(text: str | bytes, bytes_max: int, source: str) -> TomlDocument:
     try:
         return TomlDocument(source, decoded.replace("\r\n", "\n"), tomllib.loads(decoded))
     except (ValueError, OverflowError, RecursionError) as exc:
-        # Besides TOMLDecodeError: numbers too long for Python, and arrays too deep for its stack.
+        # This covers TOMLDecodeError, numbers that are too long for Python, and arrays that are nested too deeply.
         raise ConfigError(_format_syntax_error(str(exc), decoded, source)) from exc
 
 
 def set_toml_value(document: TomlDocument, key: str | KeyPath, value: str) -> str:
-    """The text of a document in which a key has another value, given in TOML. All comments stay.
+    """Return the document's text with `key` set to `value`, a TOML literal. All comments are preserved.
 
-    A key below the top has to be there already, in a line of its own.
+    A key that is not at the top level must already exist on its own line.
     """
     key_path = (key,) if isinstance(key, str) else key
     line, lines, key = document.find_key_line(key_path), document.text.split("\n"), str(key_path[-1])
@@ -305,9 +318,12 @@ def set_toml_value(document: TomlDocument, key: str | KeyPath, value: str) -> st
 
 
 def append_toml_items(document: TomlDocument, key: KeyPath, items: Sequence[str]) -> str:
-    """The text of a document in which an array or an inline table has further items, given in TOML.
+    """Return the document's text with `items`, which are TOML literals, appended to an array or inline table.
 
-    An array gets a line for each, so that a diff shows each. Raises: ConfigError: the value is a table with a header.
+    Each new array item gets its own line, so that it is easy to see in a diff.
+
+    Raises:
+        `ConfigError`: if the value is a table with a header.
     """
     lines, depth = document.text.split("\n"), 0
     first = (document.find_key_line(key) or 1) - 1
@@ -334,16 +350,16 @@ def append_toml_items(document: TomlDocument, key: KeyPath, items: Sequence[str]
 
 
 def decode_text(data: bytes, source: str) -> str:
-    """The text of a file that people write.
+    """Decode a hand-written file as UTF-8, ignoring any byte order mark.
 
     Raises:
-        ConfigError: the file is not UTF-8. The message names the line.
+        `ConfigError`: if the file is not valid UTF-8. The message reports the line.
     """
     try:
         if b"\0" in data:
-            # UTF-16 and UTF-32 write letters with zero bytes.
+            # Zero bytes suggest that the file is UTF-16 or UTF-32.
             raise UnicodeDecodeError("utf-8", data, data.index(b"\0"), len(data), "a zero byte")
-        # Some editors of Windows begin every UTF-8 file with a byte order mark.
+        # Some Windows editors start every UTF-8 file with a byte order mark.
         return data.removeprefix(_BYTE_ORDER_MARK).decode()
     except UnicodeDecodeError as exc:
         line = exc.object.count(b"\n", 0, exc.start) + 1
@@ -353,7 +369,7 @@ def decode_text(data: bytes, source: str) -> str:
 
 
 def suggest_closest_name(name: str, known: Sequence[str]) -> str:
-    """The known name that was probably meant, or all known names."""
+    """Return a "did you mean" hint for the most similar known name, or list all known names if none is similar."""
     close_matches = difflib.get_close_matches(name, known, n=1)
     return (
         f"did you mean {close_matches[0]}?"
@@ -363,7 +379,7 @@ def suggest_closest_name(name: str, known: Sequence[str]) -> str:
 
 
 def _format_syntax_error(problem: str, text: str, source: str) -> str:
-    """The error of `tomllib`, with the line, and the key at the beginning of that line."""
+    """Format a `tomllib` error message, adding the file, the line number, and the key that starts that line."""
     at = _AT_LINE.search(problem)
     if at is None:
         return f"{source}: invalid TOML: {problem}"
@@ -377,26 +393,31 @@ def _format_syntax_error(problem: str, text: str, source: str) -> str:
     if at[3]:
         return f"{where}invalid TOML: {reason} at the end of the file. The file may be truncated."
     symbol = lines[number - 1][int(at[2]) - 1 : int(at[2])]
-    # Typographic quotes and spaces look like those of TOML.
+    # Show the character, because typographic quotes and spaces look like their ASCII equivalents.
     character_hint = "" if symbol.isascii() else f" at the character {symbol!a}"
     return f"{where}invalid TOML: {reason}{character_hint} (column {at[2]})"
 
 
 @lru_cache(maxsize=1)
 def _index_key_lines(text: str) -> tuple[dict[KeyPath, int], dict[KeyPath, int]]:
-    """The first line of each place, and the first line of each key that a place is or lies in."""
+    """Return two mappings from key path to the line number where the path first appears in a TOML file.
+
+    The first mapping contains the full path of each key and table header. The second also contains every prefix of
+    those paths.
+    """
     exact_lines: dict[KeyPath, int] = {}
     prefix_lines: dict[KeyPath, int] = {}
     for line, key_path in _iter_key_paths(text):
         exact_lines.setdefault(key_path, line)
         for end in range(1, len(key_path) + 1):
-            # `a.b = 1` is a place of `a`, too, and an inline table is a place of everything in it.
+            # `a.b = 1` also serves as the location of `a`, and an inline table serves as the location of everything in
+            # it.
             prefix_lines.setdefault(key_path[:end], line)
     return exact_lines, prefix_lines
 
 
 def _iter_key_paths(text: str) -> Iterator[tuple[int, KeyPath]]:
-    """The lines of every table header, and of every key that is not inside of a value."""
+    """Yield the line number and full path of each table header, and of each key that is not inside a value."""
     counts: dict[KeyPath, int] = {}
     table: KeyPath = ()
     for line, statement in _iter_statements(text):
@@ -412,7 +433,7 @@ def _iter_key_paths(text: str) -> Iterator[tuple[int, KeyPath]]:
 
 
 def _iter_statements(text: str) -> Iterator[tuple[int, str]]:
-    """The line and the text of every table header, and of every key up to its value."""
+    """Yield the line number and text of each TOML statement, with each key's value replaced by `0`."""
     line, begin, end, depth = 1, 0, 0, 0
     for token in _TOKEN.finditer(text + "\n"):
         symbol = token[0]
@@ -430,7 +451,10 @@ def _iter_statements(text: str) -> Iterator[tuple[int, str]]:
 
 @lru_cache(maxsize=1_024)
 def _parse_dotted_key(statement: str) -> KeyPath:
-    """The parts of a dotted key, read by the TOML reader itself. A comment has none."""
+    """Split the key or table header of a TOML statement into its dotted parts, using `tomllib`.
+
+    Return an empty tuple for a comment.
+    """
     value: Any = tomllib.loads(statement)
     names: list[str] = []
     while value and isinstance(value, dict | list):
@@ -443,7 +467,7 @@ def _parse_dotted_key(statement: str) -> KeyPath:
 
 
 def _insert_array_indices(names: KeyPath, counts: dict[KeyPath, int]) -> KeyPath:
-    """Names with the index of the last element of each array of tables."""
+    """Return the key path `names` with the index of the last element inserted after each array of tables."""
     key: KeyPath = ()
     for name in names:
         key = (*key, name)
@@ -454,7 +478,7 @@ def _insert_array_indices(names: KeyPath, counts: dict[KeyPath, int]) -> KeyPath
 
 @lru_cache
 def get_toml_fields(schema: Any) -> Mapping[str, Field]:
-    """The keys of the table that a dataclass or a struct is read from. Other types have none."""
+    """Return the TOML keys of a dataclass or msgspec struct, or an empty mapping for any other type."""
     if not (isinstance(schema, type) and (is_dataclass(schema) or issubclass(schema, msgspec.Struct))):
         return {}
     schemas = get_type_hints(schema, include_extras=True)
@@ -463,26 +487,26 @@ def get_toml_fields(schema: Any) -> Mapping[str, Field]:
 
 
 def _format_value_error(exc: Exception, value: Any, description: str, choices: Sequence[Any]) -> str:
-    """Say what is wrong with a value, what is allowed, and which of the `choices` was probably meant."""
+    """Format a message that says what is wrong with a value and what is expected, suggesting a close choice."""
     if isinstance(exc, DecodeError):
         return f"expected {description}: {exc}"
     if str(exc).removeprefix("not ") in description:
         return f"expected {description}"
     if not isinstance(exc, msgspec.ValidationError):
-        # The error of an address says how to write it.
+        # Errors from parsing an address already explain the expected format, so avoid repeating it.
         repeats = description in str(exc) or str(exc).rpartition("; expected ")[2] in description
         return str(exc) if repeats else f"{str(exc).removesuffix('.')}; expected {description}"
     close_matches = difflib.get_close_matches(
         str(value), [name for name in choices if isinstance(name, str)], n=1
     )
-    # The schema's message about a pattern does not help people.
+    # Omit msgspec's message, because the regular expression in it doesn't help users.
     return f"expected {description}, got {value!r:.{_DISPLAY_CHARS_MAX}}" + (
         f"; did you mean {close_matches[0]}?" if close_matches else ""
     )
 
 
 def _iter_child_values(value: Any, schema: Any) -> Iterator[tuple[str | int, Any, Any]]:
-    """The parts of a table or an array, each with its name or index and its form."""
+    """Yield the name or index, the value, and the expected type of each element of a TOML table or array."""
     if get_origin(schema) is Annotated:
         schema = get_args(schema)[0]
     if get_origin(schema) in (Union, UnionType):

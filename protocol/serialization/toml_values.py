@@ -1,6 +1,7 @@
-"""Values as the TOML files of this project write them: dates, digests, keys and quoted text.
+"""Formats and parses the values in Comity's TOML files: dates, digests, public keys, and quoted strings.
 
-`toml_document.py` reads the files. There is no general writer: each module writes its own file.
+`protocol/serialization/toml_document.py` parses whole files. There is no general-purpose writer, because each module
+writes its own file.
 """
 
 from __future__ import annotations
@@ -25,12 +26,18 @@ _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def quote_toml_string(text: str) -> str:
-    """A basic string. JSON escapes everything that TOML wants escaped, except DEL."""
+    """Quote `text` as a TOML basic string.
+
+    JSON escaping covers every character that TOML requires to be escaped, except DEL.
+    """
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def format_toml_value(value: Any) -> str:
-    """A text, path, number, digest or key, or a list or table of them. A path is written as text, and bytes in hex."""
+    """Format a string, path, number, digest, or public key, or a tuple or mapping of them, as a TOML literal.
+
+    Paths are written as strings, and bytes as hex strings.
+    """
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, int):
@@ -53,15 +60,15 @@ def format_toml_value(value: Any) -> str:
 
 
 def format_utc_timestamp(seconds: int) -> str:
-    """An offset date-time in UTC of whole seconds since 1970."""
+    """Format Unix seconds as a UTC timestamp, such as `2026-03-01T12:00:00Z`."""
     return (_UNIX_EPOCH + timedelta(seconds=seconds)).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def to_unix_seconds(value: object) -> int:
-    """Whole seconds since 1970 of a date-time.
+    """Convert a `datetime` to whole seconds since 1970.
 
     Raises:
-        ValueError: the value is not a date-time in UTC, in whole seconds, from 1970 on.
+        ValueError: if the value is not a UTC `datetime` in whole seconds, or is before 1970.
     """
     if not isinstance(value, datetime) or value.utcoffset() != timedelta(0) or value.microsecond:
         raise ValueError(f"not {DATE_DESCRIPTION}")
@@ -72,7 +79,7 @@ def to_unix_seconds(value: object) -> int:
 
 
 def parse_hex_digest(value: object) -> bytes:
-    """The digest that a string writes exactly as `bytes.hex` does. Raises `ValueError` for any other value."""
+    """Parse a SHA-256 digest written as lowercase hex, or raise `ValueError` for any other value."""
     if not isinstance(value, str) or not _DIGEST.fullmatch(value):
         raise ValueError(f"not {DIGEST_DESCRIPTION}")
     return bytes.fromhex(value)
@@ -84,6 +91,6 @@ class _TomlPublicKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def parse_public_key(value: object) -> PublicKey:
-    """The public key that a table writes as `KEY` shows it. Raises `ValueError` for any other value."""
+    """Parse a public key from a TOML table with the keys `suite` and `public`, or raise `ValueError`."""
     toml_key = msgspec.convert(value, _TomlPublicKey)
     return msgspec.convert({"suite": toml_key.suite, "value": bytes.fromhex(toml_key.public)}, PublicKey)

@@ -1,6 +1,6 @@
-"""The type of verified records. It is separate, so that nobody can pass an unverified record instead.
+"""Defines `VerifiedRecord`, a distinct type that prevents unverified records from being passed by mistake.
 
-Only `comity.attestation.authority.verification` constructs it. A test checks the source of every other module for this.
+Only `comity.attestation.authority.verification` creates instances. A test checks that no other module does.
 """
 
 from __future__ import annotations
@@ -20,12 +20,13 @@ Role: TypeAlias = Literal["members", "organization", "ballot", "node", "subject"
 
 @dataclass(frozen=True, slots=True)
 class VerifiedRecord(DecodedRecord[B_co]):
-    """A record whose signature verified under a key that its author answers for.
+    """A record whose signature has been verified against a key that its author is responsible for.
 
     Attributes:
-        role: which sort of the author's keys signed it.
-        root_key: the id of the organization's key that the authority over the signing key comes from.
-        valid_from, valid_until: when the signing key was in force, by every record between it and that root.
+        role: which kind of the author's keys signed the record.
+        root_key: the ID of the organization key at the root of the signing key's chain of authority.
+        valid_from: the start of the signing key's validity, taking every record in that chain into account.
+        valid_until: the end of that validity period.
     """
 
     role: Role
@@ -34,17 +35,17 @@ class VerifiedRecord(DecodedRecord[B_co]):
     valid_until: int = INT_MAX
 
     def is_in_force(self, t: int) -> bool:
-        """Whether the signing key was in force at `t`: from the first second to before the last."""
+        """Check whether the signing key was valid at time `t`, meaning that `valid_from <= t < valid_until`."""
         return self.valid_from <= t < self.valid_until
 
     def is_adverse(self) -> bool:
         return self.record.kind.is_adverse(self.record.header.outcome)
 
     def as_type(self, body_type: type[B]) -> VerifiedRecord[B]:
-        """The same record, for a caller that knows its kind from an earlier check.
+        """Return this record with its type narrowed to `body_type`, for callers that already know its kind.
 
         Raises:
-            LocalProtocolError: it is of another kind.
+            `LocalProtocolError`: if the record is of another kind.
         """
         if not has_body_type(self, body_type):
             raise LocalProtocolError(
@@ -54,12 +55,12 @@ class VerifiedRecord(DecodedRecord[B_co]):
 
 
 AnyRecord: TypeAlias = VerifiedRecord[CanonicalStruct]
-"""A verified record of whatever kind."""
+"""A verified record of any kind."""
 Decision: TypeAlias = VerifiedRecord[Permit | Refusal]
 
 
 def has_body_type(record: AnyRecord | None, body_type: type[B]) -> TypeGuard[VerifiedRecord[B]]:
-    """Whether there is a record, and its body has the form of a kind."""
+    """Check whether `record` is not `None` and its body is an instance of `body_type`."""
     return record is not None and isinstance(record.body, body_type)
 
 
@@ -68,5 +69,5 @@ def is_decision(record: AnyRecord | None) -> TypeGuard[Decision]:
 
 
 def filter_by_body_type(body_type: type[B], records: Iterable[AnyRecord | None]) -> list[VerifiedRecord[B]]:
-    """The records of one kind among some records, in their order."""
+    """Return the records whose body is an instance of `body_type`, in their original order."""
     return [record for record in records if has_body_type(record, body_type)]

@@ -45,11 +45,11 @@ forbid(principal, action == Action::"include", resource is Column)
 when { principal.kind == "agent" && resource.column_class == "identifier" };
 """
 FOLLOW_UP_QUERIES = 5
-"""Further queries in each round."""
+"""The number of queries that follow the first query in each round."""
 
 
 def create_coalition(member: OrganizationProcess) -> None:
-    """Start the node of a coalition of one. It runs queries, and serves agents at the workers' port."""
+    """Create a single-member coalition and start its node, which serves agent queries on the worker port."""
     site, config = member.home.parent, member.home / "node.toml"
     peers, workers = (f"127.0.0.1:{port}" for port in find_free_ports(2))
     run_comity("node", "init", "--member", member.member, "--listen", peers, member.home)
@@ -73,7 +73,7 @@ def create_coalition(member: OrganizationProcess) -> None:
 
 
 def materialize_visits_table(member: OrganizationProcess, rows: int) -> Path:
-    """Make a version of `visits`, in a file as Comity's IO manager keeps it."""
+    """Materialize the `visits` asset, store it as Comity's IO manager would, and return the file's path."""
     client = NodeClient.from_directory(member.home)
     step = StepRequest("dagster", "run", "step", "job", DIGEST, [OutputSpec("visits", "", COLUMNS)], [])
     intent = client.submit_step(replace(step, purpose="study", context=CONTEXT, wait_s=10.0)).intent
@@ -89,7 +89,7 @@ def materialize_visits_table(member: OrganizationProcess, rows: int) -> Path:
 
 
 def create_agent(member: OrganizationProcess, name: str) -> Path:
-    """Delegate to a new agent. Returns its key, beside which is the file with its token."""
+    """Issue a credential to a new agent and return the path of its key. Its token file is next to the key."""
     key = member.home.parent / f"{name}.pem"
     run_comity("key", "new", key)
     subject_options = (
@@ -116,7 +116,7 @@ def create_agent(member: OrganizationProcess, name: str) -> Path:
 
 
 def read_peak_memory_mb(member: OrganizationProcess, program: str) -> float:
-    """The greatest resident memory that a node's running `runner` or `sandbox` has had. 0 without /proc."""
+    """Return the peak resident memory of a node's running `runner` or `sandbox` process, or 0 without /proc."""
     peaks = [0.0]
     for process in Path("/proc").glob("[0-9]*"):
         try:
@@ -129,7 +129,7 @@ def read_peak_memory_mb(member: OrganizationProcess, program: str) -> float:
 
 
 def measure_round(member: OrganizationProcess, name: str, file: Path, taken: dict[str, list[float]]) -> None:
-    """Measure the calls of one new agent. DuckDB alone runs the statement before each call."""
+    """Time the tool calls of a new agent. Before each call, time the same statement in plain DuckDB."""
     key = create_agent(member, name)
     argv = [*get_comity_command(), "mcp", "--key", str(key)]
     server = start_process("comity mcp", argv, key.with_suffix(".log"), build_child_env(), speaks=True)
@@ -158,7 +158,7 @@ def measure_round(member: OrganizationProcess, name: str, file: Path, taken: dic
             response = time_call("make", partial(session.call_tool, "make", sql=SQL, asset=f"drafts/{name}"))
             if response["rows_made"] != len(rows):
                 raise SystemExit(f"make: {response}")
-            # `make` ends the sandbox, so the next call starts it again.
+            # The `make` tool stops the sandbox, so the next call has to restart it.
             time_call("after_make_alone", lambda: connection.execute(SQL).fetchall())
             if not time_call("after_make", partial(session.call_tool, "query", sql=SQL))["rows"]:
                 raise SystemExit("the query after `make` has got no rows")

@@ -90,7 +90,10 @@ def verify_raw_rsa(key: RsaKey, signature: bytes, data: bytes, sha: int, salt: i
 
 
 def capture_signature_checks(work: Callable[[], object]) -> list[Callable[[], None]]:
-    """Return the distinct signature checks that succeed in `work`, as bare calls. Other checks are overhead."""
+    """Run `work`, and return a direct `cryptography` call for each distinct signature check that succeeded.
+
+    These calls are the benchmark's baseline. All other checks count as overhead.
+    """
     checks: dict[object, Callable[[], None]] = {}
 
     def wrap_verifier(original: Callable[..., bool], bare: Callable[..., None]) -> Callable[..., bool]:
@@ -113,7 +116,10 @@ def capture_signature_checks(work: Callable[[], object]) -> list[Callable[[], No
 def measure_round(
     work: Callable[[], object], floor: list[Callable[[], None]], calls: int
 ) -> dict[str, float]:
-    """Return the microseconds of a call. The three take turns, so that the machine's load is the same for all."""
+    """Return the CPU microseconds per call with cold caches, with warm caches, and for the baseline.
+
+    The three measurements are interleaved, so that the machine's load affects them equally.
+    """
     spent = {"cold": 0.0, "warm": 0.0, "floor": 0.0}
     for _ in range(calls):
         for cached in CACHES:

@@ -27,12 +27,13 @@ from in_process_nodes import create_short_temp_dir
 
 
 def measure_audit_command(home: Path, out: Path, rows: int) -> tuple[float, float]:
-    """The seconds and the largest memory of the whole command."""
+    """Run `comity audit`, and return its duration in seconds and its peak memory in MB."""
     argv = [Path(sys.executable).with_name("comity"), "audit", "--purpose", "survival_study", "--json"]
     began = time.perf_counter()
     with subprocess.Popen([*argv, "--home", home, "--out", out], stdout=subprocess.PIPE) as process:
         peak_kb, status = 0, Path(f"/proc/{process.pid}/status")
-        # The figure that the kernel gives at the end includes the memory of this process, from before the start.
+        # Poll /proc, because the peak that the kernel reports at exit includes this process's memory from before the
+        # command started.
         while True:
             match = re.search(r"VmHWM:\s*(\d+)", status.read_text())
             peak_kb = int(match[1]) if match else peak_kb

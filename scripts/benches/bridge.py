@@ -54,7 +54,7 @@ POLL_INTERVAL_S: Final = 0.1
 
 
 class Coalition:
-    """Homes of organizations, and the processes of their nodes. It ends what it started, by process id."""
+    """A coalition of node directories and node processes. It stops only its own processes, by process ID."""
 
     def __init__(self, place: Path, members: int = MEMBERS) -> None:
         self._place = place
@@ -69,10 +69,10 @@ class Coalition:
             join_coalition(file, home)
         self._processes: list[subprocess.Popen[str]] = []
         self.environment: Mapping[str, str] | None = None
-        """The environment of the nodes that start next, if it is not that of this process."""
+        """The environment variables for nodes that are started later, or `None` to inherit those of this process."""
 
     def start(self) -> None:
-        """Start the nodes, and wait until all are connected and vote."""
+        """Start the nodes, and wait until all of them are connected and voting."""
         for home in self.homes:
             self._processes.append(self._launch_node(home))
         for process in self._processes:
@@ -81,13 +81,13 @@ class Coalition:
             self._wait_until_voting(home)
 
     def restart_and_wait_until_voting(self, index: int) -> float:
-        """Stop one node, start it again, and wait until it votes. Returns the seconds until it was ready."""
+        """Restart a node and wait until it is voting. Return the seconds that it took to report ready."""
         startup_s = self.restart_node(index)
         self._wait_until_voting(self.homes[index])
         return startup_s
 
     def restart_node(self, index: int) -> float:
-        """Stop one node, and start it again. Returns the seconds until it was ready."""
+        """Restart a node, and return the seconds that it took to report ready."""
         self.stop(index)
         began = time.monotonic()
         self._processes[index] = self._launch_node(self.homes[index])
@@ -95,7 +95,7 @@ class Coalition:
         return time.monotonic() - began
 
     def stop(self, index: int) -> None:
-        """Stop one node, and wait until it has ended. A node that was stopped before stays so."""
+        """Stop a node and wait for its process to exit. Do nothing if the node is already stopped."""
         process = self._processes[index]
         process.terminate()
         process.wait(timeout=READY_TIMEOUT_S)
@@ -124,11 +124,11 @@ class Coalition:
 
     @property
     def pids(self) -> list[int]:
-        """The processes of the nodes, in the order of `homes`."""
+        """The process IDs of the nodes, in the same order as `homes`."""
         return [process.pid for process in self._processes]
 
     def issue_automation_credential(self, home: NodeDirectory) -> None:
-        """Publish the credential under which the node requests automated work."""
+        """Issue and publish the credential that the node uses to request automated steps."""
         options = CredentialOptions("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
         record, _ = sign_credential(create_signing_context(home), options)
         NodeClient.from_directory(home.path, "operator").submit_record(record.to_bytes())
@@ -140,7 +140,7 @@ class Coalition:
                 if holds(NodeClient.from_directory(home.path, "reader").get_status()):
                     return
             except NodeError:
-                pass  # not up yet: asked again until the deadline
+                pass  # the node is still starting, so retry until the deadline
             time.sleep(POLL_INTERVAL_S)
         raise SystemExit(f"the node of {home.path.name} {what} after {READY_TIMEOUT_S:.0f} s")
 
@@ -155,10 +155,10 @@ class Coalition:
 
 
 class JobRunner:
-    """Runs of the job, governed and ungoverned. Each kind has its own folder and Dagster instance.
+    """A runner for governed and ungoverned benchmark jobs. Each kind has its own folder and Dagster instance.
 
     Args:
-        home: the home of the node; empty for a local node.
+        home: The node directory, or an empty string to use a local node.
     """
 
     def __init__(self, place: Path, home: str, environment: Mapping[str, str] | None = None) -> None:
@@ -190,7 +190,7 @@ class JobRunner:
 def measure_step_times(
     jobs: JobRunner, size: int, rounds: int, progress: Callable[[str], None]
 ) -> dict[str, list[float]]:
-    """Seconds of the step and of the run, governed and plain, by turns."""
+    """Alternate between governed and ungoverned runs, and return the step and run durations in seconds."""
     times: dict[str, list[float]] = {
         f"{what}_{kind}": [] for what in ("step", "run") for kind in ("governed", "plain")
     }
@@ -210,7 +210,7 @@ def measure_step_times(
 
 
 def build_overhead_metrics(times: Mapping[str, list[float]]) -> list[dict[str, Any]]:
-    """The medians of governed runs, each with the median of its floor."""
+    """Build a metric for each governed median duration, with the ungoverned median as its baseline."""
     return [
         build_metric(
             name.removesuffix("_plain"),

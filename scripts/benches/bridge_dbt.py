@@ -1,4 +1,4 @@
-"""The shape `dbt_build` of the benchmark `bridge`: a dbt project of small tables, built by one run of dbt."""
+"""The `dbt_build` workload of the `bridge` benchmark: a dbt project of small tables, built in one dbt run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from benches.bridge_job import COLUMNS
 from dbt_locations import UNREACHABLE_PROXY, build_dbt_definitions, stub_dbt_version, write_project
 
 DEPENDENTS_PER_MODEL: Final = 5
-"""Models that read each model."""
+"""The number of downstream models that read each model."""
 ROOT_MODEL_SQL: Final = "{{ config(schema='plain', materialized='table') }} select COLUMNS from range(100)"
 DOWNSTREAM_MODEL_SQL: Final = (
     "{{ config(schema='plain', materialized='table') }} select * from {{ ref('ABOVE') }}"
@@ -21,7 +21,7 @@ DOWNSTREAM_MODEL_SQL: Final = (
 
 
 def load_dbt_definitions(folder: Path, models: int) -> dg.Definitions:
-    """The definitions of a project with this many models. It is written and parsed once."""
+    """Return Dagster definitions for a dbt project with `models` models, writing and parsing it only once."""
     os.environ["HTTPS_PROXY"] = UNREACHABLE_PROXY
     stub_dbt_version()
     manifest = folder / "target/manifest.json"

@@ -4,7 +4,7 @@ The program prints in one JSON line how long the step took, by the times of its 
 imported before the run, so that the time for imports does not count.
 """
 
-# Dagster reads the annotations, and pyarrow has no types.
+# Dagster evaluates the annotations at runtime, and pyarrow has no type stubs.
 # pyright: reportUnknownParameterType=false
 from __future__ import annotations
 
@@ -27,13 +27,18 @@ from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.steps.tables.arrow import convert_to_arrow, parse_table, serialize_table
 
 COLUMNS = ("time", "status", "sex", "ph_ecog", "age_decade")
-"""The columns that the purpose needs. So a permit withholds nothing, and both kinds of runs write the same table."""
+"""The columns that the purpose requires. The permit withholds none of them, so governed and ungoverned runs write the
+same table.
+"""
 PURPOSE = "survival_study"
 WAIT_S = 30.0
 
 
 class UngovernedFilesIOManager(dg.ConfigurableIOManager):
-    """Writes the same bytes as the governed IO manager, and as durably: with a flushed temporary file and folder."""
+    """An ungoverned IO manager that writes the same bytes as the governed IO manager, with the same durability.
+
+    It writes a temporary file, and fsyncs both the file and its folder.
+    """
 
     base: str
 
@@ -59,7 +64,7 @@ class UngovernedFilesIOManager(dg.ConfigurableIOManager):
 
 
 def generate_table(size: int) -> pa.Table:
-    """A table of about that many bytes that no compression makes smaller, the same every time."""
+    """Generate a deterministic, incompressible table of about `size` bytes."""
     rows = size // (8 * len(COLUMNS))
     data = hashlib.shake_256(b"bench").digest(rows * 8 * len(COLUMNS))
     buffer = pa.py_buffer(data)
@@ -83,13 +88,13 @@ def build_assets(size: int) -> list[dg.AssetsDefinition]:
 
 
 def govern_assets(parts: list[Any], home: str) -> None:
-    """Govern assets. Under a local node, too, they write with the IO managers that the run is given."""
+    """Govern the assets. They write with the run's own IO managers, even when a local node is used."""
     defs = dg.Definitions(assets=parts)
     govern(defs, home=home or None, purpose=PURPOSE, wait_max_s=WAIT_S, preview_writes="allow")
 
 
 def measure_materialization(options: argparse.Namespace) -> dict[str, Any]:
-    """Materialize one asset. Returns the seconds, and a digest of the written table without its metadata."""
+    """Materialize one asset. Return the step and run durations, and a digest of the table without its metadata."""
     asset_defs = build_assets(options.size)
     governed = options.kind == "governed"
     manager: Any = UngovernedFilesIOManager(base=str(options.base))
@@ -98,7 +103,8 @@ def measure_materialization(options: argparse.Namespace) -> dict[str, Any]:
         manager = GovernedFilesIOManager(base=str(options.base), home=str(options.home))
     key = dg.AssetKey(["plain", f"{options.asset}-{options.size}"])
     with dg.DagsterInstance.local_temp(str(options.instance)) as instance:
-        # Otherwise a full collection falls into the runs of one kind only, by what that kind has imported.
+        # Collect garbage now. Otherwise, a full collection would slow down only one kind of run, depending on what that
+        # kind has imported.
         gc.collect()
         began = time.perf_counter()
         result = dg.materialize(
@@ -137,8 +143,8 @@ def main() -> None:
     parser.add_argument("--home", default="")
     options = parser.parse_args()
     for module in ("pyarrow.compute", "pyarrow.parquet"):
-        importlib.import_module(module)  # otherwise at first use, inside of the step
-    # Dagster's log output costs both kinds the same, and nobody reads it here.
+        importlib.import_module(module)  # otherwise imported lazily, inside the timed step
+    # Dagster's log output costs the same in governed and ungoverned runs, and is not needed here.
     logging.disable(logging.CRITICAL)
     print(json.dumps(measure_materialization(options)))
 

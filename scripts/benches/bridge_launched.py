@@ -1,8 +1,8 @@
-"""Measure what governing costs runs that Dagster's daemon launches: the time from the queue to the last success.
+"""Measures the overhead of governing runs that Dagster's daemon launches, from enqueueing to success.
 
-Governed and ungoverned runs take turns. Each kind has its own instance of Dagster, with a daemon and a code server. One
-has the governed launcher and queue, and governed definitions. The other has Dagster's own launcher and queue. Both read
-their queue every second.
+Governed and ungoverned runs alternate. Each kind has its own Dagster instance, with a daemon and a code server. The
+governed instance uses Comity's run launcher and run coordinator, with governed definitions, and the ungoverned instance
+uses Dagster's own. Both instances poll their queue every second.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ GOVERN
 def measure_launched_runs(
     place: Path, home: NodeDirectory, rounds: int, progress: Callable[[str], None]
 ) -> dict[str, list[float]]:
-    """Seconds from the queue to the success of runs that make one small asset each."""
+    """Return the seconds from enqueueing to success for runs that each materialize one small asset."""
     times: dict[str, list[float]] = defaultdict(list)
     with ExitStack() as stack:
         deployments = {
@@ -49,7 +49,7 @@ def measure_launched_runs(
             for kind, deployment in deployments.items():
                 elapsed_s = _wait_and_measure_run(deployment, deployment.launch("plain/launched"))
                 if number:
-                    # The first run of each starts its code server.
+                    # The first run of each kind starts its code server, so it is not counted.
                     times[f"launched_{kind}"].append(elapsed_s)
     return dict(times)
 
@@ -79,7 +79,7 @@ def _create_deployment(place: Path, home: NodeDirectory, kind: str) -> Any:
 
 
 def _wait_and_measure_run(deployment: DagsterDeployment, run: str) -> float:
-    """Seconds from the queue to the success."""
+    """Wait for a run to succeed, and return the seconds between its enqueue and success events."""
     deployment.wait_for_run(run, "SUCCESS")
     with dg.DagsterInstance.from_ref(InstanceRef.from_dir(str(deployment.place))) as instance:
         event_times = {

@@ -1,4 +1,4 @@
-"""A project on a developer's machine, for `bridge` and `cost`: its local node starts by itself at the first step."""
+"""A development project for the `bridge` and `cost` benchmarks, whose first step starts a local node."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ columns = {list(COLUMNS)}
 
 
 def create_local_project(place: Path, *, ruled: bool) -> dict[str, str]:
-    """Copy the benchmark's programs into a project. Returns the environment in which they run under its local node."""
+    """Copy the benchmark scripts into a new project. Return the environment that runs them with its local node."""
     code = place / "project" / "benches"
     shutil.copytree(Path(__file__).parent, code)
     (code.parent / "pyproject.toml").touch()
@@ -40,7 +40,7 @@ def create_local_project(place: Path, *, ruled: bool) -> dict[str, str]:
 
 
 def kill_local_node(place: Path) -> None:
-    """End the local node whose state is in this folder. It would run on for ten minutes."""
+    """Kill the local node whose state is in `place`. Otherwise, it would keep running for ten minutes."""
     ps_result = subprocess.run(["ps", "-eww", "-o", "pid=,args="], capture_output=True, text=True, check=True)
     for line in ps_result.stdout.splitlines():
         if "comity.node.local_node" in line and f" {place}/state/" in line:

@@ -3,7 +3,7 @@
 As a program, this module does one of these runs in its own process, and prints in one JSON line how long it took.
 """
 
-# Dagster reads the annotations.
+# Dagster evaluates the annotations at runtime.
 from __future__ import annotations
 
 import argparse
@@ -24,11 +24,13 @@ from benches.bridge_job import COLUMNS, govern_assets
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager
 
 SHAPES: Final = ("files", "duckdb", "own_files", "own_duckdb", "days", "dbt_build")
-"""`files` and `duckdb` are small assets in Comity's stores. With `own_` a governed project keeps Dagster's."""
+"""The workloads. `files` and `duckdb` store small assets with Comity's IO managers. In the `own_` variants, the
+governed project keeps Dagster's IO managers.
+"""
 SMALL_ASSET_COUNT: Final = 3
-"""Small assets of one run, each made from the one before."""
+"""The number of small assets in a run. Each asset is derived from the previous one."""
 ROWS: Final = 100
-"""Rows of each day."""
+"""The number of rows in each daily partition."""
 LAZY_IMPORTS: Final = (
     "duckdb",
     "pyarrow.parquet",
@@ -39,11 +41,13 @@ LAZY_IMPORTS: Final = (
     "comity.steps.tables.original_types",
     "comity.steps.tables.subjects",
 )
-"""Modules that the bridge imports within the first step. An ungoverned run has imported all of its modules before."""
+"""Modules that the Dagster integration imports during the first step. They are imported before timing starts, because
+an ungoverned run has already imported all of its modules by then.
+"""
 
 
 def build_daily_asset(count: int, *, governed: bool) -> tuple[dg.AssetsDefinition, dict[str, str]]:
-    """An asset with `count` daily partitions, and the tags of the run that makes all of them."""
+    """Return an asset with `count` daily partitions, and the tags for a run that materializes all of them."""
     daily = dg.DailyPartitionsDefinition("2024-01-01")
     keys = daily.get_partition_keys()[:count]
     others = dict.fromkeys(COLUMNS[1:], range(ROWS))
@@ -56,7 +60,7 @@ def build_daily_asset(count: int, *, governed: bool) -> tuple[dg.AssetsDefinitio
         metadata={"partition_expr": "time"},
     )
     def made() -> Any:
-        # Dagster's own IO manager wants one table.
+        # Dagster's own IO manager expects a single table.
         return frames if governed else pd.concat(frames.values())
 
     first, last = "dagster/asset_partition_range_start", "dagster/asset_partition_range_end"
@@ -64,7 +68,7 @@ def build_daily_asset(count: int, *, governed: bool) -> tuple[dg.AssetsDefinitio
 
 
 def build_small_assets() -> list[dg.AssetsDefinition]:
-    """A chain of small tables."""
+    """Build a chain of small assets, each derived from the previous one."""
 
     @dg.asset(key=["plain", "small_0"])
     def first() -> pd.DataFrame:
@@ -83,7 +87,7 @@ def build_small_assets() -> list[dg.AssetsDefinition]:
 
 
 def build_io_manager(shape: str, folder: Path, home: str, *, governed: bool) -> Any:
-    """The IO manager of a run: Comity's in a governed run, unless the shape is a project that keeps its own."""
+    """Return Comity's IO manager for a governed run, or Dagster's for ungoverned runs and `own_` workloads."""
     use_comity_manager = governed and not shape.startswith("own_")
     if shape in ("files", "own_files"):
         files = str(folder)
@@ -100,7 +104,7 @@ def build_io_manager(shape: str, folder: Path, home: str, *, governed: bool) -> 
 
 
 def measure_run(options: argparse.Namespace) -> dict[str, Any]:
-    """Seconds of the whole run, and the outcome of its last asset."""
+    """Run one workload, and return its duration in seconds and the outcome of its last asset."""
     governed, tags = options.kind == "governed", dict[str, str]()
     assets: list[Any]
     resources: Mapping[str, Any] = {}
@@ -119,7 +123,8 @@ def measure_run(options: argparse.Namespace) -> dict[str, Any]:
             importlib.import_module(module)
     overrides = {"telemetry": {"enabled": False}}
     with dg.DagsterInstance.local_temp(str(options.instance), overrides=overrides) as instance:
-        # Otherwise a full collection falls into the runs of one kind only, by what that kind has imported.
+        # Collect garbage now. Otherwise, a full collection would slow down only one kind of run, depending on what that
+        # kind has imported.
         gc.collect()
         began = time.perf_counter()
         result = dg.materialize(
@@ -138,11 +143,11 @@ def measure_workloads(
     rounds: int,
     progress: Callable[[str], None],
 ) -> dict[str, list[float]]:
-    """Seconds of whole runs, governed and not, by turns.
+    """Alternate between governed and ungoverned runs of each workload, and return their durations in seconds.
 
     Args:
-        once: does one run of a kind, a shape and a size, with a program of this folder.
-        sizes: days, models or small assets, by shape.
+        once: Performs one run, given its kind, workload, size, and the name of a benchmark module in this folder.
+        sizes: The number of days, models, or small assets for each workload.
     """
     times: dict[str, list[float]] = {
         f"{shape}_{kind}": [] for shape in sizes for kind in ("governed", "plain")
@@ -153,7 +158,7 @@ def measure_workloads(
             for kind in ("plain", "governed"):
                 measurement = once(kind, shape, size, "bridge_shapes")
                 if number:
-                    # The first one makes folders and databases.
+                    # The first run creates folders and databases, so it is not counted.
                     times[f"{shape}_{kind}"].append(float(measurement["run"]))
                 elif kind == "governed":
                     progress(f"the outcome is {measurement['outcome'] or 'not recorded'}")
@@ -169,7 +174,7 @@ def main() -> None:
     parser.add_argument("instance", type=Path)
     parser.add_argument("--home", default="")
     options = parser.parse_args()
-    # Dagster's log output costs both kinds the same, and nobody reads it here.
+    # Dagster's log output costs the same in governed and ungoverned runs, and is not needed here.
     logging.disable(logging.CRITICAL)
     print(json.dumps(measure_run(options)))
 

@@ -1,6 +1,6 @@
-"""The coalition for the benchmarks: n members, twenty policies, and credential chains of five links.
+"""The coalition that the benchmarks use: n members, twenty policy rules, and chains of five credentials.
 
-Every process builds the same coalition from the same names, so the processes only have to exchange addresses.
+Every process builds the same coalition from the same names, so the processes only need to exchange addresses.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ CONDITIONS = (
 
 
 def build_cedar_rules() -> str:
-    """Twenty rules: two that permit, and eighteen that are evaluated but do not apply, or that restrict columns."""
+    """Return twenty Cedar rules: two `permit` rules, and eighteen that either never match or restrict columns."""
     text = [
         '@id("base") permit(principal, action == Action::"materialize", resource);',
         '@id("base-columns") permit(principal, action == Action::"include", resource);',
@@ -79,7 +79,10 @@ def build_bench_coalition(members: int) -> MemoryCoalition:
 def issue_credential_chains(
     world: MemoryCoalition, member: str, count: int
 ) -> tuple[list[bytes], list[SignedRecord]]:
-    """Credential chains of one member, five links each, none shared. The last is held by the member's node."""
+    """Issue `count` independent chains of five credentials for a member. Return the leaf IDs and all records.
+
+    The last credential of each chain is held by the member's node.
+    """
     organization = world[member]
     since = WORLD_START - 2 * YEAR
     leaves: list[bytes] = []
@@ -106,7 +109,7 @@ def issue_credential_chains(
 def build_bench_intent(
     world: MemoryCoalition, member: str, leaf: bytes, number: int, label: str
 ) -> SignedRecord:
-    """A distinct intent: its own asset, run, code and credential."""
+    """Build and sign a unique intent, with its own asset, run, code digest, and credential."""
     organization = world[member]
     now = int(time.time())
     body = Intent(

@@ -66,7 +66,7 @@ defs = govern(defs, purpose="{PURPOSE}")
 
 
 def create_code_location(folder: Path, definitions: str, run_folders: int = 0) -> Path:
-    """A folder with `definitions.py` and, beside it, a DAGSTER_HOME with the files of so many past runs."""
+    """Create a folder with `definitions.py` and a DAGSTER_HOME that holds the logs of `run_folders` past runs."""
     home = folder / "dagster_home"
     (home / "history" / "runs").mkdir(parents=True)
     (home / "dagster.yaml").write_text("telemetry:\n  enabled: false\n")
@@ -80,7 +80,7 @@ def create_code_location(folder: Path, definitions: str, run_folders: int = 0) -
 
 
 def measure_materialize_command(folder: Path, environment: Mapping[str, str]) -> tuple[float, float]:
-    """Run the command. Returns its seconds, and the CPU seconds of its processes. The node is not among these."""
+    """Run `dagster asset materialize`, and return its wall-clock and CPU seconds, excluding the node's CPU time."""
     program = str(Path(sys.executable).with_name("dagster"))
     before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.perf_counter()
     result = subprocess.run(
@@ -103,7 +103,7 @@ def measure_commands(
     options: argparse.Namespace,
     progress: Callable[[str], None],
 ) -> dict[str, list[float]]:
-    """Seconds and CPU seconds of whole commands, by turns."""
+    """Run the governed and ungoverned Dagster commands alternately, and return their wall-clock and CPU seconds."""
     folders = {
         "command_plain": create_code_location(project / "plain", DEFINITIONS),
         "command_governed": create_code_location(project / "governed", GOVERNED),
@@ -113,7 +113,7 @@ def measure_commands(
     times: dict[str, list[float]] = {}
     for number in range(options.rounds + 1):
         progress(f"whole commands: {number} of {options.rounds}")
-        # No kind always follows the same other one.
+        # Reverse the order in every other round, so that no variant always follows the same variant.
         for name in sorted(folders, reverse=number % 2 == 1):
             elapsed_s, cpu = measure_materialize_command(folders[name], environment)
             if number:
@@ -126,7 +126,7 @@ def measure_commands(
 
 
 def format_results_table(figures: Sequence[Mapping[str, Any]], times: Mapping[str, list[float]]) -> str:
-    """The figures for a person: least, median and most seconds, and the ratio of the medians."""
+    """Format the minimum, median, and maximum seconds, and the ratio of the medians, as a text table."""
 
     def format_spread(name: str) -> str:
         return " / ".join(f"{value:6.3f}" for value in compute_spread(times[name]))

@@ -27,13 +27,13 @@ from benches.figures import build_metric, compute_percentile, describe_machine, 
 
 SIZES = (4, 7, 10)
 THROUGHPUT_MEMBERS = 4
-"""The rate is taken with the smallest coalition."""
+"""Throughput is measured with the smallest coalition."""
 TURNS = 10
-"""With `--relay`, the two coalitions take so many turns each."""
+"""The number of times that `--relay` measures each of the two coalitions, alternating between them."""
 
 
 class Cluster:
-    """The processes of one coalition. It ends the processes that it started, by their ids."""
+    """The node processes of one coalition. It stops only the processes that it started, by process ID."""
 
     def __init__(self, members: int, directory: Path, chain_count: int, *, relay: bool = False) -> None:
         self.members = members
@@ -70,7 +70,7 @@ class Cluster:
             self.send_command(index, do="peers", peers=[p for i, p in enumerate(peers) if i != index])
         for index in range(members):
             self.read_response(index)
-        # A node votes on no t before its start plus five seconds.
+        # A node does not vote on decision timestamps earlier than five seconds after its startup.
         time.sleep(6)
 
     def send_command(self, index: int, **command: Any) -> None:
@@ -93,7 +93,7 @@ class Cluster:
         return self.read_response(index)
 
     def read_cpu_seconds(self) -> tuple[float, list[float]]:
-        """CPU seconds of the requester's process, and of every other voter's."""
+        """Return the CPU seconds used by the requester's process, and by the process of each other voter."""
         requester, *voters = (self.run_command(index, do="cpu")["cpu"] for index in range(self.members))
         return requester, voters
 
@@ -112,7 +112,7 @@ class Cluster:
 
 
 def measure_coalition(members: int, rounds: int, many: int, directory: Path, progress: Any) -> dict[str, Any]:
-    """Take all measurements with a coalition of one size."""
+    """Measure decision latency, CPU time, and optionally throughput for a coalition of `members` nodes."""
     quorum = 2 * members // 3 + 1
     (directory / str(members)).mkdir()
     progress(f"starting {members} nodes")
@@ -126,7 +126,7 @@ def measure_coalition(members: int, rounds: int, many: int, directory: Path, pro
         cluster.run_command(0, do="echoes", count=rounds, quorum=quorum)
         echo = compute_cpu_usage(before, cluster.read_cpu_seconds())
         for role, with_decisions, echo_only in zip(("requester", "voter"), both, echo, strict=True):
-            # There were as many echoes as decisions, by turns.
+            # The latency measurement ran one echo per decision, so subtract the CPU time of an echo.
             timings[f"{role}_cpu"] = with_decisions / (rounds + 10) - echo_only / rounds
         if many:
             progress(f"n={members}: {many} decisions, 16 at once")
@@ -139,9 +139,9 @@ def measure_coalition(members: int, rounds: int, many: int, directory: Path, pro
 
 
 def measure_relay(rounds: int, directory: Path) -> dict[str, list[float]]:
-    """The latencies of a coalition with direct connections and of one with a relay."""
+    """Return the decision latencies of a directly connected coalition and of a coalition that uses a relay."""
     per_turn = max(1, rounds // TURNS)
-    # Each turn begins with ten decisions that are not measured.
+    # Each turn starts with ten warm-up decisions that are not measured.
     step = per_turn + 10
     clusters: dict[str, Cluster] = {}
     samples: dict[str, list[float]] = {"direct": [], "relay": []}
@@ -165,13 +165,13 @@ def measure_relay(rounds: int, directory: Path) -> dict[str, list[float]]:
 def compute_cpu_usage(
     before: tuple[float, list[float]], after: tuple[float, list[float]]
 ) -> tuple[float, float]:
-    """CPU seconds between two readings: the requester's, and those of the median voter."""
+    """Return the CPU seconds that the requester and the median voter used between two readings."""
     voters = [b - a for a, b in zip(before[1], after[1], strict=True)]
     return after[0] - before[0], statistics.median(voters)
 
 
 def build_decision_metrics(measured: dict[int, dict[str, Any]]) -> list[dict[str, Any]]:
-    """The figures with their floors."""
+    """Build the latency, throughput, and CPU metrics, with network echoes as the baseline for the first two."""
     four, seven = measured[THROUGHPUT_MEMBERS], measured[7]
     return [
         *(

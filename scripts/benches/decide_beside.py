@@ -1,8 +1,8 @@
-"""`scripts/bench decide --beside`: the decisions of a quiet coalition, while another coalition of one voter is busy.
+"""`scripts/bench decide --beside`: times decisions in a quiet coalition while a voter is busy in another.
 
-Four whole nodes form three coalitions of two, so each decision needs both votes. `shared` is in the quiet coalition and
-in a busy one. `apart` has the same load in a coalition without a node of the quiet one. That control shows how much of
-a delay comes from the machine's lack of cores.
+Four complete nodes form three coalitions of two members, so every decision needs both votes. The node `shared` belongs
+to the quiet coalition and to a busy one. As a control, the node `apart` receives the same load in a coalition that has
+no node in common with the quiet one. The control shows how much of a delay is caused by a shortage of CPU cores.
 """
 
 from __future__ import annotations
@@ -36,17 +36,19 @@ LOADS: Final = {
     "votes_large": (False, 1_000),
     "own_large": (True, 1_000),
 }
-"""Whether the voter's own programs send the steps instead of its partner's, and the partitions of each step."""
+"""For each load: whether the steps are submitted to the voter's own node instead of its partner's, and the number of
+partitions per step.
+"""
 CONCURRENT_CLIENTS: Final = 4
-"""Programs that send steps without a pause: more than a node's one thread can serve."""
+"""The number of clients that submit steps continuously, which is more than the node's worker thread can serve."""
 ROUNDS: Final = 3
 TURN_S: Final = 3.0
 PAUSE_S: Final = 0.03
-"""Between two quiet decisions, so that they do not fall into step with the load."""
+"""The pause between decisions in the quiet coalition, which keeps them from synchronizing with the load."""
 
 
 class SubprocessStudies(StudyHarness):
-    """Organizations whose nodes are processes. They end with the stack."""
+    """A test harness that runs each organization's node as a subprocess and kills it when the exit stack closes."""
 
     def __init__(self, place: Path, stack: ExitStack) -> None:
         self.place, self._stack = place, stack
@@ -79,7 +81,7 @@ def start_coalitions() -> Generator[dict[str, StudyMember]]:
 
 
 def measure_decision(home: Path, coalition: str, partitions: int = 1) -> float:
-    """Send one step to a node. Returns the time until it is permitted."""
+    """Submit one step to a node, and return the seconds until the step is permitted."""
     member, asset = StudyMember("", home), f"{coalition}/a{uuid.uuid4().hex}"
     outputs = [OutputSpec(asset, f"p{number}") for number in range(partitions)]
     request = member.build_step_request(outputs, run=uuid.uuid4().hex, wait_s=60.0)
@@ -93,7 +95,7 @@ def measure_decision(home: Path, coalition: str, partitions: int = 1) -> float:
 def measure_decisions_until(
     end: float, pause_s: float, home: Path, coalition: str, partitions: int = 1
 ) -> list[float]:
-    """The times of steps that are sent one after the other, until a time of the monotonic clock."""
+    """Submit steps one after another until the monotonic clock reaches `end`, and return their latencies."""
     latencies: list[float] = []
     while time.monotonic() < end:
         time.sleep(pause_s)
@@ -104,7 +106,7 @@ def measure_decisions_until(
 def measure_under_load(
     pool: Executor, members: dict[str, StudyMember], load: str, busy: str
 ) -> tuple[list[float], list[float]]:
-    """The times of quiet decisions under one load, and those of the load's steps."""
+    """Apply one load, and return the latencies of the quiet coalition's decisions and of the load's own steps."""
     is_own, partitions = LOADS[load]
     end, sender = time.monotonic() + TURN_S, members[busy if is_own else "partner"]
     loads = [
@@ -119,7 +121,10 @@ def measure_under_load(
 
 
 def measure_busy_neighbor(progress: Callable[[str], None]) -> dict[str, list[float]]:
-    """The times of quiet decisions by load and busy node, and under `..._steps` those of the load."""
+    """Return the quiet coalition's decision latencies for each combination of load and busy node.
+
+    Keys that end in `_steps` contain the latencies of the load's own steps.
+    """
     samples = defaultdict[str, list[float]](list)
     progress("starting 4 nodes")
     with start_coalitions() as members, ProcessPoolExecutor(CONCURRENT_CLIENTS, get_context("spawn")) as pool:

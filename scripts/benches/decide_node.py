@@ -1,7 +1,7 @@
-"""One member's node in the benchmark `decide`: a real process that exchanges JSON lines with the benchmark.
+"""One member's node in the `decide` benchmark, run as a process that is controlled through JSON lines.
 
-The node is the product's service over libp2p (noise) with the SQLite store. It can also echo: a request that begins
-with `ECHO` gets as many bytes as it names. The echo is the floor of a decision.
+The node runs Comity's real service over libp2p (Noise), with the SQLite store. It also serves echoes: a request that
+starts with `ECHO` receives a response of the requested size. Echo latency is the baseline for decision latency.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def print_response(**what: Any) -> None:
 
 
 class BenchNode:
-    """The node, and the commands that the benchmark gives it."""
+    """A benchmark node, with a method for each command that the benchmark can send to it."""
 
     def __init__(self, index: int, members: int, directory: Path, chain_count: int) -> None:
         self.names = generate_member_names(members)
@@ -87,7 +87,10 @@ class BenchNode:
         return [f"spiffe://{name}/node/n1" for name in self.names if name != self.name]
 
     async def measure_echo(self, sizes: tuple[int, int], quorum: int) -> float:
-        """Ask all other members for an echo. Returns the time until quorum-1 have answered, after all have answered."""
+        """Request an echo from every other member, and return the seconds until `quorum - 1` have responded.
+
+        The method returns only after all members have responded.
+        """
         payload = ECHO + sizes[1].to_bytes(4, "big") + bytes(max(sizes[0] - 8, 0))
         done = trio.Event()
         remaining = quorum - 1
@@ -109,7 +112,7 @@ class BenchNode:
         return elapsed_s
 
     async def measure_decision(self, number: int, label: str) -> float:
-        """File one intent. Returns the time until its permit is stored and known."""
+        """Submit one intent, and return the seconds until its permit has been stored and announced."""
         leaf = self.leaves[self.name][number]
         record = build_bench_intent(self.world, self.name, leaf, number, label)
         changed = self.service.get_intent_change_event(record.id)
@@ -127,7 +130,7 @@ class BenchNode:
         return elapsed_s
 
     def get_frame_sizes(self) -> tuple[int, int]:
-        """The sizes in bytes of the ask frame and the vote frame that were sent last."""
+        """Return the sizes in bytes of the latest intent's vote request frame and vote frame."""
         from comity.protocol.exchange.frames import VoteFrame, VoteRequestFrame, encode_frame
 
         tracked = self.core.requester.list_tracked_intents()[-1]
@@ -140,7 +143,7 @@ class BenchNode:
         return len(encode_frame(request_frame)), len(encode_frame(VoteFrame(vote=vote.record.to_bytes())))
 
     async def measure_latency(self, rounds: int, first: int, quorum: int) -> dict[str, Any]:
-        """Measure decisions and echoes by turns."""
+        """Alternate between decisions and network echoes, and return the latencies of both."""
         for number in range(first, first + 10):
             await self.measure_decision(number, "warm")
         sizes = self.get_frame_sizes()
@@ -154,7 +157,7 @@ class BenchNode:
         return {"decide": decided, "echo": echoed, "sizes": sizes}
 
     async def measure_throughput(self, count: int, first: int, at_once: int, quorum: int) -> dict[str, float]:
-        """Measure decisions per second with several at the same time, and echoes in the same way."""
+        """Measure decisions per second and network echoes per second, each with `at_once` concurrent tasks."""
         sizes = self.get_frame_sizes()
         pending_decisions = list(range(first, first + count))
 
@@ -194,7 +197,7 @@ class BenchNode:
 
 
 async def main() -> None:
-    # Standard output belongs to the benchmark.
+    # Log to stderr, because stdout carries the responses to the benchmark.
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),

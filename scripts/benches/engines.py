@@ -30,7 +30,7 @@ from warehouse_clinic import RULES, run_warehouse_clinic
 
 ENGINES: Final = ("duckdb", "postgresql", "spark")
 LARGE: Final = 10_000_000
-"""From so many rows on, a round takes minutes."""
+"""The row count at or above which a round takes minutes."""
 CLASSES: Final = ", ".join(f'{name} = "{"identifier" if name == "email" else "plain"}"' for name in COLUMNS)
 POLICY: Final = build_policy_toml(
     {"*/withheld/**": f"released\ncolumns = {{ {CLASSES} }}", "*/pseudonyms/**": "internal"}
@@ -41,7 +41,7 @@ PSEUDONYMS: Final = build_asset_rule(
 
 
 def run_in_subprocess(home: Path, module: str, *arguments: object) -> Any:
-    """Run a module whose steps ask a node. Returns its last line, which is JSON."""
+    """Run a benchmark module against the node in `home`, and parse its last line of output as JSON."""
     command = [sys.executable, "-P", "-m", f"benches.{module}", *map(str, arguments)]
     result = subprocess.run(
         command, env=os.environ | {"COMITY_HOME": str(home)}, stdout=subprocess.PIPE, check=False
@@ -52,7 +52,7 @@ def run_in_subprocess(home: Path, module: str, *arguments: object) -> Any:
 
 
 def build_write_metrics(title: str, times: Mapping[str, list[float]], peak_mb: int) -> list[dict[str, Any]]:
-    """One figure for each write that has a floor."""
+    """Build a metric for each kind of write that has a baseline measurement."""
     median = {name: statistics.median(values) for name, values in times.items()}
     baselines = {name: f"{name.removesuffix(' frame')} floor" for name in times}
     return [
@@ -64,7 +64,7 @@ def build_write_metrics(title: str, times: Mapping[str, list[float]], peak_mb: i
 
 
 def build_lake_metrics(times: Mapping[str, list[float]]) -> list[dict[str, Any]]:
-    """The floor of an append is the same governed append to the small table."""
+    """Build a metric for each lake append, with the same governed append to the small table as its baseline."""
     median = {name: statistics.median(values) for name, values in times.items()}
     return [
         build_metric(name, median[name], "s", median[name.replace("large", "small")])
@@ -75,7 +75,7 @@ def build_lake_metrics(times: Mapping[str, list[float]]) -> list[dict[str, Any]]
 
 
 def format_results_table(figures: Sequence[Mapping[str, Any]], times: Mapping[str, list[float]]) -> str:
-    """The figures for a person: least, median and most seconds, and the ratios of the medians."""
+    """Format the minimum, median, and maximum seconds, and the ratios of the medians, as a text table."""
     rows = [("", "seconds: min / median / max", "to floor", "to plain", "peak MB")]
     by_name = {entry["name"]: entry for entry in figures}
     for name, values in times.items():

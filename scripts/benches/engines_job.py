@@ -1,9 +1,10 @@
-"""The process in which `engines` measures one engine at one size: `ENGINE ROWS ROUNDS`. It prints one line of JSON.
+"""The subprocess in which the `engines` benchmark measures one database engine at one table size.
 
-It holds no rows of its own, so its peak memory is that of the governed steps. DuckDB is a part of this process.
+It takes the arguments `ENGINE ROWS ROUNDS` and prints one line of JSON. The script itself keeps no rows in memory, so
+its peak memory is that of the governed steps. DuckDB runs inside this process.
 """
 
-# ruff: noqa: S608  # all statements are made of constants
+# ruff: noqa: S608  # all statements are built from constants
 
 from __future__ import annotations
 
@@ -32,19 +33,19 @@ create table {{s}}.visits as select cast(id as bigint) as id, concat('patient', 
   date '2020-01-01' + cast(id * 11 % 2000 as int) as admitted
 from {numbers}
 """
-"""Each address is another one."""
+"""The statement that creates the source table. Every email address is unique."""
 
 
 @dataclass(frozen=True)
 class BaselineSql:
-    """The statements of an engine, as its users would write them.
+    """Handwritten SQL for one database engine, which is the baseline for governed writes.
 
     Attributes:
-        numbers: the rows from 1 to `{rows}`, in the column `id`.
-        hmac: the HMAC-SHA256 of `email` in hex, with the two blocks of the key in hex.
-        hashed: an aggregate that needs one SHA-256 of each row.
-        replace: the statements that replace the rows of a table. They run in one transaction.
-        tidy: frees the space of the old rows between two measurements, so that each begins alike.
+        numbers: A table expression that yields the numbers from 1 to `{rows}` in the column `id`.
+        hmac: An expression for the hex HMAC-SHA256 of `email`, with placeholders for the two hex key blocks.
+        hashed: An aggregate that computes one SHA-256 hash per row.
+        replace: The statements that replace a table's rows. They run in one transaction.
+        tidy: A statement that frees the space of old rows, so that every measurement starts from the same state.
     """
 
     numbers: str
@@ -80,7 +81,7 @@ BASELINE_SQL: Final = {
 
 
 def build_select_lists(hand: BaselineSql) -> dict[str, dict[str, str]]:
-    """The columns of each table, restricted by hand."""
+    """Return each output table's column expressions, with the policy's restrictions written directly in SQL."""
     key = os.urandom(32).ljust(64, b"\0")
     inner, outer = (bytes(byte ^ pad for byte in key).hex() for pad in (0x36, 0x5C))
     all_columns = {name: name for name in COLUMNS}
@@ -97,7 +98,7 @@ def build_select_query(columns: Mapping[str, str]) -> str:
 
 
 def run_outside_transaction(warehouse: Warehouse, statement: str) -> None:
-    """Run a statement outside of a transaction."""
+    """Run a SQL statement in the warehouse without a surrounding transaction."""
     with connect_engine(warehouse.connection, "the benchmark") as engine:
         if warehouse.dialect == "postgresql":
             engine.connection.autocommit = True
@@ -105,14 +106,14 @@ def run_outside_transaction(warehouse: Warehouse, statement: str) -> None:
 
 
 def run_governed_query(warehouse: Warehouse, asset: str, table: str, rest: str = "") -> None:
-    """A whole step. It has no input, so nothing is verified before the write."""
+    """Run a governed step that writes a query's result. It has no inputs, so nothing is verified beforehand."""
     output = comity.Asset(asset, table=warehouse.table(table))
     with comity.step(outputs=[output], purpose="study") as step:
         step.write(asset, warehouse.query(f"select * from {{s}}.visits {rest}"))
 
 
 def run_governed_dataframe_write(warehouse: Warehouse, name: str, folder: str) -> None:
-    """A whole step that saves a data frame of Spark."""
+    """Run a governed step that saves a Spark DataFrame as Parquet files."""
     spark, asset = warehouse.connection(), f"{name}/frame"
     load = partial(spark.read.parquet, folder)
     output = comity.Asset(asset, load=load, save=lambda frame: frame.write.mode("overwrite").parquet(folder))
@@ -121,7 +122,7 @@ def run_governed_dataframe_write(warehouse: Warehouse, name: str, folder: str) -
 
 
 def prepare_writes(warehouse: Warehouse, rows: int) -> dict[str, Callable[[], object]]:
-    """Fill the tables, and return the writes to measure. The name of a write begins with that of its table."""
+    """Create and fill the tables, and return the writes to measure, keyed by names that start with the table's."""
     baseline, writes = BASELINE_SQL[warehouse.dialect], dict[str, Callable[[], object]]()
     for setting in baseline.settings:
         run_outside_transaction(warehouse, setting)
@@ -141,7 +142,7 @@ def prepare_writes(warehouse: Warehouse, rows: int) -> dict[str, Callable[[], ob
         if warehouse.dialect == "spark":
             folder = f"{warehouse.connection().conf.get('spark.sql.warehouse.dir')}/{name}"
             writes[f"{name} frame"] = partial(run_governed_dataframe_write, warehouse, name, folder)
-        # The first step imports packages. Its result shows that the rule is in force.
+        # The first step imports packages, so run it before timing. Its result confirms that the rule is enforced.
         run_governed_query(warehouse, f"{name}/first", f"{name}_first", "limit 3")
         assert warehouse.columns(f"{name}_first") == list(columns)
         assert "@" not in str(warehouse.rows(f"{name}_first"))
@@ -156,7 +157,7 @@ def measure(dialect: str, rows: int, rounds: int) -> dict[str, list[float]]:
     )
     writes = prepare_writes(warehouse, rows)
     for number in range(rounds):
-        # No write always follows the same other one.
+        # Reverse the order in every other round, so that no write always follows the same write.
         for name in sorted(writes, reverse=number % 2 == 1):
             if cleanup_sql:
                 run_outside_transaction(warehouse, cleanup_sql.format(table=f"{{s}}.{name.split()[0]}"))
@@ -171,7 +172,10 @@ def measure(dialect: str, rows: int, rounds: int) -> dict[str, list[float]]:
 
 
 def read_peak_memory_bytes() -> int:
-    """On Linux, `getrusage` would also count the process that has started this one."""
+    """Return this process's peak resident memory.
+
+    On Linux, the value is read from /proc, because `getrusage` would also count the parent process.
+    """
     if sys.platform == "linux":
         return 1024 * int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss

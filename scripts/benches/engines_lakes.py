@@ -1,7 +1,8 @@
-"""The process in which `engines` measures appends to lake tables: `ROUNDS`. It prints one line of JSON.
+"""The subprocess in which the `engines` benchmark measures appends to Delta and Iceberg tables.
 
-The same rows are appended to a small and to a large table, by turns, with and without Comity. The permit withholds a
-column. A record covers each governed table before the first measured append.
+It takes the argument `ROUNDS` and prints one line of JSON. The same rows are appended alternately to a small and a
+large table, with and without Comity. The permit withholds one column. Each governed table already has a materialization
+record before the first measured append.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ from lake_clinic import LakeTable
 APPENDED_ROWS: Final = 10_000
 SIZES: Final = {"small": 20_000, "large": 2_000_000}
 FILE_ROWS: Final = 250_000
-"""Most rows in a file of a table that exists."""
+"""The maximum number of rows per file in the prefilled tables."""
 
 
 def generate_rows(count: int) -> pa.Table:
-    """Rows in which no value repeats."""
+    """Generate a table of `count` rows in which no value repeats."""
     numbers = pc.random(count)
     return pa.table({name: pc.multiply(numbers, at).cast(pa.string()) for at, name in enumerate(COLUMNS, 1)})
 

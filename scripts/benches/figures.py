@@ -1,4 +1,4 @@
-"""The output of every benchmark: figures with their floors, spreads, and the machine that they were measured on."""
+"""Output helpers for all benchmarks: metrics with their baselines ("floors"), spreads, and machine details."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from typing import Any
 def build_metric(
     name: str, value: float, unit: str, floor: float | None, *, rate: bool = False
 ) -> dict[str, Any]:
-    """One figure. For a time, the ratio is value over floor. For a rate, the ratio is floor over value."""
+    """Build a benchmark result that compares `value` with its baseline, `floor`.
+
+    The ratio is `value / floor` for a duration, and `floor / value` for a rate.
+    """
     ratio = None if floor is None else (floor / value if rate else value / floor)
     return {
         "name": name,
@@ -29,14 +32,14 @@ def compute_percentile(values: Sequence[float], share: float) -> float:
 
 
 def compute_spread(values: Sequence[float]) -> list[float]:
-    """Least, median, most."""
+    """Return the minimum, median, and maximum of `values`."""
     return [round(f(values), 6) for f in (min, statistics.median, max)]
 
 
 def describe_machine(
     load_before: float, rounds: int, spreads: Mapping[str, Sequence[float]]
 ) -> dict[str, Any]:
-    """The machine with its load, and the spread of each measurement (least, median, most)."""
+    """Return the machine's details and load averages, and each measurement's minimum, median, and maximum."""
     return {
         "processor": platform.machine(),
         "cores": os.cpu_count(),
@@ -49,7 +52,7 @@ def describe_machine(
 
 
 def format_metrics(figures: Iterable[Mapping[str, Any]]) -> str:
-    """The figures for a person, one a line."""
+    """Format benchmark metrics as human-readable text, one per line."""
     return "\n".join(
         f"{entry['name']:>20}  {entry['value']:.6f} {entry['unit']:<4} floor {entry['floor']}  ratio {entry['ratio']}"
         for entry in figures

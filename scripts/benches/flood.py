@@ -26,7 +26,7 @@ from floods import KINDS, MANY_SOURCES, SINGLE_SOURCE, Flood
 SEED = bytes(32)
 TURNS = 3
 BURST_S = 1.5
-"""The node admits a burst of handshakes at the start of a flood. The figures are of the time after it."""
+"""How long to wait before measuring, because the node accepts a burst of handshakes when a flood starts."""
 IDLE_S = 1.0
 
 
@@ -62,7 +62,7 @@ async def measure_floods(cluster: Cluster, rounds: int) -> list[dict[str, Any]]:
                 flooded += await measure_decisions()
                 rates.append((flood.tried - tried) / (trio.current_time() - began))
                 nursery.cancel_scope.cancel()
-            # The kernel still holds connections of the flood.
+            # Wait, because the kernel still has connections queued from the flood.
             await trio.sleep(IDLE_S)
         name = f"{kind}_{len(sources)}"
         metrics += [
@@ -78,7 +78,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="only the JSON line")
     parser.add_argument("--rounds", type=int, default=20, help="decisions in each turn")
     options, load = parser.parse_args(), os.getloadavg()[0]
-    # libp2p logs each handshake that fails.
+    # libp2p logs every failed handshake.
     logging.disable()
     with tempfile.TemporaryDirectory() as folder:
         cluster = Cluster(4, Path(folder), 4 * len(KINDS) * TURNS * (options.rounds + 10))

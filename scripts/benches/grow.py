@@ -30,7 +30,7 @@ DECISION_TIMEOUT_S: Final = 300.0
 STARTS: Final = 7
 WARMUP_DECISIONS: Final = 20
 IDLE_CPU_SHARE: Final = 0.1
-"""A node that waits for work takes less than this part of a processor."""
+"""An idle node uses less than this fraction of one CPU core."""
 POLL_INTERVAL_S: Final = 3.0
 UNITS: Final = {
     "start": "s",
@@ -43,19 +43,19 @@ UNITS: Final = {
 
 
 def read_process_cpu_s(pid: int) -> float:
-    """CPU seconds that another process has used."""
+    """Return the CPU seconds that the process with ID `pid` has used."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def read_process_memory_mb(pid: int) -> float:
-    """The memory that another process has now."""
+    """Return the current resident memory, in MB, of the process with ID `pid`."""
     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE") / 1e6
 
 
 def run_small_step(client: NodeClient, asset: str, run: str) -> None:
-    """Have one small step decided, and record its version."""
+    """Get a permit for one small step, and record the materialization of its output."""
     outputs = [OutputSpec(asset, media_type="text/csv")]
     request = StepRequest(
         *("dagster", run, "step", "bench", DIGEST, outputs),
@@ -72,7 +72,7 @@ def run_small_step(client: NodeClient, asset: str, run: str) -> None:
 
 
 def measure_startup_and_decisions(coalition: Coalition, size: int, rounds: int) -> dict[str, list[float]]:
-    """Start the first node again, and let it decide."""
+    """Restart the first node several times and then run steps on it, measuring time, CPU use, and memory."""
     samples: dict[str, list[float]] = {"start": [], "start_cpu": [], "start_mb": []}
     for _ in range(STARTS):
         samples["start"].append(coalition.restart_node(0))
@@ -97,7 +97,7 @@ def measure_startup_and_decisions(coalition: Coalition, size: int, rounds: int) 
 
 
 def wait_until_idle(coalition: Coalition) -> None:
-    """Wait until no node is busy any more."""
+    """Wait until the CPU use of every node has dropped to its idle level."""
     busy = True
     while busy:
         before = [read_process_cpu_s(pid) for pid in coalition.pids]

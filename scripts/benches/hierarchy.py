@@ -53,7 +53,7 @@ UNITS: Final = {"messages": "", "sent": "kB", "stored": "kB", "cpu": "ms", "cpu_
 
 @dataclass
 class Coalition:
-    """A coalition, the coalitions that it recognises, and its pooled result. Level 0 is a leaf."""
+    """A coalition in the hierarchy, with its child coalitions and its pooled result. Level 0 is a leaf."""
 
     network: Network
     level: int
@@ -66,18 +66,18 @@ class Coalition:
 
     @property
     def first_member(self) -> str:
-        """The member that pools, and carries the result upwards."""
+        """The member that pools the coalition's data and transfers the result to the parent coalition."""
         return self.network.names[0]
 
 
 class Hierarchy:
-    """Coalitions on some levels. `shape` has the number of members at each level, beginning with a leaf."""
+    """A tree of simulated coalitions. `shape` gives the members per coalition at each level, leaves first."""
 
     def __init__(self, shape: Sequence[int], seed: int = 0) -> None:
         self.names = [f"org-{number:04}.example" for number in range(math.prod(shape))]
         self.costs: dict[str, list[Cost]] = defaultdict(list)
         self.all: list[Coalition] = []
-        """Each coalition comes after those below it."""
+        """All coalitions, with each one listed after its descendants."""
         self._shape, self._seed = shape, seed
         self.top = self._create_coalitions(self.names, len(shape) - 1)
         self._publish_consents(self.top, [])
@@ -103,7 +103,7 @@ class Hierarchy:
         return self.all[-1]
 
     def _publish_consents(self, coalition: Coalition, higher: list[Coalition]) -> None:
-        """Each owner gives a standing consent, and agrees to the crossing into each level above."""
+        """Have every owner publish a standing consent and allow transfers to each higher-level coalition."""
         for member in coalition.world.members.values():
             transitions = (
                 member.transition("*/shared/**", "cross", to=upper.world.genesis.id) for upper in higher
@@ -116,7 +116,7 @@ class Hierarchy:
             self._publish_consents(child, [*higher, coalition])
 
     def _start_metering(self, work: str, actor: str, *coalitions: Coalition) -> None:
-        """Begin to count a piece of work in some coalitions. The first one names the level."""
+        """Start measuring the cost of an operation in `coalitions`, labeled with the first coalition's level."""
         level, cost = coalitions[0].level, Cost()
         name = "leaf" if not level else "top" if level == self.top.level else "middle"
         self.costs[f"{name} {work}"].append(cost)
@@ -124,7 +124,7 @@ class Hierarchy:
             coalition.network.start_operation(actor, cost)
 
     def pool_results(self, on_progress: Callable[[int, int], object] = lambda *_: None) -> None:
-        """Make all versions, and pool them level by level."""
+        """Materialize every organization's version, and pool the versions level by level up to the top coalition."""
         for completed, coalition in enumerate(self.all, 1):
             if coalition.below:
                 coalition.network.run(max(lower.network.now for lower in coalition.below))
@@ -149,7 +149,7 @@ class Hierarchy:
         return _decide_and_materialize(leaf, leaf.world[name].intent("released", columns=COLUMNS))
 
     def _transfer_to_parent(self, lower: Coalition, upper: Coalition) -> SignedRecord:
-        """Collect a voucher for a pooled result. Both coalitions then decide on the step that carries it."""
+        """Collect a voucher for a pooled result, and have both coalitions decide on the step that transfers it."""
         border, asset = (
             CarrierMember(lower.world, upper.world, lower.first_member),
             f"shared/into-{upper.level}",
@@ -164,12 +164,15 @@ class Hierarchy:
         return _decide_and_materialize(upper, border.intent(crossing, asset=asset, columns=COLUMNS))
 
     def get_first_leaf_costs(self) -> list[tuple[int, int, int]]:
-        """Messages, sent bytes and stored bytes of the first leaf's decisions. Its faults are alike at any size."""
+        """Return the message count, bytes sent, and bytes stored for each decision of the first leaf coalition.
+
+        That coalition has the same simulated faults whatever the size of the hierarchy.
+        """
         costs = (*self.costs["leaf version"][: self._shape[0]], self.costs["leaf pool"][0])
         return [(cost.messages, cost.sent, cost.stored.total()) for cost in costs]
 
     def check_owners_and_vouchers(self) -> None:
-        """Stop unless all organizations own the result, and the top checks vouchers."""
+        """Exit unless every organization owns the final result and the top coalition rejects an incomplete voucher."""
         if mismatched := set(self.names).symmetric_difference(_iter_owners(self.top)):
             raise SystemExit(
                 f"the owners of the result are wrong in {len(mismatched)} names, such as {min(mismatched)}"
@@ -191,7 +194,10 @@ class Hierarchy:
                 raise SystemExit("the top has accepted a voucher with too few words")
 
     def measure_bundle_verification(self, rounds: int) -> tuple[int, list[float]]:
-        """The size of the result's bundle, and the CPU seconds to verify it from the top's roots alone."""
+        """Return the size of the final result's bundle, and the CPU seconds of each verification of it.
+
+        Verification uses only the roots of the top coalition.
+        """
         top, seconds = self.top, list[float]()
         record_set = top.world[top.first_member].holdings
         for materialization in record_set.get_all(
@@ -226,7 +232,7 @@ def _decide_and_materialize(coalition: Coalition, intent: SignedRecord) -> Signe
 
 
 def _collect_vouchers(lower: Coalition, upper: Coalition, wanted: VoucherCandidate) -> None:
-    """A round of a carrier, repeated until no voucher is due."""
+    """Repeat the carrier's voucher collection round until no more vouchers are due."""
     network, carrier = lower.network, CarrierMember(lower.world, upper.world, lower.first_member).carrier
     for _ in range(TRIES_MAX):
         with network.measure_cpu(lower.first_member):
@@ -255,7 +261,11 @@ def _get_record_body(coalition: Coalition, record: bytes, form: Any) -> Any:
 
 
 def _iter_owners(coalition: Coalition) -> Iterator[str]:
-    """The owners of a pooled result. A stand-in counts for the owners of the result that has crossed under its name."""
+    """Yield the organizations that own a coalition's pooled result.
+
+    A placeholder owner, which represents a child coalition, is replaced by the owners of the result that was
+    transferred from that coalition.
+    """
     record_set = coalition.world[coalition.first_member].holdings
     inputs = record_set.get_all(
         _get_record_body(coalition, coalition.pooled.id, MaterializationRecord).inputs, MaterializationRecord
@@ -275,7 +285,7 @@ def _iter_owners(coalition: Coalition) -> Iterator[str]:
 
 
 def compute_mean_costs(costs: Sequence[Cost]) -> dict[str, float]:
-    """The figures of some pieces of work, in `UNITS`."""
+    """Return the mean of each cost metric across `costs`, in the units given by `UNITS`."""
     rows = [
         (
             c.messages,
@@ -290,7 +300,7 @@ def compute_mean_costs(costs: Sequence[Cost]) -> dict[str, float]:
 
 
 def parse_hierarchy_shape(text: str) -> tuple[int, ...]:
-    """The members at each level for a number of organizations."""
+    """Convert a number of organizations into the number of members per coalition at each level."""
     counts = (LEAF_MEMBERS, *range(MEMBERS_MAX, 1, -1))
     for shape in (
         (LEAF_MEMBERS,),
@@ -308,7 +318,7 @@ def _make_progress_callback(what: str) -> Callable[[int, int], None]:
     def on_progress(done: int, total: int) -> None:
         if done == total or not done % LEAF_MEMBERS:
             print(f"  {what}: {done} of {total}", file=sys.stderr, flush=True)
-        # A real node does not collect the garbage among the objects of all the other nodes.
+        # A real node's garbage collector would not have to scan the objects of all the other nodes.
         gc.freeze()
 
     return on_progress

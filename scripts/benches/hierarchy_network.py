@@ -1,7 +1,7 @@
-"""One coalition of `hierarchy` in the tests' simulation: its faults, and a meter for each piece of work.
+"""Simulates one coalition of the `hierarchy` benchmark with faults, and measures each operation's cost.
 
-Asks, votes and the requests for vouchers travel over the faulty network. Records that a node fetches or offers until
-they arrive are counted as one message, and are not lost.
+It builds on the test suite's simulation. Vote requests, votes, and voucher requests travel over the faulty network.
+Records that a real node would keep fetching or offering until they arrive count as one message and are never lost.
 """
 
 from __future__ import annotations
@@ -45,16 +45,16 @@ from voting_simulation import BYZANTINE_VOTERS, NetworkFaults, Simulation
 
 FAULTS: Final = NetworkFaults(loss=0.02, duplicate=0.02, slow=0.01)
 WAIT_S: Final = 30
-"""Simulated seconds in which every message arrives that is not lost."""
+"""The simulated seconds within which every message arrives, unless it is lost."""
 TRIES_MAX: Final = 60
-"""Waits after which a decision or a voucher counts as failed."""
+"""The number of waits after which a decision or a voucher is considered to have failed."""
 CACHES: Final = [
     function
     for module in (recognized_coalitions, signing, policy_facts, engine)
     for function in vars(module).values()
     if hasattr(function, "cache_clear")
 ]
-"""Verified vouchers, checked keys and answers of rules. Real members share none of them."""
+"""The caches of verified vouchers, validated keys, and rule results. Real members would not share them."""
 
 
 def clear_caches() -> None:
@@ -64,7 +64,7 @@ def clear_caches() -> None:
 
 @dataclass
 class Cost:
-    """One piece of work. Stored bytes and CPU seconds are by member."""
+    """The messages, bytes, and CPU time of one operation. Stored bytes and CPU seconds are counted per member."""
 
     messages: int = 0
     sent: int = 0
@@ -73,7 +73,7 @@ class Cost:
 
 
 class Network(Simulation):
-    """A coalition with as many faulty members as it tolerates: one is down, and the others lie."""
+    """A simulated coalition with as many faulty members as it tolerates: one is offline, and the rest lie."""
 
     def __init__(self, world: MemoryCoalition, seed: int) -> None:
         super().__init__(world, seed, FAULTS)
@@ -85,7 +85,10 @@ class Network(Simulation):
         self._kept = set[tuple[str, bytes]]()
 
     def start_operation(self, actor: str, cost: Cost) -> None:
-        """Begin a piece of work. Another honest member is down for all of it. A liar supports its own work."""
+        """Start charging costs to `cost`, and take an honest member other than `actor` offline for the operation.
+
+        A dishonest member behaves honestly in its own operations.
+        """
         self.liars = {
             name: BYZANTINE_VOTERS[behavior] for name, behavior in self.lies.items() if name != actor
         }
@@ -95,7 +98,7 @@ class Network(Simulation):
 
     @contextmanager
     def measure_cpu(self, name: str) -> Generator[None]:
-        """Count a member's CPU time. It begins with empty caches if another member has worked since."""
+        """Charge the block's CPU time to member `name`, clearing the caches first if another member ran last."""
         if name != self._worked_last:
             clear_caches()
         self._worked_last, began = name, time.process_time()
@@ -148,7 +151,7 @@ class Network(Simulation):
         self.cost.cpu[source] += time.process_time() - began
 
     def deliver_records(self, source: str, targets: Iterable[str], records: Sequence[SignedRecord]) -> None:
-        """Bring records to members, as a fetch or an offer does."""
+        """Deliver records to the target members, as a node's fetch or offer would, and count the cost."""
         for name in targets:
             if name != source:
                 self._count_message(source, RecordsFrame(tuple(record.to_bytes() for record in records)))
@@ -157,7 +160,7 @@ class Network(Simulation):
             self.count_stored_bytes(name, (stored.record for stored in admitted))
 
     def run_until_decided(self, intent: SignedRecord, until: Sequence[str] = ("permitted",)) -> TrackedIntent:
-        """Let time pass until an intent has one of some standings."""
+        """Submit an intent, and run the simulation until the intent has one of the statuses in `until`."""
         name = intent.header.member
         self.drive_requester(name, IntentFiled(intent))
         for _ in range(TRIES_MAX):
@@ -170,7 +173,7 @@ class Network(Simulation):
         raise SystemExit(f"a step of {name} is still {self.settled.get(intent.id)}")
 
     def collect_signatures(self, collection: PendingVoucher) -> None:
-        """Ask all members for their words, as a carrier's node does, and wait for the answers."""
+        """Request every member's signature for a voucher, as a carrier's node does, and wait for the responses."""
         carrier = collection.request.statement.carrier
 
         def send_request(member: str, request: VoucherRequestFrame) -> None:
@@ -197,10 +200,10 @@ class Network(Simulation):
             case "naysayer":
                 return DeclineFrame("not_vouched")
             case "two_faced":
-                # It asks for the same records again and again.
+                # This member keeps requesting the same records.
                 return DeclineFrame("records_missing", missing=request.crossings[0].versions)
             case "yes_man":
-                # Its signature is good, and its statement is another one.
+                # This member returns a valid signature over a different statement.
                 statement = request.statement
                 request = replace(request, statement=replace(statement, not_after=statement.not_after - 1))
             case _:
@@ -216,5 +219,5 @@ class Network(Simulation):
 
 
 def _decode_fresh_copies(records: Iterable[SignedRecord]) -> tuple[SignedRecord, ...]:
-    """Records as a receiver decodes them, without the results that the sender's objects have cached."""
+    """Encode and decode records as a transfer would, dropping the results that the sender's objects cached."""
     return tuple(decode_record(record.to_bytes()) for record in records)

@@ -22,7 +22,7 @@ WARMUP_ROUNDS = 20
 
 
 def create_single_member_coalition(member: OrganizationProcess, text: str) -> None:
-    """Give a member a coalition of one under a policy."""
+    """Create a coalition that contains only `member`, with `text` as its `policy.toml`."""
     site = member.home.parent / "site"
     (site / "policy.toml").write_text(text)
     (site / "policy.cedar").write_text(BASE)
@@ -35,7 +35,7 @@ def create_single_member_coalition(member: OrganizationProcess, text: str) -> No
 
 
 def measure_step_request(client: NodeClient, asset: str, inputs: list[InputSpec], outcome: str) -> float:
-    """Seconds until a step has its answer."""
+    """Submit a step, check that it has the expected outcome, and return the seconds until the node responded."""
     outputs = [OutputSpec(asset, media_type="text/csv")]
     request = StepRequest(
         "dagster",

@@ -37,13 +37,15 @@ from memory_coalition import ENGINES, START, MemoryCoalition
 
 MEMBERS: Final = 4
 LAYER_WIDTH: Final = 8
-"""Assets in a layer. Each is made from two of the layer before."""
+"""The number of assets in a layer. Each is derived from two assets in the previous layer."""
 UNRELATED_ENGINE: Final = {sha256(b"an engine that cast none of these votes"): Edition.SECOND}
-"""With this engine, no vote is judged again, and the report stops at `signed`."""
+"""An engine that cast none of the votes. With it, no vote is re-evaluated, and verification stops at the level
+`signed`.
+"""
 
 
 def build_pipeline_bundle(layers: int) -> tuple[bytes, Roots, Bundle]:
-    """A bundle of the last layer, encoded, with its roots."""
+    """Materialize a layered pipeline. Return its last layer's encoded bundle, the roots, and the bundle object."""
     world = build_bench_coalition(MEMBERS)
     writers = generate_member_names(MEMBERS)[:2]
     previous_layer: list[bytes] = []
@@ -77,7 +79,10 @@ def _materialize_asset(
 
 
 def extract_signed_messages(bundle: Bundle) -> list[tuple[bytes, bytes]]:
-    """For every signature, return the signature followed by the signed bytes, as libsodium expects it, and the key."""
+    """Return a `(signed message, public key)` pair for every signature in a bundle.
+
+    The signed message is the signature followed by the signed bytes, as libsodium expects.
+    """
     from comity.attestation.authority.signing import compute_key_id
 
     keys: dict[bytes, bytes] = {}
@@ -99,7 +104,7 @@ def extract_signed_messages(bundle: Bundle) -> list[tuple[bytes, bytes]]:
 
 
 def measure_cpu_seconds(work: Callable[[], Any]) -> float:
-    """CPU seconds of some work, without waiting and without other processes. Garbage is collected before."""
+    """Collect garbage, call `work`, and return its CPU seconds, which exclude waiting and other processes."""
     gc.collect()
     began = time.process_time()
     work()
@@ -107,7 +112,10 @@ def measure_cpu_seconds(work: Callable[[], Any]) -> float:
 
 
 def measure_verification(layers: int, rounds: int) -> tuple[dict[str, list[float]], BundleReport, int, int]:
-    """CPU seconds for the whole bundle, by turns: bare signatures, `signed`, `re-judged`."""
+    """Measure the CPU seconds to verify a bundle's signatures alone, at level `signed`, and at `re-judged`.
+
+    The three measurements are interleaved.
+    """
     data, roots, bundle = build_pipeline_bundle(layers)
     signed = extract_signed_messages(bundle)
 
@@ -118,7 +126,7 @@ def measure_verification(layers: int, rounds: int) -> tuple[dict[str, list[float
     report = verify_bundle(data, roots, ENGINES)
     if report.level != "re-judged" or verify_bundle(data, roots, UNRELATED_ENGINE).level != "signed":
         raise SystemExit(f"not the levels that are measured: {report.why_not_rejudged}")
-    # An outsider's process holds only the bundle, not the four organizations that made it.
+    # A third party's process would contain only the bundle, not the four organizations that produced it.
     gc.collect()
     gc.freeze()
     times: dict[str, list[float]] = {"bare": [], "signed": [], "rejudged": []}

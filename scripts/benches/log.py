@@ -45,7 +45,8 @@ from in_process_nodes import create_short_temp_dir
 from older_stores import downgrade_store, execute_sql
 
 RECORDS_PER_DECISION: Final = 6
-"""Leaves of one decision: intent, ask, vote, permit, start and actuation."""
+"""Each decision adds six log entries: the intent, vote request, vote, permit, start record, and materialization record.
+"""
 YEAR_S: Final = 365 * DAY_S
 PROOFS: Final = 500
 SHORT_REPORTS: Final = 3
@@ -69,7 +70,7 @@ Samples = dict[str, list[float]]
 
 
 def fill_log(coalition: Coalition, size: int) -> None:
-    """Let the node make one decision, stop it, and copy that decision until the log has a size."""
+    """Run one real decision, stop the node, and copy that decision until the log has `size` records."""
     (home,) = coalition.homes
     coalition.start()
     coalition.issue_automation_credential(home)
@@ -80,7 +81,7 @@ def fill_log(coalition: Coalition, size: int) -> None:
 
 
 def sign_hourly_checkpoints(home: NodeDirectory) -> None:
-    """Store the checkpoints that the node would have kept of its past."""
+    """Sign and store the hourly checkpoints that the node would have created for its generated history."""
     key = SigningKey.from_seed(load_seed(home.get_key_path(NODE_KEY)))
     name, ((origin,),) = (
         build_cosigner_verifier(read_config(home.config).node, key.public_key).name,
@@ -105,7 +106,10 @@ def sign_hourly_checkpoints(home: NodeDirectory) -> None:
 
 
 def measure_proofs(home: NodeDirectory) -> Samples:
-    """Make and verify proofs at random places, under checkpoints near the end of the log."""
+    """Time building and verifying inclusion and consistency proofs for random positions in the log.
+
+    The proofs are for checkpoints near the end of the log.
+    """
     samples, rng = Samples(inclusion=[], consistency=[]), Random(1)
     with closing(Store(get_store_path(home))) as store:
         hash_of, count = LogTree(store, 0).compute_root, store.count_leaves()
@@ -125,7 +129,10 @@ def measure_proofs(home: NodeDirectory) -> Samples:
 
 
 def measure_audit_reports(coalition: Coalition, size: int, out: Path) -> Samples:
-    """Let the node make the decisions of one more day, and time their report. Copied votes would not verify."""
+    """Run one more day's worth of real decisions, and time the generation and verification of their report.
+
+    Real decisions are needed because the copied votes in the generated history would fail verification.
+    """
     (home,) = coalition.homes
     coalition.restart_and_wait_until_voting(0)
     client, samples = NodeClient.from_directory(home.path, timeout_s=DECISION_TIMEOUT_S), Samples()
@@ -156,7 +163,10 @@ def measure_restarts(coalition: Coalition, name: str, count: int) -> Samples:
 
 
 def measure_upgrade(coalition: Coalition, before: Path | None) -> Samples:
-    """Remove the log and count its bytes. Then start the earlier commit, if there is one, and this one."""
+    """Remove the log from the store to measure its size, and then time the node's upgrade and startup.
+
+    If `before` is the checkout of an earlier commit, that commit's startup is measured first, as the baseline.
+    """
     coalition.stop(0)
     store = get_store_path(coalition.homes[0])
     used = (

@@ -1,6 +1,7 @@
-"""A past that is written directly into the store of a stopped node: genuine records, without asking anybody.
+"""Generates a history of decisions by writing signed records directly into a stopped node's store.
 
-They are copies of one real decision. Each has its own run and version, and is signed by the keys of the members.
+No node is asked to vote. The records are copies of one real decision. Each copy has its own run and version, and is
+signed with the members' keys.
 """
 
 from __future__ import annotations
@@ -27,18 +28,18 @@ from comity.protocol.serialization.identifiers import sha256
 from older_stores import execute_sql
 
 ASSETS: Final = 100
-"""Assets that the past decisions made in turn."""
+"""The number of assets that the generated decisions cycle through."""
 SPAN_S: Final = 1_000_000
-"""Seconds between the first past decision and the real one, unless the caller names another time."""
+"""The default number of seconds between the first generated decision and the real decision."""
 BATCH_SIZE: Final = 5_000
-"""Decisions that are committed together."""
+"""The number of decisions that are committed in one transaction."""
 SIGNING_PROCESSES: Final = 2
-"""Processes that sign, each for its own part of the assets."""
+"""The number of processes that sign records. Each process handles its own subset of the assets."""
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The records of one decision, and of the version that was made."""
+    """The signed records of one decision and of the materialization that it permitted."""
 
     intent: SignedRecord
     ask: SignedRecord
@@ -55,20 +56,22 @@ def get_store_path(home: NodeDirectory) -> Path:
 def add_past_decisions(
     homes: Sequence[NodeDirectory], first: int, last: int, span_s: int = SPAN_S, every_s: int = 1
 ) -> None:
-    """Add decisions to the store of the first home, whose node has made a decision and is stopped.
+    """Add generated decisions to the store of `homes[0]`, whose node must be stopped and have one real decision.
 
     Args:
-        first, last: the numbers of the decisions, from `first` to before `last`.
-        span_s, every_s: the seconds from decision 0 to the real one, and from one past decision to the next.
+        first: The number of the first decision to add.
+        last: The number at which to stop, exclusive.
+        span_s: The seconds between decision 0 and the real decision.
+        every_s: The seconds between consecutive generated decisions.
     """
     store = Store(get_store_path(homes[0]))
     try:
         copier = _DecisionCopier(store, homes, span_s, every_s)
     finally:
         store.close()
-    # The past would be late under the checkpoints that the node has signed.
+    # The checkpoints that the node has already signed would show that the backdated records were added late.
     execute_sql(get_store_path(homes[0]), "DELETE FROM checkpoints")
-    # The processes begin while the store is closed, because they inherit whatever is open.
+    # Fork while the store is closed, because child processes inherit open connections.
     fork_context = multiprocessing.get_context("fork")
     pipes = [fork_context.SimpleQueue() for _ in range(SIGNING_PROCESSES)]
     for part, pipe in enumerate(pipes):
@@ -89,7 +92,7 @@ def add_past_decisions(
 
 
 class _DecisionCopier:
-    """Signs copies of the newest decision in a store."""
+    """A generator of signed copies of the latest decision in a node's store."""
 
     def __init__(self, store: Store, homes: Sequence[NodeDirectory], span_s: int, every_s: int) -> None:
         self._span_s, self._every_s = span_s, every_s
@@ -102,7 +105,7 @@ class _DecisionCopier:
         self._earlier_s = 0
 
     def write_copies(self, numbers: Iterable[int], pipe: Any) -> None:
-        """Put a copy of the decision for each number into a pipe."""
+        """Create a copy of the decision for each of `numbers`, and put it on the queue `pipe`."""
         for number in numbers:
             pipe.put(self._copy_decision(number))
 
@@ -148,7 +151,7 @@ class _DecisionCopier:
 
 
 def _store_decision(store: Store, decision: Decision) -> Head:
-    """Store a decision of this node and its version. Returns the version's head."""
+    """Store a decision and its materialization as the node's own, and return the asset's new head."""
     intent, vote_request, materialization = decision.intent, decision.ask, decision.actuation
     body: Any = decode_body(materialization)
     intent_body: Any = decode_body(intent)
@@ -169,7 +172,7 @@ def _store_decision(store: Store, decision: Decision) -> Head:
 
 
 def _load_latest_decision(store: Store) -> Decision:
-    """The newest decision in a store."""
+    """Load the records of the decision behind the latest materialization in a node's store."""
     (materialization,) = store.find_by_kind("actuation", limit=1)
     body: Any = decode_body(materialization)
     intent, permit, start = store.get([body.intent, body.permit, body.start])

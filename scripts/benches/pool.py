@@ -51,7 +51,7 @@ from organizations import CONTEXT, DIGEST
 
 Samples = defaultdict[str, list[float]]
 PAUSE_S: Final = 0.1
-"""Time between two decisions."""
+"""The pause between consecutive decisions."""
 IDLE_S: Final = 5.0
 GROUPS: Final = ("ward", "sex", "year", "ward, sex", "ward, year", "age // 10 * 10 AS decade, sex")
 AGGREGATES: Final = (
@@ -65,7 +65,7 @@ DUCKDB: Final = "import duckdb, sys; print(duckdb.sql(sys.argv[1]).fetchall())"
 
 
 def iter_benchmark_queries() -> Iterator[str]:
-    """Questions of one form, each about other rows, and about most of the table."""
+    """Yield queries that differ only in their age filter. Each selects different rows, but most of the table."""
     for cut in itertools.count(1):
         for young in range(cut + 1):
             yield (
@@ -158,7 +158,7 @@ def measure_queries(options: argparse.Namespace, taken: Samples) -> list[dict[st
 
 
 def write_patients(path: Path, rows: int) -> None:
-    """Make up twenty columns. Each but the first four lacks 3 % of its values."""
+    """Write a synthetic patient table with an ID and twenty columns. All but the first four are 3% null."""
     columns = [f"'{path.parent.name}-' || range AS patient_id"]
     for index, levels in enumerate(LEVELS):
         is_present = f"({index} < 2 OR hash(range, {index}, 'known') % 100 >= 3)"
@@ -189,7 +189,7 @@ def measure_table_one(options: argparse.Namespace, taken: Samples) -> list[dict[
 
 
 def iter_child_peak_memory_mb(pid: int) -> Iterator[float]:
-    """The peak memory of each process that a process has started, in MB."""
+    """Yield the peak memory, in MB, of each child of the process with ID `pid`."""
     for file in Path("/proc").glob("[0-9]*/status"):
         with contextlib.suppress(OSError):
             if peak := re.search(rf"\nPPid:\s+{pid}\n.*VmHWM:\s+(\d+)", file.read_text(), re.DOTALL):

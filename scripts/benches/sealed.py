@@ -41,7 +41,7 @@ KINDS = ("sealed", "clear")
 
 
 def measure_raw_encryption(file: Path) -> float:
-    """Seconds to encrypt as many bytes as a file has, and to decrypt them, in parts that are thrown away."""
+    """Return the seconds needed to encrypt and decrypt as many bytes as `file` has, in chunks that are discarded."""
     key, chunk, library = os.urandom(32), os.urandom(262_144), import_crypto_module()
     encryptor, decryptor = (
         library.Cobblestone256Encryptor(key, b""),

@@ -51,14 +51,14 @@ else:
 ROUND_TRIP_S: Final = 0.05
 DECIDE_EVERY_S: Final = 0.25
 FIRST_RANGE_MB: Final = 2.097
-"""A step gets the first range before its block begins, so a rate leaves it out."""
+"""A step receives the first byte range before its `with` block starts, so transfer rates exclude that range."""
 PARTS: Final = ("loopback", "direct", "relay", "partitions")
 _DECISIONS: Final = itertools.count()
 Samples = defaultdict[str, list[float]]
 
 
 class SharingPair:
-    """A writer that shares the asset `released`, and its reader."""
+    """Two members: a writer that shares the asset `released`, and the reader that it is shared with."""
 
     def __init__(self, place: Path, writer: ProcessMember, reader: ProcessMember) -> None:
         self.place, self.writer, self.reader = place, writer, reader
@@ -67,7 +67,10 @@ class SharingPair:
         writer.comity("share", "released", "--to", INSTITUTE)
 
     def start_step(self, asset: str, megabytes: float = 0, partitions: int = 0) -> subprocess.Popen[str]:
-        """Begin to write an asset, or to read it if its name has the writer's. `folder` goes through a folder."""
+        """Start a step process that writes `asset`, or reads it if its name is qualified with the writer's name.
+
+        The asset named `folder` is transferred through a shared folder.
+        """
         home = (self.reader if "/" in asset else self.writer).home
         exchange = self.place / "exchange" if asset.endswith("folder") else ""
         argv = (sys.executable, self.place / "code/step.py", home, asset, megabytes, partitions, exchange)
@@ -77,7 +80,7 @@ class SharingPair:
         return list(json.loads(wait_for_output(self.start_step(f"{NORTH}/released"))))
 
     def measure_decision(self) -> float:
-        """The time of a decision that needs the votes of both. A failure ends the benchmark."""
+        """Return the latency of a decision that needs both members' votes. Exit if the step is not permitted."""
         time.sleep(DECIDE_EVERY_S)
         began = time.perf_counter()
         response = self.reader.step(f"plain/d{next(_DECISIONS)}")
@@ -93,7 +96,7 @@ class SharingPair:
 def start_pair(part: str) -> Generator[SharingPair]:
     with run_process_studies() as studies:
         (port,) = find_free_ports(1)
-        # Through a relay, a request passes the proxy twice.
+        # A relayed request passes through the proxy twice.
         added_s = {"direct": ROUND_TRIP_S, "relay": ROUND_TRIP_S / 2}.get(part)
         public = port if added_s is None else start_delay_proxy(port, added_s)
         name = SOUTH if part == "relay" else NORTH
@@ -125,7 +128,7 @@ def read_memory_mb(member: ProcessMember, field: str) -> float:
 
 
 def measure_baseline_transfer(pair: SharingPair, kind: str) -> tuple[float, float]:
-    """The CPU seconds of both ends, and the seconds, for the shared file."""
+    """Transfer the shared file over plain TLS or libp2p. Return both sides' total CPU seconds and the duration."""
     argv = [
         sys.executable,
         "-P",
@@ -150,7 +153,10 @@ def measure_baseline_transfer(pair: SharingPair, kind: str) -> tuple[float, floa
 
 
 def measure_loopback(pair: SharingPair, taken: Samples, megabytes: float, rounds: int) -> None:
-    """Memory is the peak above a node that has passed one small table, and no large one."""
+    """Measure the time, CPU use, and memory of transferring a large table over the loopback interface.
+
+    Memory is the peak increase over a node that has transferred only one small table.
+    """
     key = "-x509 -newkey ed25519 -nodes -subj /CN=bare -keyout tls.pem -out tls.pem"
     subprocess.run(["openssl", "req", *key.split()], cwd=pair.place, check=True, capture_output=True)
     wait_for_output(pair.start_step("released"))
@@ -174,7 +180,7 @@ def measure_loopback(pair: SharingPair, taken: Samples, megabytes: float, rounds
 
 
 def measure_read_with_decisions(pair: SharingPair, taken: Samples, part: str, rounds: int) -> None:
-    """The rate of a read, with verifying and parsing, and the decisions during it."""
+    """Measure the throughput of a read, including verification and parsing, and decision latency during it."""
     pair.measure_decision()
     for _ in range(rounds):
         taken[f"{part}_idle s"] += [pair.measure_decision() for _ in range(8)]

@@ -1,8 +1,8 @@
-"""The links for the benchmark `share`: a proxy that adds a round trip, and the ends of the two floors.
+"""Network helpers for the `share` benchmark: a proxy that adds latency, and the two baseline transfers.
 
     python -m benches.share_links tls|libp2p FILE PORT [receive]
 
-An end prints a line when it is ready, and then the CPU seconds and the seconds of the transfer.
+The sender and the receiver each print a line when they are ready, and then the transfer's CPU seconds and duration.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ SENDER, RECEIVER = b"s" * 32, b"r" * 32
 
 
 def start_delay_proxy(port: int, round_trip_s: float) -> int:
-    """Serve a port of the loopback whose connections reach `port` with a longer round trip. Returns that port."""
+    """Start a loopback proxy that forwards to `port` and adds `round_trip_s` of latency. Return the proxy's port."""
     server = socket.create_server(("127.0.0.1", 0))
 
     def enqueue_chunks(source: socket.socket, queue: SimpleQueue[tuple[float, bytes]]) -> None:
@@ -72,7 +72,7 @@ def print_timings(began: tuple[float, float]) -> None:
 
 
 def transfer_over_tls(file: Path, port: int, *, receives: bool) -> None:
-    """The sender's key and certificate are in `tls.pem` of the working directory."""
+    """Send or receive a file over TLS, with the sender's key and certificate in `./tls.pem`."""
     if receives:
         context = ssl.create_default_context(cafile="tls.pem")
         with context.wrap_socket(
@@ -93,7 +93,7 @@ def transfer_over_tls(file: Path, port: int, *, receives: bool) -> None:
 
 
 async def transfer_over_libp2p(file: Path, port: int, receives: bool) -> None:  # noqa: FBT001  # trio passes no keywords
-    """One stream between two hosts as a node builds them, with Noise."""
+    """Send or receive a file over one Noise-encrypted libp2p stream, with hosts configured as a node's would be."""
     own, other = (RECEIVER, SENDER) if receives else (SENDER, RECEIVER)
     host, peer = build_host(own, "noise"), PeerId.from_pubkey(create_new_key_pair(other).public_key)
     swarm, address, done = host.get_network(), f"/ip4/127.0.0.1/tcp/{port}", trio.Event()

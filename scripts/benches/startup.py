@@ -31,7 +31,7 @@ COMMANDS: Final = {
     "verify": ([*COMITY, "verify", "first.bundle", "--roots", "node/roots.toml"], "typer"),
     "script": ([sys.executable, "step.py", "again"], "pandas"),
 }
-"""Each command, with its floor."""
+"""Each command to measure, with the library whose import time is its baseline."""
 STEP: Final = """\
 import sys
 
@@ -53,7 +53,7 @@ def measure_command_cpu(command: list[str], place: str) -> float:
 
 
 def measure_commands(rounds: int) -> dict[str, list[float]]:
-    """The ratios of each command, and the seconds of each floor."""
+    """Return each command's CPU time as a ratio of its baseline, and each baseline's CPU seconds."""
     samples = defaultdict[str, list[float]](list)
     with tempfile.TemporaryDirectory(prefix="comity-bench-", dir="/tmp") as folder:
         Path(folder, "step.py").write_text(STEP, encoding="utf-8")

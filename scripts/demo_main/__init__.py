@@ -1,1 +1,1 @@
-"""The demo: four organizations decide together over real clinical data, as `scripts/demo --help` says."""
+"""The full demo, in which four organizations jointly govern real clinical data. See `scripts/demo --help`."""

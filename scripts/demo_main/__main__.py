@@ -1,4 +1,4 @@
-"""From the command line to the demo's last line.
+"""The entry point of the full demo, which parses the arguments, runs every phase, and prints the results.
 
 scripts/demo --all [--json] [--keep DIR] [--serve] [--no-browser]
 """
@@ -50,7 +50,9 @@ from demo_main.story import DemoReporter
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 FOLDER_PATH_BYTES_MAX: Final = 64
-"""Length of the demo's folder: the path of a node's socket below it has at most 103 bytes."""
+"""The maximum length of the demo folder's path. Node sockets are created under it, and a socket's path is limited to
+103 bytes.
+"""
 INTERRUPTED_STATUS: Final = 130
 PHASES_AFTER_RELEASE: Final = (
     phases_launch.launch_unauthorized_runs,
@@ -89,7 +91,7 @@ PHASES_AFTER_RELEASE: Final = (
 
 
 def main() -> int:
-    """Run the demo and return its exit status: 0 only if every claim was observed."""
+    """Run the demo and return its exit status, which is 0 only if every check passed."""
     arguments = parse_arguments()
     install_interrupt_handlers()
     out = sys.stderr if arguments.json else sys.stdout
@@ -120,7 +122,7 @@ def main() -> int:
 
 
 def parse_arguments() -> argparse.Namespace:
-    """The options of the command line."""
+    """Parse and validate the demo's command-line options."""
     parser = argparse.ArgumentParser(
         prog="scripts/demo",
         description=(
@@ -170,7 +172,7 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def _create_demo_folder(keep: Path | None) -> Path:
-    """The demo's folder. Other users pass through it to their own homes, but only its owner can list it."""
+    """Create the demo's folder. Other users can traverse it to reach their own folders, but cannot list it."""
     folder = keep if keep is not None else Path(tempfile.mkdtemp(prefix="comity-demo-", dir="/tmp"))
     folder.mkdir(parents=True, exist_ok=True)
     folder.chmod(0o711)
@@ -180,11 +182,11 @@ def _create_demo_folder(keep: Path | None) -> Path:
 def run_phases(
     place: Path, story: DemoReporter, supervisor: Supervisor, *, hold: bool, look: bool
 ) -> dict[str, Any]:
-    """Run all phases. Returns the part of the summary that is not about claims.
+    """Run all phases of the demo, and return the summary fields other than the check results.
 
     Args:
-        hold: leave everything running at the end, until Ctrl-C.
-        look: let the officer use a browser, if there is one.
+        hold: Whether to keep everything running at the end, until the user presses Ctrl-C.
+        look: Whether the officer approves in a browser, if one is available.
     """
     mount_message = expose_paths_to_other_users((Path(sys.base_prefix), Path(sys.prefix), ROOT, place))
     accounts = choose_accounts(ACCOUNTS, place)
@@ -215,7 +217,7 @@ def run_phases(
     finally:
         supervisor.stop_all()
         for service in stage.services.values():
-            # Its socket may be left.
+            # The killed service may have left its socket file behind.
             service.stop()
         if stage.browser is not None:
             stage.browser.close()
@@ -233,7 +235,10 @@ def _collect_counts(stage: DemoState) -> dict[str, Any]:
 
 
 def _clean_up(place: Path, *, keep: bool, finished: bool) -> Path:
-    """Remove the homes, unless they are to be kept. The results stay, because the last lines name them."""
+    """Delete the demo's files unless `keep` is set, and return the path of the results folder.
+
+    If the demo finished, the results folder is not deleted, because the final output refers to it.
+    """
     results = place / "results"
     if keep:
         return results
@@ -247,7 +252,7 @@ def _clean_up(place: Path, *, keep: bool, finished: bool) -> Path:
 
 
 def _print_conclusion(story: DemoReporter, results: Path, out: Any, keep: Path | None, problem: str) -> None:
-    """The end, for people."""
+    """Print whether the checks passed, where the result files are, and, after a success, what to try next."""
     missing = story.list_failed_checks()
     print(f"\n{story.seconds:7.1f} s  ", end="", file=out)
     if missing:
@@ -269,7 +274,7 @@ def _print_conclusion(story: DemoReporter, results: Path, out: Any, keep: Path |
 
 
 def print_next_steps(results: Path, keep: Path | None, out: Any) -> None:
-    """Say what people can do next. `keep` is the folder in which everything was kept, if it was."""
+    """Print suggestions for what to try after the demo. `keep` is the `--keep` folder, if one was specified."""
     verify = (
         f"{get_program_path('comity')} verify {results / 'survival.bundle'} --roots {results / 'roots.toml'}"
     )
@@ -295,9 +300,10 @@ def print_next_steps(results: Path, keep: Path | None, out: Any) -> None:
 def build_json_summary(
     story: DemoReporter, outcome: dict[str, Any], results: Path, problem: str
 ) -> dict[str, Any]:
-    """The JSON object of `--json`. `proof` has the records and runs that show a claim; `observed` has both together.
+    """Build the JSON object that `--json` prints.
 
-    `bundle` and `roots` are null if the demo ended before it made them.
+    `proof` lists the records and runs that support each check, and `observed` combines them with the check's result.
+    `bundle` and `roots` are null if the demo stopped before creating those files.
     """
     claims = story.get_check_results()
     proof = {name: proof.as_json() for name, proof in story.proofs.items()}

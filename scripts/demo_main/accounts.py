@@ -1,6 +1,7 @@
-"""The users that own the homes. Under root each organization has a user of its own; otherwise all are this user.
+"""Chooses the OS users that own the organizations' folders in the demo.
 
-No user is created: the kernel accepts any numeric id, so the demo takes ids that nobody has.
+If the demo runs as root, each organization gets its own user. Otherwise, all organizations run as the current user. No
+user accounts are created: the kernel accepts any numeric ID, so the demo picks IDs that are not in use.
 """
 
 from __future__ import annotations
@@ -16,46 +17,48 @@ from pathlib import Path
 from typing import Any, Final
 
 ID_BLOCK_SIZE: Final = 16
-"""Ids of one demo: more than it has organizations and people."""
+"""The number of user IDs reserved for one demo, which exceeds its number of organizations and people."""
 FIRST_ID: Final = 40_000
 ID_BLOCK_COUNT: Final = 1_500
-"""All below 65,536, which is what a container without privileges has. Demos at the same time have other blocks."""
+"""The number of ID blocks. All IDs are below 65,536, the limit in an unprivileged container. Concurrent demos use
+different blocks.
+"""
 _PROBE_TIMEOUT_S: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """A user of this machine. `uid` is None if everything runs as the user who started the demo."""
+    """An OS user. `uid` is `None` if everything runs as the user who started the demo."""
 
     uid: int | None = None
 
     def get_subprocess_options(self) -> dict[str, Any]:
-        """The arguments with which `subprocess` starts a program as this user."""
+        """Return the keyword arguments that make `subprocess` start a program as this user."""
         if self.uid is None:
             return {}
         return {"user": self.uid, "group": self.uid, "extra_groups": []}
 
     def set_owner_and_mode(self, path: Path, mode: int) -> Path:
-        """Make this user the owner of a file or folder."""
+        """Set the mode of a file or folder, make this user its owner, and return its path."""
         path.chmod(mode)
         if self.uid is not None:
             os.chown(path, self.uid, self.uid)
         return path
 
     def create_folder(self, path: Path, mode: int = 0o700) -> Path:
-        """A folder of this user."""
+        """Create a folder that this user owns, and return its path."""
         path.mkdir(parents=True, exist_ok=True)
         return self.set_owner_and_mode(path, mode)
 
     def write_file(self, path: Path, data: bytes, mode: int = 0o600) -> Path:
-        """A file of this user, in a folder that is there."""
+        """Write a file that this user owns, and return its path. The parent folder must already exist."""
         path.write_bytes(data)
         return self.set_owner_and_mode(path, mode)
 
 
 @dataclass(frozen=True, slots=True)
 class Accounts:
-    """The accounts of a demo, and one sentence that says what they are."""
+    """The OS users of a demo, with a message that explains how they were chosen."""
 
     by_name: dict[str, Account]
     sentence: str
@@ -66,10 +69,10 @@ class Accounts:
 
 
 def choose_accounts(names: Sequence[str], place: Path) -> Accounts:
-    """Accounts for these names: separate users if possible.
+    """Assign an OS user to each name, using separate users if possible.
 
     Args:
-        place: the folder that holds all homes; every account has to reach it.
+        place: The folder that contains all the participants' folders. Every user must be able to reach it.
     """
     shared = dict.fromkeys(names, Account())
     if os.geteuid() != 0:
@@ -99,7 +102,10 @@ def choose_accounts(names: Sequence[str], place: Path) -> Accounts:
 
 
 def _find_free_id_block() -> int | None:
-    """The first id of a free block. The search begins at the process id, so that two demos take different blocks."""
+    """Return the first ID of an unused block of user IDs, or `None` if every block is in use.
+
+    The search starts at an offset based on the process ID, so that concurrent demos pick different blocks.
+    """
     for attempt in range(ID_BLOCK_COUNT):
         first = FIRST_ID + ID_BLOCK_SIZE * ((os.getpid() + attempt) % ID_BLOCK_COUNT)
         if not any(_is_id_in_use(first + index) for index in range(ID_BLOCK_SIZE)):
@@ -118,7 +124,7 @@ def _is_id_in_use(number: int) -> bool:
 
 
 def _find_access_problem(account: Account, place: Path) -> str | None:
-    """Why another user cannot run the demo's programs, or None."""
+    """Return the reason that `account` cannot run the demo's programs, or `None` if it can."""
     try:
         subprocess.run(
             [sys.executable, "-P", "-c", "import comity.protocol.serialization.kinds"],
@@ -140,13 +146,13 @@ def _find_access_problem(account: Account, place: Path) -> str | None:
 
 
 def can_read(account: Account, path: Path) -> bool:
-    """Whether a program of this account can list a folder or read a file. Tried, not computed."""
+    """Check whether `account` can list a folder or read a file, by attempting it in a subprocess."""
     statement = "list(path.iterdir()) if path.is_dir() else path.read_bytes()"
     return _try_as_user(account, statement, path)
 
 
 def can_write(account: Account, folder: Path) -> bool:
-    """Whether a program of this account can make a file in a folder. Tried, not computed."""
+    """Check whether `account` can create a file in `folder`, by attempting it in a subprocess."""
     return _try_as_user(account, "new = path / 'intrusion'; new.touch(exist_ok=False); new.unlink()", folder)
 
 

@@ -1,4 +1,4 @@
-"""The `comity` command, as the organizations and people give it."""
+"""Runs `comity` commands on behalf of the demo's organizations and people."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ from demo_main.organizations import STUDY
 from demo_main.processes import DemoError, ProcessResult, Supervisor
 
 COMMAND_TIMEOUT_S: Final = 120.0
-"""One command, with every other program of the demo running beside it."""
+"""The timeout for one command, which allows for all the demo's other programs running at the same time."""
 
 
 def get_program_path(name: str) -> str:
-    """The path of a program of this environment."""
+    """Return the path of an executable in the current Python environment."""
     return str(Path(sys.executable).with_name(name))
 
 
 class CommandRunner:
-    """Gives commands and reads their answers. May be used from several threads."""
+    """A thread-safe runner that executes commands as the demo's users and captures their output."""
 
     def __init__(self, supervisor: Supervisor) -> None:
         self._supervisor = supervisor
 
     def run_comity(self, account: Account, cwd: Path, *arguments: str | Path) -> Any:
-        """Give a command with `--json` and return its answer.
+        """Run a `comity` command with `--json`, and return its parsed output.
 
         Raises:
-            DemoError: it ends with another status than 0, or does not answer with JSON.
+            `DemoError`: if the command exits with a nonzero status or does not print valid JSON.
         """
         result = self.run(account, cwd, "comity", *arguments, "--json")
         command_line = " ".join(["comity", *map(str, arguments)])
@@ -53,7 +53,7 @@ class CommandRunner:
         *arguments: str | Path,
         timeout_s: float = COMMAND_TIMEOUT_S,
     ) -> ProcessResult:
-        """Run a program of this environment to its end."""
+        """Run an executable from the current Python environment as `account`, and wait for it to exit."""
         return self._supervisor.run(
             [name if name == "comity" else get_program_path(name), *map(str, arguments)],
             account,

@@ -1,9 +1,10 @@
-"""One organization's Dagster: a process that imports Dagster once, and forks a child for every run.
+"""One organization's Dagster process in the demo, which imports Dagster once and forks for every run.
 
     python -m demo_main.dagster_worker PROJECT [MODULE...]
 
-It reads a JSON object per line, and answers each with another. PROJECT has the `definitions.py`, which every run loads
-again after the fork, with the environment of the request. Answers about a run come from the instance's event log.
+The process reads one JSON request per line and writes one JSON response for each. PROJECT is the folder that contains
+`definitions.py`, which every run loads afresh after the fork, with the request's environment variables. Information
+about a run comes from the Dagster instance's event log.
 """
 
 from __future__ import annotations
@@ -24,24 +25,24 @@ from typing import Any, Final
 
 _CPU_BEFORE_IMPORT: Final = time.process_time()
 
-import dagster as dg  # noqa: E402 - what importing it costs is measured
+import dagster as dg  # noqa: E402 - the import time is measured
 
 IMPORT_CPU_S: Final = time.process_time() - _CPU_BEFORE_IMPORT
 
 STATUS_FAILED: Final = 1
 POLL_INTERVAL_S: Final = 0.2
-"""How often a run is looked at that somebody waits for."""
+"""How often to poll the status of a run that a request is waiting for."""
 
 
 def main() -> None:
-    """Answer requests until the input ends."""
+    """Handle JSON requests from standard input until it is closed."""
     project = Path(sys.argv[1])
     for module in sys.argv[2:]:
         importlib.import_module(module)
     responses = os.fdopen(os.dup(sys.stdout.fileno()), "w", encoding="utf-8")
-    # What runs print belongs into the log.
+    # Redirect stdout to stderr, so that anything a run prints goes to the log.
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
-    # The instance's tables are made once, before anybody waits for a run.
+    # Create the instance's tables once, up front, so that no run has to wait for them.
     in_child(create_instance_storage)
     print(json.dumps({"ready": True, "import_dagster_cpu_s": IMPORT_CPU_S}), file=responses, flush=True)
     for line in sys.stdin:
@@ -50,7 +51,10 @@ def main() -> None:
 
 
 def in_child(function: Callable[[], Any]) -> Any:
-    """Call a function in a child process, and return its result. If it fails, return an `error`; the log says why."""
+    """Call `function` in a forked child process, and return its result.
+
+    If the call fails, return a dictionary with an `error` key. The traceback is written to the log.
+    """
     read_fd, write_fd = os.pipe()
     child = os.fork()
     if child == 0:
@@ -65,12 +69,13 @@ def in_child(function: Callable[[], Any]) -> Any:
             if not result_sent:
                 traceback.print_exc()
             sys.stderr.flush()
-            # Not exit(): what the parent has registered for its own end is not the child's.
+            # Avoid exit(), because the child must not run the exit handlers that the parent registered.
             os._exit(0 if result_sent else STATUS_FAILED)
     os.close(write_fd)
     with os.fdopen(read_fd, encoding="utf-8") as pipe:
         if sys.stdin in select.select([pipe, sys.stdin], [], [])[0]:
-            # The demo sends no request before it has the answer: it has ended.
+            # The demo never sends a request while it awaits a response, so readable input means that the demo has
+            # exited.
             os.killpg(0, signal.SIGKILL)
         text = pipe.read()
     os.waitpid(child, 0)
@@ -78,7 +83,7 @@ def in_child(function: Callable[[], Any]) -> Any:
 
 
 def handle_request(project: Path, request: Mapping[str, Any]) -> Any:
-    """Answer one request."""
+    """Handle one `run`, `read`, or `wait` request, and return a summary of the Dagster run."""
     os.environ.update(request.get("env", {}))
     match request["do"]:
         case "run":
@@ -95,13 +100,13 @@ def handle_request(project: Path, request: Mapping[str, Any]) -> Any:
 
 
 def create_instance_storage() -> list[str]:
-    """Create the instance's storage."""
+    """Create the Dagster instance's storage by opening the instance and querying it."""
     with dg.DagsterInstance.get() as instance:
         return [run.run_id for run in instance.get_runs(limit=1)]
 
 
 def execute_job(project: Path, job: str, run: str | None) -> dict[str, Any]:
-    """Run a job of the project, and read its event log."""
+    """Run one of the project's jobs, and return a summary of its event log."""
     definitions = load_definitions(project)
     with dg.DagsterInstance.get() as instance:
         result = definitions.resolve_job_def(job).execute_in_process(
@@ -111,7 +116,7 @@ def execute_job(project: Path, job: str, run: str | None) -> dict[str, Any]:
 
 
 def load_definitions(project: Path) -> dg.Definitions:
-    """The definitions of a project, as Dagster loads them: from its file."""
+    """Load a project's definitions from its `definitions.py` file, as Dagster does."""
     path = project / "definitions.py"
     spec = importlib.util.spec_from_file_location("definitions", path)
     assert spec is not None
@@ -124,7 +129,7 @@ def load_definitions(project: Path) -> dg.Definitions:
 
 
 def find_latest_run_id(instance: dg.DagsterInstance, job: str) -> str:
-    """The newest run of a job."""
+    """Return the ID of a job's most recent run."""
     runs = instance.get_runs(dg.RunsFilter(job_name=job), limit=1)
     if not runs:
         raise LookupError(f"no runs found for job {job}")
@@ -132,7 +137,10 @@ def find_latest_run_id(instance: dg.DagsterInstance, job: str) -> str:
 
 
 def wait_for_run(instance: dg.DagsterInstance, job: str, statuses: Sequence[str], hold: str) -> str:
-    """Wait until the newest run of a job has a wanted status and hold. The caller has the deadline."""
+    """Wait until a job's latest run has one of `statuses`, and return the run's ID.
+
+    If `hold` is not empty, the run's `comity/hold` tag must also have that value. The caller enforces the timeout.
+    """
     while True:
         for run in instance.get_runs(dg.RunsFilter(job_name=job), limit=1):
             if run.status.value in statuses and (not hold or run.tags.get("comity/hold") == hold):
@@ -141,7 +149,7 @@ def wait_for_run(instance: dg.DagsterInstance, job: str, statuses: Sequence[str]
 
 
 def read_run(instance: dg.DagsterInstance, run_id: str) -> dict[str, Any]:
-    """Read a run from the event log: how it ended, what it made, and why steps failed."""
+    """Summarize a run from the event log: its status, its materializations, and the reasons that steps failed."""
     run = instance.get_run_by_id(run_id)
     materialized: dict[str, dict[str, Any]] = {}
     failed: dict[str, dict[str, Any]] = {}
@@ -176,7 +184,7 @@ def read_run(instance: dg.DagsterInstance, run_id: str) -> dict[str, Any]:
 
 
 def to_plain_metadata(metadata: Mapping[str, Any]) -> dict[str, Any]:
-    """Metadata as plain values. Values that are not JSON become text."""
+    """Unwrap Dagster metadata into plain values, converting any that are not JSON-serializable to strings."""
     values = {key: getattr(entry, "value", entry) for key, entry in metadata.items()}
     return {key: json.loads(json.dumps(value, default=str)) for key, value in values.items()}
 

@@ -1,8 +1,8 @@
-"""Lets other users reach the programs of the demo, if these are below a folder that only root may enter.
+"""Lets the demo's other users run its programs when they are installed under a folder that only root can enter.
 
-Root's Python is often below /root. The demo does not open that folder to everybody. It makes a mount namespace of its
-own, in which the folder shows only what the demo needs, under the same paths. Other processes see no change, and the
-namespace ends with the demo's processes.
+Root's Python is often installed under /root. Instead of opening that folder to everyone, the demo creates its own mount
+namespace, in which the folder contains only what the demo needs, at the same paths. Other processes see no change, and
+the namespace disappears when the demo's processes exit.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _OTHERS_EXECUTE_BIT: Final = 0o001
 
 
 def find_inaccessible_ancestors(needed: Iterable[Path]) -> dict[Path, list[Path]]:
-    """The topmost folders that other users may not enter, each with what is needed below it."""
+    """Map each topmost folder that other users cannot enter to the paths in `needed` that are under it."""
     inaccessible: dict[Path, list[Path]] = {}
     for path in needed:
         resolved = path.resolve()
@@ -35,10 +35,10 @@ def find_inaccessible_ancestors(needed: Iterable[Path]) -> dict[Path, list[Path]
 
 
 def expose_paths_to_other_users(needed: Iterable[Path]) -> str:
-    """Make these folders reachable for other users, for this process and those that it starts.
+    """Make the `needed` folders accessible to other users, within this process and its children only.
 
-    Call this before there are other threads, because each thread has its own view. Returns a sentence about what was
-    done. It is empty if nothing was needed or possible.
+    Call this before starting any threads, because each thread has its own view of the mounts. Return a message that
+    describes the change, or an empty string if no change was needed or possible.
     """
     inaccessible = find_inaccessible_ancestors(needed)
     if not inaccessible or sys.platform != "linux" or os.geteuid() != 0:
@@ -66,7 +66,7 @@ def expose_paths_to_other_users(needed: Iterable[Path]) -> str:
 
 
 def _drop_nested_paths(paths: Iterable[Path]) -> list[Path]:
-    """The paths that are not below another of these paths."""
+    """Return the paths that are not inside any of the other paths."""
     unique_paths = sorted(set(paths))
     return [path for path in unique_paths if not any(other in path.parents for other in unique_paths)]
 

@@ -1,7 +1,7 @@
-"""The organizations found the coalition, start their nodes, and publish credentials and consents.
+"""Demo setup, in which the organizations create a coalition, start nodes, and publish credentials and consents.
 
-They use the commands that any organization uses. This module copies cards and the coalition file between them, as
-people would send these files to each other.
+The organizations use the same commands as any real organization. This module copies their cards and the coalition file
+between them, in place of the people who would send those files to each other.
 """
 
 from __future__ import annotations
@@ -26,14 +26,15 @@ CONFIG: Final = "node.toml"
 PURPOSE: Final = "survival_study"
 STANDING_CONSENT_DAYS: Final = 30
 CONCURRENT_COMMANDS: Final = 4
-"""Commands that run at the same time: one for each organization."""
+"""The number of commands that run concurrently, which is one per organization."""
 
 
 def set_up_coalition(stage: DemoState) -> None:
-    """From empty homes to a coalition of running nodes with credentials, consents and transitions."""
+    """Turn empty folders into a coalition of running nodes, with credentials, consents, and transitions."""
     with ThreadPoolExecutor(CONCURRENT_COMMANDS) as pool:
         _create_node_directories(stage, pool)
-        # Clinic North's Dagster is a service; the two others have a process that makes runs and reads their logs.
+        # Clinic North runs Dagster as a service. The other two organizations each have a process that executes runs and
+        # reads their logs.
         _start_object_store(stage)
         for organization in (stage.cast.south, stage.cast.institute):
             stage.workers[organization.name] = DagsterWorker(
@@ -50,7 +51,7 @@ def set_up_coalition(stage: DemoState) -> None:
 
 
 def _start_object_store(stage: DemoState) -> None:
-    """Start the object store. Clinic North and the institute get the keys of its bucket."""
+    """Start the object store, and give the bucket's access keys to Clinic North and the institute."""
     cast = stage.cast
     stage.store = ObjectStore(find_free_ports(1)[0])
     stage.store.start(stage.supervisor, cast.north.account, cast.north.place)
@@ -60,9 +61,10 @@ def _start_object_store(stage: DemoState) -> None:
 
 
 def load_dagster_service(stage: DemoState, organization: Organization, port: int = 0) -> None:
-    """Begin an organization's Dagster as a service, with a webserver if there is a port for it.
+    """Create an organization's Dagster service and start its code server, which loads the definitions.
 
-    It loads its definitions. `start` goes on when they are needed.
+    The daemon starts later, when `DagsterService.start` is called. If `port` is not 0, so does a webserver on that
+    port.
     """
     service = DagsterService(stage.supervisor, organization, stage.cast, port)
     stage.services[organization.name] = service
@@ -89,7 +91,7 @@ def _create_node_directories(stage: DemoState, pool: ThreadPoolExecutor) -> None
         futures += [
             pool.submit(stage.commands.run_comity, subject.account, subject.place, "key", "new", subject.key)
             for subject in cast.subjects
-            # The officers' keys are made in the browser, if there is one.
+            # If a browser is available, the officers create their keys in the browser instead.
             if stage.browser is None or subject not in (cast.officer, cast.institute_officer)
         ]
         for future in futures:
@@ -125,14 +127,14 @@ def _create_node_directories(stage: DemoState, pool: ThreadPoolExecutor) -> None
 
 
 def _update_node_config(organization: Organization, **settings: Any) -> None:
-    """Change the settings of an organization's node: for the web page, for workers, and for agents."""
+    """Update settings in an organization's `node.toml`, such as those for the web UI, workers, and agents."""
     config = organization.home / CONFIG
     write_config(config, replace(read_config(config), **settings), replace=True)
     organization.account.set_owner_and_mode(config, 0o600)
 
 
 def _create_coalition(stage: DemoState, pool: ThreadPoolExecutor) -> None:
-    """The institute drafts. Each organization signs with its key, and joins."""
+    """Have the institute draft the coalition, and each organization sign it with its own key and join."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "found",
@@ -172,7 +174,7 @@ def _create_coalition(stage: DemoState, pool: ThreadPoolExecutor) -> None:
 
 
 def _start_nodes(stage: DemoState) -> None:
-    """Four processes, which meet over libp2p."""
+    """Start the four node processes, and wait until they have connected to each other over libp2p."""
     cast, story = stage.cast, stage.story
     with story.track_phase("nodes", "Four node processes start and connect to each other"):
         for organization in cast.organizations:
@@ -205,7 +207,7 @@ def _start_nodes(stage: DemoState) -> None:
 
 
 def _publish_credentials_and_consents(stage: DemoState, pool: ThreadPoolExecutor) -> None:
-    """Publish credentials, the owners' consents, and what the owners release."""
+    """Publish the credentials, the data owners' consent terms, and their consent waivers for `survival`."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "authority", "The organizations issue credentials, and the clinics publish their consent terms"
@@ -249,7 +251,7 @@ def _publish_credentials_and_consents(stage: DemoState, pool: ThreadPoolExecutor
 
 
 def _create_internal_coalitions(stage: DemoState, pool: ThreadPoolExecutor) -> None:
-    """Each clinic founds a coalition of one for its patients. Its steward gets a credential there, too."""
+    """Create a single-member coalition for each clinic's patient data, and give its steward a credential there."""
 
     def create_for_clinic(steward: Subject) -> None:
         clinic = steward.organization
@@ -270,7 +272,7 @@ def _create_internal_coalitions(stage: DemoState, pool: ThreadPoolExecutor) -> N
 def create_additional_coalition(
     stage: DemoState, name: str, drafter: Organization, *others: Organization, publisher: str = ""
 ) -> None:
-    """Running nodes join one more coalition, with the policy in the site's folder of this name."""
+    """Create another coalition among running nodes, using the policy in the demo's `site/<name>` folder."""
     folder = drafter.account.create_folder(drafter.place / name)
     for file in (*(SITE / name).iterdir(), SITE / "taxonomy.toml"):
         drafter.account.write_file(folder / file.name, file.read_bytes())
@@ -298,7 +300,7 @@ def create_additional_coalition(
 
 
 def issue_automation_credential(stage: DemoState, organization: Organization, coalition: str = STUDY) -> None:
-    """A credential for runs that nobody asked for. It belongs to the node's own key."""
+    """Issue a credential to the node's own key, for automated runs that no person requested."""
     stage.run_comity(
         organization,
         *("credential", "issue", "--subject", "automation/dagster", "--kind", "automation", "--node-key"),
@@ -308,7 +310,10 @@ def issue_automation_credential(stage: DemoState, organization: Organization, co
 
 
 def create_officer_key(stage: DemoState, officer: Subject, browser: OfficersBrowser | None) -> None:
-    """An officer makes a key in the page of the own node. Its public half goes into a file."""
+    """Have an officer create a key in their node's web UI, and save the public key to a file.
+
+    Do nothing if `browser` is `None`.
+    """
     if browser is None:
         return
     organization = officer.organization
@@ -317,7 +322,7 @@ def create_officer_key(stage: DemoState, officer: Subject, browser: OfficersBrow
 
 
 def issue_person_credential(stage: DemoState, subject: Subject, *more: str) -> None:
-    """A person's credential, signed by the organization's key."""
+    """Issue a credential to a person, signed with the key of their organization."""
     organization = subject.organization
     public = organization.account.write_file(
         organization.place / f"{subject.place.name}.pub.json", subject.public.read_bytes()
@@ -332,7 +337,7 @@ def issue_person_credential(stage: DemoState, subject: Subject, *more: str) -> N
 
 
 def _delegate_to_agent(stage: DemoState) -> None:
-    """The agent's credential, signed by the operator's own key, and handed to the agent."""
+    """Issue the agent's credential, signed with the operator's own key, and copy it to the agent's folder."""
     cast = stage.cast
     agent, operator = cast.agent, cast.operator
     public = operator.account.write_file(

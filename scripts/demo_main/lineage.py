@@ -1,6 +1,7 @@
-"""The lineage of a bundle's target: actuations, their inputs, decisions and approvals.
+"""Reads the lineage in a bundle: its materialization records, and their inputs, decisions, and approvals.
 
-The picture and the demo's summary are made from it. So they come from exactly the bytes that a stranger verifies.
+The demo's lineage diagram and summary are built from this data, so they reflect exactly the bytes that a third party
+verifies.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from comity.protocol.serialization.body_decoding import decode_body
 
 @dataclass(frozen=True, slots=True)
 class LineageVersion:
-    """One actuation of a lineage."""
+    """One asset version in a lineage, with details from its materialization record and its permit."""
 
     id: str
     asset: str
@@ -47,9 +48,9 @@ class LineageVersion:
 
 @dataclass(frozen=True, slots=True)
 class Lineage:
-    """The content of a bundle: the number of its records and epochs, its kinds of records, and its actuations.
+    """A summary of a bundle: its counts of records, epochs, and record kinds, and its asset versions.
 
-    `made` begins with the actuations that have no inputs.
+    `made` lists the versions in dependency order, starting with those that have no inputs.
     """
 
     records: int
@@ -59,7 +60,7 @@ class Lineage:
 
 
 def read_lineage(bundle: Path) -> Lineage:
-    """Read a bundle's lineage. It verifies nothing: `comity verify` does that."""
+    """Read the lineage from a bundle file without verifying it. Use `comity verify` for verification."""
     decoded = decode_bundle(bundle.read_bytes())
     records = {record.id: record for record in (*decoded.epochs, *decoded.records)}
     bodies: dict[bytes, Any] = {record_id: decode_body(record) for record_id, record in records.items()}
@@ -110,7 +111,7 @@ def _list_signing_members(
 
 
 def _format_obligation(term: Any) -> str:
-    """An obligation in words. If there are no words for it, its code and parameters are used."""
+    """Describe an obligation in English, or fall back to its code and parameters if it has no description."""
     parameters = ", ".join(f"{name}={value}" for name, value in sorted(term.parameters.items()))
     return format_obligation(term.code, term.parameters) or (
         f"{term.code}({parameters})" if parameters else term.code
@@ -118,7 +119,7 @@ def _format_obligation(term: Any) -> str:
 
 
 def _sort_topologically(versions: dict[bytes, LineageVersion]) -> tuple[LineageVersion, ...]:
-    """Inputs come before the versions that were made from them. Otherwise the order is that of the assets' names."""
+    """Sort versions so that inputs precede the versions derived from them, and otherwise by asset name."""
     remaining = sorted(versions.values(), key=lambda version: version.asset)
     ordered: list[LineageVersion] = []
     ordered_ids: set[str] = set()

@@ -1,4 +1,4 @@
-"""A client of the Model Context Protocol: lines of JSON-RPC to a process of `comity mcp`, one call at a time."""
+"""A minimal Model Context Protocol client that sends JSON-RPC lines to `comity mcp`, one call at a time."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any, Final
 from comity.node.dev.processes import ChildProcess, ChildProcessFailedError
 
 RESPONSE_TIMEOUT_S: Final = 300.0
-"""Time for one answer. The first extract of a large table takes longest."""
+"""The timeout for one response. The slowest call is the one that builds the first extract of a large table."""
 
 
 class McpSession:
-    """A session with a running `comity mcp`."""
+    """A client session with a running `comity mcp` process."""
 
     def __init__(self, server: ChildProcess) -> None:
         self._server, self._asked = server, 0
@@ -35,7 +35,7 @@ class McpSession:
         return reply["result"]
 
     def call_tool(self, tool: str, **arguments: Any) -> dict[str, Any]:
-        """Call a tool, and return its answer."""
+        """Call an MCP tool, and return the structured content of its result."""
         self._send_request("tools/call", name=tool, arguments=arguments)
         result: dict[str, Any] = self._read_result()["structuredContent"]
         return result

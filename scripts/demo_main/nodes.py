@@ -1,4 +1,4 @@
-"""The organizations' nodes as processes: started by the command, asked over their local API, killed."""
+"""Starts and kills the node processes of the demo's organizations, and queries them over their local API."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from demo_main.organizations import STUDY, Organization
 from demo_main.processes import DemoError, Supervisor
 
 CONNECT_TIMEOUT_S: Final = 60.0
-"""Until running nodes are connected. They dial again after a few seconds."""
+"""How long to wait for running nodes to connect. A node redials its peers after a few seconds."""
 POLL_INTERVAL_S: Final = 0.1
-"""Time between two looks at a condition that nothing announces."""
+"""The interval for polling a condition that has no notification."""
 
 
 def build_command_environment(organization: Organization) -> dict[str, str]:
-    """The environment of an organization's commands."""
+    """Return the environment variables for an organization's commands."""
     return {
         "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin",
         "LANG": "C.UTF-8",
@@ -31,7 +31,7 @@ def build_command_environment(organization: Organization) -> dict[str, str]:
 
 
 class NodeProcess:
-    """One organization's node."""
+    """The process that runs one organization's node."""
 
     def __init__(self, supervisor: Supervisor, organization: Organization) -> None:
         self.organization = organization
@@ -40,7 +40,7 @@ class NodeProcess:
         self._starts = 0
 
     def start(self) -> None:
-        """Start the process. `wait_until_ready` returns when it is ready."""
+        """Start the node process without waiting for it. Call `wait_until_ready` to wait."""
         organization = self.organization
         self._starts += 1
         self._running = self._supervisor.start(
@@ -62,10 +62,10 @@ class NodeProcess:
         )
 
     def wait_until_ready(self) -> dict[str, Any]:
-        """Wait until it answers and listens. Returns what it says.
+        """Wait until the node is serving requests and listening for peers, and return its ready message.
 
         Raises:
-            ProcessEndedError: the node does not start.
+            `ChildProcessFailedError`: if the node fails to start.
         """
         assert self._running is not None
         return wait_until_node_ready(self._running)
@@ -80,20 +80,20 @@ class NodeProcess:
         return self._running is not None and self._running.process.poll() is None
 
     def kill(self) -> None:
-        """End the process as a loss of power would: with SIGKILL, at once."""
+        """Kill the node immediately with SIGKILL, to simulate a power failure."""
         if self._running is not None:
             self._supervisor.kill(self._running)
             self._running = None
 
     def create_client(self, role: Literal["reader", "operator", "bridge"] = "reader") -> NodeClient:
-        """A client of its local API."""
+        """Create a client for the node's local API, scoped to the survival study's coalition."""
         return NodeClient.from_directory(self.organization.home, role).with_coalition(STUDY)
 
     def wait_until_connected(self, *members: str) -> None:
-        """Wait until this node is connected to these members.
+        """Wait until this node is connected to all of `members`.
 
         Raises:
-            DemoError: it does not connect in time.
+            `DemoError`: if the node does not connect in time.
         """
 
         def is_connected() -> bool:
@@ -107,12 +107,13 @@ class NodeProcess:
         )
 
     def wait_until_voting(self) -> None:
-        """Wait until a node that was started again votes.
+        """Wait until a restarted node is voting again.
 
-        Before that, it reads the records of a quorum, and waits until votes that it may have forgotten are in the past.
+        Before it votes, the node fetches the records of a quorum, and waits until the timestamps of any votes that it
+        may have lost are in the past.
 
         Raises:
-            DemoError: it does not in time.
+            `DemoError`: if the node does not start voting in time.
         """
 
         def is_voting() -> bool:
@@ -122,10 +123,10 @@ class NodeProcess:
 
 
 def poll_until(holds: Callable[[], bool], within_s: float, what: str) -> None:
-    """Wait until a condition holds. It is looked at again and again.
+    """Call `holds` repeatedly until it returns true. `what` describes the condition in the timeout error.
 
     Raises:
-        DemoError: it does not in time.
+        `DemoError`: if the condition is not met within `within_s` seconds.
     """
     deadline = time.monotonic() + within_s
     pause = threading.Event()

@@ -1,7 +1,7 @@
-"""The object store through which Clinic North gives the institute its data: an S3 server on the loopback.
+"""A loopback S3 server through which Clinic North delivers its data to the institute in the demo.
 
-It keeps objects in memory and accepts any key. Each organization that uses the bucket gets its address and keys as
-variables.
+The server keeps objects in memory and accepts any access key. Each organization that uses the bucket receives its
+address and keys as environment variables.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ READY_TIMEOUT_S: Final = 60.0
 
 
 class ObjectStore:
-    """The server, and the bucket in it."""
+    """The demo's S3 server and its bucket."""
 
     def __init__(self, port: int = 0) -> None:
         self._port = port
@@ -33,7 +33,7 @@ class ObjectStore:
         }
 
     def start(self, supervisor: Supervisor, account: Account, place: Path) -> None:
-        """Start the server. `create_bucket` waits until it answers."""
+        """Start the S3 server without waiting for it. `create_bucket` waits until the server responds."""
         argv = build_lifeline_command(
             sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(self._port)
         )
@@ -41,10 +41,10 @@ class ObjectStore:
         supervisor.start("the object store", argv, account, {"PATH": "/usr/bin:/bin"}, place, log)
 
     def create_bucket(self) -> None:
-        """Make the bucket as soon as the server answers.
+        """Create the bucket as soon as the server responds.
 
         Raises:
-            DemoError: it does not answer in time.
+            `DemoError`: if the server does not respond in time.
         """
 
         def try_create() -> bool:
@@ -57,13 +57,14 @@ class ObjectStore:
         poll_until(try_create, READY_TIMEOUT_S, "the object store")
 
     def contains_version(self, name: str, data: bytes) -> bool:
-        """Whether the bucket has these bytes as a version of a copy.
+        """Check whether any version of the file `name` in the bucket contains exactly `data`.
 
-        A version's name is its salted digest, which the bytes alone do not give.
+        All versions are compared, because a version is named after its salted digest, which cannot be computed from the
+        bytes alone.
         """
         filesystem = self._open_filesystem()
         folder = f"{BUCKET}/{name}.versions/"
-        # If the first version arrives during the search, s3fs lists the folder itself.
+        # If the first version is uploaded during the search, s3fs lists the folder itself.
         versions = (path for path in filesystem.find(folder) if not path.rstrip("/").endswith(".versions"))
         return any(filesystem.cat_file(path) == data for path in versions)
 

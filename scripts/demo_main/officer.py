@@ -1,7 +1,7 @@
-"""The officer's browser: a real browser without a window, in which the key is made and the approval is signed.
+"""A headless browser in which the demo's officer creates a key and signs approvals in the web UI.
 
-It is the machine's own browser, controlled by Playwright. If there is none, the officer uses `comity approve`.
-Playwright's objects belong to one thread, so all actions of the browser run in that thread.
+Playwright controls the browser that is installed on the machine. If there is no browser, the officer uses
+`comity approve` instead. Playwright's objects are bound to one thread, so all browser actions run in that thread.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ BROWSER_FLAGS: Final = (
     "--disable-dev-shm-usage",
 )
 ACTION_TIMEOUT_MS: Final = 30_000
-"""Longest time for one step on the page, while the other programs of the demo are running."""
+"""The timeout for one action in the web UI, which allows for the demo's other programs running at the same time."""
 
 
 def find_browser() -> str:
-    """The machine's browser; empty if there is no browser, or if Playwright is missing."""
+    """Return the path of an installed Chromium browser, or an empty string if it or Playwright is missing."""
     if importlib.util.find_spec("playwright") is None:
         return ""
     return os.environ.get("COMITY_CHROMIUM", "") or next(
@@ -42,7 +42,7 @@ def find_browser() -> str:
 
 
 class OfficersBrowser:
-    """One profile with one tab. `close` ends it."""
+    """A headless browser with one profile and one tab, in which an officer uses the web UI. Call `close` to stop it."""
 
     def __init__(self, program: str) -> None:
         self.program = program
@@ -50,11 +50,12 @@ class OfficersBrowser:
         self._driver: Playwright | None = None
         self._browser: Browser | None = None
         self._page: Page | None = None
-        # It starts while organizations make their homes. An error is raised when the page is needed.
+        # Launch the browser while the organizations create their node directories. A launch error is raised when the
+        # page is first used.
         self._opened = self._thread.submit(self._launch_browser, program)
 
     def create_key(self, link: str) -> str:
-        """Open the page with a link from `comity page`, and make a key. Returns the text of its public file."""
+        """Open the web UI with a link from `comity page`, create a key, and return the text of its public key file."""
 
         def create_key_in_page(page: Page) -> str:
             page.goto(link)
@@ -66,10 +67,10 @@ class OfficersBrowser:
         return self._run_on_page(create_key_in_page)
 
     def approve_intent(self, intent: str, picture: Path) -> str:
-        """Open an intent on the page, and sign its approval. Returns the text that the page then shows.
+        """Open an intent in the web UI, sign an approval for it, and return the outcome text that the page shows.
 
         Args:
-            picture: the file for a picture of the page before the approval.
+            picture: The file in which to save a screenshot, taken before the approval.
         """
 
         def approve_in_page(page: Page) -> str:
@@ -85,12 +86,12 @@ class OfficersBrowser:
         return self._run_on_page(approve_in_page)
 
     def approve_result(self, version: str, picture: Path) -> str:
-        """Open a result from the list of waiting work, look at its rows, and approve it for all members.
+        """Open a result from the web UI's Waiting list, preview its rows, and approve it for all members.
 
-        Returns the cells of its first rows, with spaces between them.
+        Return the cells of the previewed rows, separated by spaces.
 
         Args:
-            picture: the file for a picture of the page with the rows.
+            picture: The file in which to save a screenshot of the previewed rows.
         """
 
         def approve_in_page(page: Page) -> str:
@@ -108,7 +109,7 @@ class OfficersBrowser:
         return self._run_on_page(approve_in_page)
 
     def close(self) -> None:
-        """End the browser."""
+        """Close the browser, and stop Playwright and its thread."""
 
         def close_browser() -> None:
             if self._browser is not None:
@@ -138,10 +139,10 @@ class OfficersBrowser:
         return text
 
     def _run_in_browser_thread(self, work: Any) -> Any:
-        """Run an action in the browser's thread.
+        """Run `work` in the browser's thread, and return its result.
 
         Raises:
-            DemoError: the browser does not start, or the page is not as a person would need it.
+            `DemoError`: if the browser fails to start, or the page does not behave as a user would need it to.
         """
         from playwright.sync_api import Error
 

@@ -1,7 +1,7 @@
-"""Dagster as a service: a code server, a daemon and, if somebody launches runs over GraphQL, a webserver.
+"""Runs Dagster as a service: a code server, a daemon and, if runs are launched over GraphQL, a webserver.
 
-Its instance has the governed launcher and queue, so every run is decided before it begins. The demo asks the webserver
-about runs, as an operator would.
+The Dagster instance uses Comity's run launcher and run coordinator, so every run is decided before it starts. The demo
+queries the webserver about runs, as an operator would.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from demo_main.processes import DemoError, Supervisor
 from demo_main.runs import RunSummary, build_dagster_environment
 
 READY_TIMEOUT_S: Final = 120.0
-"""Three programs import Dagster at the same time, while others run."""
+"""The startup timeout, which allows for three processes importing Dagster at once while other programs are running."""
 RUN_TIMEOUT_S: Final = 120.0
-"""One run from the queue. Its process imports Dagster again."""
+"""The timeout for one queued run, whose process has to import Dagster again."""
 LOCATION: Final = "definitions"
 _SOCKET_NAME: Final = "code"
 _DEQUEUE_INTERVAL_S: Final = 1
-"""Seconds between two looks at the queue; Dagster's own are five."""
+"""How often the daemon polls the run queue. Dagster's default is five seconds."""
 
 
 def build_dagster_yaml(organization: Organization) -> bytes:
-    """The `dagster.yaml` of an instance in which every run is decided before it begins. All JSON is YAML."""
+    """Return a `dagster.yaml` that has every run decided before it starts. The content is JSON, which is valid YAML."""
     settings = {
         "telemetry": {"enabled": False},
         "run_launcher": {
@@ -50,7 +50,7 @@ def build_dagster_yaml(organization: Organization) -> bytes:
 
 
 class DagsterService:
-    """One organization's Dagster service. `port` is the port of its webserver, or 0 without one."""
+    """One organization's Dagster service. `port` is the webserver's port, or 0 if there is no webserver."""
 
     def __init__(
         self, supervisor: Supervisor, organization: Organization, cast: Participants, port: int = 0
@@ -71,19 +71,19 @@ class DagsterService:
 
     @property
     def _socket(self) -> Path:
-        """The socket of the code server. Only its organization can reach the folder, because the server runs code."""
+        """The code server's socket, in a folder that only its organization can access because the server runs code."""
         return self.organization.place / _SOCKET_NAME
 
     def start_code_server(self) -> None:
-        """Start its code server, which loads the definitions."""
+        """Start the Dagster code server, which loads the organization's definitions."""
         definitions = str(self.organization.project_folder / "definitions.py")
-        # `dagster code-server start` would be a second process, which is only needed to reload code.
+        # `dagster code-server start` would add a second process, which is needed only to reload code.
         self._start_process(
             "code server", "dagster", "api", "grpc", "-s", str(self._socket), "-f", definitions
         )
 
     def start(self) -> None:
-        """Wait until the code server has loaded the definitions, and start the other processes."""
+        """Wait until the code server has loaded the definitions, and then start the daemon and any webserver."""
         folder, socket = self.organization.place, self._socket
         workspace = {
             "load_from": [{"grpc_server": {"socket": str(socket), "location_name": LOCATION}}],
@@ -107,10 +107,10 @@ class DagsterService:
         )
 
     def wait_until_ready(self) -> None:
-        """Wait until the webserver knows the jobs.
+        """Wait until the webserver has loaded the jobs.
 
         Raises:
-            DemoError: it does not in time.
+            `DemoError`: if the jobs are not loaded in time.
         """
 
         def has_loaded_jobs() -> bool:
@@ -118,23 +118,23 @@ class DagsterService:
             try:
                 return bool(self.web.find("release").job)
             except (OrchestratorError, ConfigError):
-                # It does not answer yet, or has not loaded the code location.
+                # The webserver is not responding yet, or has not loaded the code location.
                 return False
 
         poll_until(has_loaded_jobs, READY_TIMEOUT_S, f"the webserver at {self.organization.title}")
 
     def stop(self) -> None:
-        """End its processes. Runs in the queue stay there."""
+        """Stop the service's processes. Queued runs remain in the queue."""
         self._supervisor.stop(list(self._running.values()))
         self._running.clear()
-        # A code server that is killed leaves its socket.
+        # A code server that is killed leaves its socket file behind.
         self._socket.unlink(missing_ok=True)
 
     def wait_for_run(self, run: str, *statuses: str, **tags: str) -> RunState:
-        """Wait until a run has one of these statuses, and these tags `comity/...`.
+        """Wait until a run has one of `statuses` and the given `comity/<name>` tags, and return its state.
 
         Raises:
-            DemoError: it is not in time.
+            `DemoError`: if the run does not reach that state in time.
         """
         last_state: list[RunState] = []
 
@@ -154,7 +154,7 @@ class DagsterService:
         return last_state[0]
 
     def read_run(self, run: str) -> RunSummary:
-        """Read a run from the webserver: how it ended, what it made, and why steps failed."""
+        """Query the webserver for a run's status, its materializations, and the reasons that steps failed."""
         response = self.web.ask(_RUN_EVENTS_QUERY, {"run": run})
         details, log = response["runOrError"], response["logsForRun"]
         materialized: dict[str, Mapping[str, Any]] = {}
@@ -162,7 +162,8 @@ class DagsterService:
         times: dict[str, float] = {}
         for event in log["events"]:
             if event.get("eventType"):
-                # Dagster's names for the same are older in its log. Milliseconds, as a text.
+                # Dagster's event log uses the legacy `PIPELINE_` names for these events. The timestamp is a string, in
+                # milliseconds.
                 name = str(event["eventType"]).replace("RUN_", "PIPELINE_", 1)
                 times.setdefault(name, float(event["timestamp"]) / 1_000)
             if event["__typename"] == "MaterializationEvent":
@@ -185,7 +186,7 @@ class DagsterService:
 
 
 def _parse_metadata_entries(entries: list[dict[str, Any]]) -> dict[str, Any]:
-    """Metadata as plain values, by the label."""
+    """Convert GraphQL metadata entries into plain values, keyed by label."""
     values: dict[str, Any] = {}
     for entry in entries:
         if "jsonString" in entry:

@@ -1,4 +1,4 @@
-"""The participants: four organizations with a node each, and people and an agent with their own keys."""
+"""The demo's participants: four organizations with a node each, and people and an agent with their own keys."""
 
 from __future__ import annotations
 
@@ -10,18 +10,20 @@ from typing import Final
 from demo_main.accounts import Account
 
 STUDY: Final = "survival study"
-"""The coalition of all four. Commands and queries of the demo mean it, unless they name another."""
+"""The name of the coalition of all four organizations. The demo's commands and queries use it unless they specify
+another.
+"""
 OWN: Final = "own"
-"""The coalition of one that each clinic has."""
+"""The name of each clinic's single-member coalition."""
 
 
 @dataclass(frozen=True, slots=True)
 class Organization:
-    """One member of the coalition. All of its files are in one folder, which belongs to its own user.
+    """A member of the demo's coalition. All its files are in one folder, which its OS user owns.
 
     Attributes:
-        project: the name of its Dagster project among the demo's sites; empty if it runs no Dagster.
-        has_worker: its Dagster is a worker, which reaches the node by a token, and gets nothing of the node's home.
+        project: The name of its Dagster project in the demo's `site` folder, or empty if it does not run Dagster.
+        has_worker: Whether its Dagster is a worker, which connects with a token and does not use the node directory.
     """
 
     name: str
@@ -34,7 +36,7 @@ class Organization:
 
     @property
     def home(self) -> Path:
-        """The home of its node."""
+        """The organization's node directory."""
         return self.place / "node"
 
     @property
@@ -56,9 +58,9 @@ class Organization:
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """A person or an agent with an own key, in a separate folder.
+    """A person or an agent in the demo, with their own key in a separate folder.
 
-    People use the programs of their organization's user. The agent has its own user.
+    People run programs as their organization's OS user. The agent has its own OS user.
     """
 
     path: str
@@ -81,12 +83,14 @@ class Subject:
 
 
 ACCOUNTS: Final = ("north", "south", "institute", "board", "agent", "stranger")
-"""The stranger verifies the bundle. It belongs to no organization, and has only the bundle and the roots."""
+"""The names of the demo's OS users. `stranger` is the third party that verifies the bundle. It belongs to no
+organization, and has only the bundle and the roots.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Participants:
-    """All participants, under one folder. `stewards` are listed by the name of their clinic."""
+    """All of the demo's participants, whose files are under one folder. `stewards` is keyed by clinic name."""
 
     place: Path
     north: Organization
@@ -167,7 +171,7 @@ class Participants:
 
     @property
     def exchange(self) -> Path:
-        """The shared folder. Each member writes in its own subfolder, and all members can read everything."""
+        """The shared folder, in which each member writes to its own subfolder and can read all the others."""
         return self.place / "exchange"
 
     @property

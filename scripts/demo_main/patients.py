@@ -1,7 +1,8 @@
-"""The data: the NCCTG lung cancer study, as `lifelines` ships it, and how the demo gives it to two clinics.
+"""The demo's data, which is the NCCTG lung cancer study from `lifelines`, split between two clinics.
 
-Loprinzi CL et al., Journal of Clinical Oncology 12(3):601-607, 1994: 228 patients with the institution that
-treated them. This module does not use Comity. The pipeline's result is compared with the direct fits.
+The study (Loprinzi CL et al., Journal of Clinical Oncology 12(3):601-607, 1994) has 228 patients, along with the
+institution that treated them. This module does not use Comity. The pipeline's result is compared with the models that
+are fitted directly here.
 """
 
 from __future__ import annotations
@@ -13,18 +14,18 @@ from typing import Any, Final
 import pandas as pd
 
 NORTH_INSTITUTIONS: Final = (1, 3, 5, 6, 7, 10, 33)
-"""Institutions of Clinic North, which also treated the one patient without institution."""
+"""The institutions that make up Clinic North. The clinic also gets the one patient who has no institution."""
 SOUTH_INSTITUTIONS: Final = (2, 4, 11, 12, 13, 15, 16, 21, 22, 26, 32)
 GROUP_ROWS_MIN: Final = 5
 STUDY_COLUMNS: Final = ("time", "status", "sex", "ph.ecog", "age_decade")
-"""The columns that the purpose of the study names."""
+"""The columns that are listed for the study's purpose."""
 
 Fits = dict[tuple[str, str, float], float]
-"""Estimates by statistic, group or covariate, and time (0 for the model's estimates)."""
+"""Estimates, keyed by statistic, group or covariate, and time. The time is 0 for the Cox model's estimates."""
 
 
 def load_all_patients() -> pd.DataFrame:
-    """All patients, in the order of the study."""
+    """Load all patients of the lung cancer study, in their original order."""
     from lifelines.datasets import load_lung
 
     patients: pd.DataFrame = load_lung()
@@ -32,7 +33,7 @@ def load_all_patients() -> pd.DataFrame:
 
 
 def select_clinic_patients(patients: pd.DataFrame, institutions: tuple[int, ...]) -> pd.DataFrame:
-    """The patients whom a clinic has treated. Clinic North also has the patient without an institution."""
+    """Return the patients treated at `institutions`. Clinic North also gets the patient with no institution."""
     mask = patients["inst"].isin(institutions)
     if institutions == NORTH_INSTITUTIONS:
         mask |= patients["inst"].isna()
@@ -40,7 +41,10 @@ def select_clinic_patients(patients: pd.DataFrame, institutions: tuple[int, ...]
 
 
 def correct_follow_up_time(registry: Path) -> tuple[pd.DataFrame, str]:
-    """A clinic's registry with one follow-up a day longer, of a patient who is released, and the change in words."""
+    """Read a clinic's registry, and add one day to the follow-up time of a patient whose row is exported.
+
+    Return the corrected rows and a description of the change.
+    """
     rows = pd.read_csv(registry)
     sizes = rows.groupby("inst")["inst"].transform("size")
     row = int(rows.index[sizes >= GROUP_ROWS_MIN][0])
@@ -50,14 +54,14 @@ def correct_follow_up_time(registry: Path) -> tuple[pd.DataFrame, str]:
 
 
 def compute_expected_release(patients: pd.DataFrame) -> pd.DataFrame:
-    """The rows and columns that the policy lets out, found without Comity."""
+    """Compute, without Comity, the rows and columns that the policy allows a clinic to export."""
     sizes = patients.groupby("inst")["inst"].transform("size")
     released = patients[sizes >= GROUP_ROWS_MIN]
     return released.assign(age_decade=released["age"] // 10 * 10)[list(STUDY_COLUMNS)]
 
 
 def fit_survival_models(rows: pd.DataFrame) -> Fits:
-    """Kaplan-Meier by sex on all rows, and a Cox model on those without missing values."""
+    """Fit Kaplan-Meier curves by sex on all rows, and a Cox model on the rows without missing values."""
     from lifelines import CoxPHFitter, KaplanMeierFitter
 
     fits: Fits = {}
@@ -74,13 +78,13 @@ def fit_survival_models(rows: pd.DataFrame) -> Fits:
 
 
 def extract_estimates(table: pd.DataFrame) -> Fits:
-    """The estimates in the table that the pipeline has made."""
+    """Extract the estimates from the `survival` table that the pipeline produced."""
     rows: Sequence[Mapping[Any, Any]] = table.to_dict(orient="records")
     return {(str(row["statistic"]), str(row["of"]), float(row["time"])): float(row["value"]) for row in rows}
 
 
 def compute_max_difference(left: Fits, right: Fits) -> float:
-    """The largest difference between two sets of estimates; infinite if they are not for the same things."""
+    """Return the largest difference between two sets of estimates, or infinity if they are empty or their keys differ."""
     if left.keys() != right.keys() or not left:
         return float("inf")
     return max(abs(left[key] - right[key]) for key in left)

@@ -1,6 +1,6 @@
-"""Members that are offline: one of four, an owner, and two of four, and what happens when they return.
+"""Demo phases in which members go offline and return: first one of four, then an owner, and then two of four.
 
-In between a credential is revoked. The member that is offline learns of it when it returns.
+Along the way, a credential is revoked. The offline member learns of the revocation when it reconnects.
 """
 
 from __future__ import annotations
@@ -17,15 +17,17 @@ from demo_main.stage import DemoState
 from demo_main.tampering import temporarily_change_value
 
 ABSENT_WAIT_S: Final = "8"
-"""How long the institute's step waits: longer than votes are waited for (5 s), so that it sees who is silent."""
+"""How long the institute's step waits. This exceeds the node's 5 s wait for votes, so the step can report which members
+did not vote.
+"""
 RESUME_TIMEOUT_S: Final = 90.0
-"""Until an intent goes on after the missing members have returned."""
+"""How long to wait for an intent to resume after the offline members have returned."""
 DRAFT: Final = "drafts/events_by_ecog"
 DRAFT_JOB: Final = "make_events_by_ecog"
 
 
 def decide_with_board_offline(stage: DemoState) -> None:
-    """One of four members is down: the others decide without its vote."""
+    """Kill the Ethics Board's node, and check that the other three members decide without its vote."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "one_down", "The Ethics Board's node is killed. The other members decide without its vote"
@@ -58,7 +60,7 @@ def decide_with_board_offline(stage: DemoState) -> None:
 
 
 def get_record_ids(metadata: Any) -> dict[str, str]:
-    """The records that a materialization names."""
+    """Return the IDs of the intent, permit, and materialization record from a materialization's metadata."""
     return {
         "intent": metadata["comity/intent"],
         "permit": metadata["comity/permit"],
@@ -67,7 +69,7 @@ def get_record_ids(metadata: Any) -> dict[str, str]:
 
 
 def revoke_agent_credential(stage: DemoState) -> None:
-    """Revoke the agent's credential. Work that it may do but has not begun is refused, and so are its new requests."""
+    """Revoke the agent's credential, and check that its unused permit and its new requests are both refused."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "revoke", "While the Ethics Board is offline, the operator revokes the agent's credential"
@@ -91,7 +93,7 @@ def revoke_agent_credential(stage: DemoState) -> None:
             f" Its credential is then revoked while the {cast.board.title} is offline. Starting under that"
             f" permit -> {started}"
         )
-        # A node asks for one intent at most once a second. Until then it answers with the earlier permit.
+        # A node requests votes on an intent at most once per second. Until then, it responds with the earlier permit.
         _wait_for_the_next_second(stage, [intent], more_s=1)
         after = run_job_as_agent(stage, DRAFT_JOB, DRAFT)
         failure = after.get_failure_metadata()
@@ -122,7 +124,7 @@ def revoke_agent_credential(stage: DemoState) -> None:
 
 
 def _try_start_step(stage: DemoState, intent: str) -> str:
-    """The code with which the institute's node refuses to begin work under an intent's permit."""
+    """Try to start work under an intent's permit at the institute. Return the refusal code, or "started"."""
     try:
         stage.get_node(stage.cast.institute).create_client("bridge").start_output(
             StartRequest(intent=intent, asset=DRAFT)
@@ -133,7 +135,7 @@ def _try_start_step(stage: DemoState, intent: str) -> str:
 
 
 def restart_board(stage: DemoState) -> None:
-    """The Ethics Board returns, and reads the records that it missed before it votes."""
+    """Restart the Ethics Board's node, and check that it fetches the records it missed before it votes."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "caught_up", "The Ethics Board is back online. Before voting, it fetches the records it missed"
@@ -169,7 +171,7 @@ def restart_board(stage: DemoState) -> None:
 
 
 def _wait_for_board_vote(stage: DemoState, intent: str) -> dict[str, Any]:
-    """Wait for the Ethics Board's vote on a partner's intent, and return what its node says about the intent."""
+    """Wait for the Ethics Board to vote on a partner's intent, and return the intent's details from its node."""
     board = stage.cast.board
     view: dict[str, Any] = {}
 
@@ -182,7 +184,11 @@ def _wait_for_board_vote(stage: DemoState, intent: str) -> dict[str, Any]:
 
 
 def defer_with_owner_offline(stage: DemoState) -> None:
-    """A live owner is offline. The others are a quorum, but the intent is deferred, and names the owner."""
+    """Kill Clinic North's node, and check that a step using its data is deferred even though a quorum supports it.
+
+    The clinic requires live consent, which means that it must vote on each step. The deferral must report the clinic as
+    the missing owner.
+    """
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "owner_down",
@@ -216,7 +222,7 @@ def defer_with_owner_offline(stage: DemoState) -> None:
 
 
 def run_without_quorum(stage: DemoState) -> None:
-    """Two of four are offline and no quorum is possible. The intent is held, and names both."""
+    """Kill a second node so that no quorum is possible, and check that the waiting intent lists both offline members."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "two_down", "The Ethics Board's node is also killed. Two of four members are not enough for a quorum"
@@ -254,7 +260,7 @@ def run_without_quorum(stage: DemoState) -> None:
 
 
 def restart_offline_nodes(stage: DemoState) -> None:
-    """The owner and the quorum are back, and both intents go on by themselves."""
+    """Restart both offline nodes, and check that the two waiting intents resume automatically."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "both_back",
@@ -273,7 +279,7 @@ def restart_offline_nodes(stage: DemoState) -> None:
         for organization in (cast.north, cast.board):
             stage.get_node(organization).wait_until_ready()
         bridge = stage.get_node(cast.institute).create_client("bridge")
-        # Before any run: this shows that no run asked again.
+        # Read the outcomes before starting any run, to show that the intents resumed without a new request.
         outcomes = {
             intent: str(bridge.get_step(intent, RESUME_TIMEOUT_S).outcome)
             for intent in (deferred, stage.held)
@@ -308,7 +314,10 @@ def _check_intent_resumed(
 
 
 def _wait_for_the_next_second(stage: DemoState, intents: Iterable[str], more_s: int = 0) -> None:
-    """A permit's time is a whole second. If a run begins in a later second, it has not asked for that permit."""
+    """Wait until the node's clock is past the latest decision on `intents`, plus `more_s` seconds.
+
+    A permit's timestamp is in whole seconds, so a run that starts in a later second cannot have requested that permit.
+    """
     client = stage.get_node(stage.cast.institute).create_client()
     newest = max(
         (row["t"] for row in client.list_decisions() if row["intent"] in set(intents)),

@@ -1,4 +1,4 @@
-"""The agent works through `comity mcp`. Its operator narrows it, suspends it during its work, and resumes it."""
+"""The demo phase in which an agent uses `comity mcp`, and its operator restricts, suspends, and resumes it."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ DEATHS_SQL: Final = "SELECT sum(patients) AS patients, sum(deaths) AS deaths FRO
 MEDIANS_SQL: Final = """SELECT "of", min(time) AS days FROM survival
 WHERE statistic = 'survival' AND value <= 0.5 GROUP BY ALL ORDER BY ALL"""
 SLOW_SQL: Final = "SELECT avg(value * random()) AS mean FROM survival, range(3000000)"
-"""A statement that runs for some seconds: several times as long as a suspension takes."""
+"""A statement that runs for a few seconds, which is several times as long as it takes to suspend the agent."""
 
 
 def run_agent_session(stage: DemoState) -> None:
-    """The agent's own user runs `comity mcp`, with the agent's key and a token for the workers' port."""
+    """Run `comity mcp` as the agent's OS user, with its key and a worker token, and demonstrate its use."""
     cast, story = stage.cast, stage.story
     agent, institute = cast.agent, cast.institute
     with story.track_phase(
@@ -49,7 +49,7 @@ def run_agent_session(stage: DemoState) -> None:
 
 
 def _run_as_operator(stage: DemoState, *words: str) -> Any:
-    """Run `comity agent` for the agent, signed with the operator's own key."""
+    """Run a `comity agent` subcommand on the demo's agent, signed with the operator's own key."""
     operator = stage.cast.operator
     signing_options = ("--key", operator.key, "--home", operator.organization.home)
     return stage.commands.run_comity(
@@ -98,7 +98,7 @@ def _suspend_agent(stage: DemoState, session: McpSession) -> None:
 
     def is_permitted() -> bool:
         (call,) = client.get_agent(cast.agent.path, limit=1)["calls"]
-        # The first intent asks for the extract, and the second for the draft.
+        # The call's first intent is for the extract, and its second is for the draft.
         return call["arguments"].get("sql") == SLOW_SQL and any(
             stage.fetch_intent(i)["permit"] for i in call["intents"][1:]
         )
@@ -131,7 +131,7 @@ def _suspend_agent(stage: DemoState, session: McpSession) -> None:
 def _resume_agent(stage: DemoState, session: McpSession) -> None:
     agent, institute = stage.cast.agent, stage.cast.institute
     (issued,) = _run_as_operator(stage, "resume")["credentials"]
-    # The agent signs the tickets for its later runs in Dagster under the new credential.
+    # The agent needs the new credential to sign the tickets for its later Dagster runs.
     stage.credentials[agent.path], file = issued["credential"], institute.place / "resumed.credential"
     stage.run_comity(
         institute, "record", "show", issued["credential"], "--out", file, "--home", institute.home

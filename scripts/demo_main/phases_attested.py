@@ -1,4 +1,4 @@
-"""One intent gets other answers as its evidence changes. Then a software TPM signs the evidence."""
+"""The demo phase in which one intent's outcome changes with its evidence, which a software TPM finally signs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from demo_main.processes import DemoError
 from demo_main.stage import DemoState
 
 REVIEWED = "reviewed"
-"""A further coalition, because a publisher would give tier 0 to all other code of the study."""
+"""The name of a separate coalition for this phase. Adding a publisher to the study's coalition would put all its other
+code at tier 0.
+"""
 FILES = {
     "report.py": "import os, pathlib, rounding\n"
     "pathlib.Path(os.environ['COMITY_OUTPUT_REPORT']).write_text(f'patients\\n{round(217, rounding.DIGITS)}\\n')\n",
@@ -27,7 +29,7 @@ FILES = {
     "changed/rounding.py": "DIGITS = 0\n",
     "changed/rounding-1.1.dist-info/METADATA": "Metadata-Version: 2.1\nName: rounding\nVersion: 1.1\n",
 }
-"""The step, and two versions of a package that it imports."""
+"""The step's script, and two versions of a package that the script imports."""
 SWTPM_ARGUMENTS = "socket --tpm2 --tpmstate dir=. --server type=unixio,path=tpm --flags startup-clear"
 
 
@@ -43,7 +45,7 @@ def demonstrate_attestation(stage: DemoState) -> None:
     decisions: list[dict[str, Any]] = []
 
     def run_step(wait_s: int = 1, **variables: str) -> int:
-        """Run `comity exec` in a new process, which measures itself. Returns its status."""
+        """Run `comity exec` in a new process, which measures its own code, and return the exit status."""
         arguments = f"exec --intent report.toml --run {run} --wait {wait_s} -- python report.py".split()
         env = build_command_environment(institute) | {
             "COMITY_HOME": str(institute.home),
@@ -76,7 +78,7 @@ def demonstrate_attestation(stage: DemoState) -> None:
             for parent in (folder / name).parents[: name.count("/")]:
                 institute.account.create_folder(parent)
             institute.account.write_file(folder / name, text.encode())
-        # Outside of its environment the interpreter has other packages, which `comity exec` cannot measure.
+        # Outside its virtual environment, the interpreter sees different packages, which `comity exec` cannot measure.
         (folder / "python").symlink_to(sys.executable)
         stage.run_comity(institute, "node", "status", "--until", "all", *institute_options)
         run_step(PATH=str(folder))
@@ -139,7 +141,7 @@ def _check_quote(stage: DemoState, evidence: dict[str, Any]) -> None:
 
 @contextmanager
 def _run_software_tpm(stage: DemoState) -> Generator[str]:
-    """Run swtpm as the institute. Yields the value for COMITY_ATTESTER, which is empty without swtpm."""
+    """Run swtpm as the institute's user. Yield the value for COMITY_ATTESTER, which is empty if swtpm is missing."""
     institute, swtpm = stage.cast.institute, shutil.which("swtpm")
     if swtpm is None:
         stage.story.print_message("Skipping the TPM quote, because swtpm is not installed.")

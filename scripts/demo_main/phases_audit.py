@@ -1,4 +1,4 @@
-"""The end of the story: an auditor verifies the institute's report, and later finds a removed decision."""
+"""The demo's final phases, in which an auditor verifies the institute's report and detects a deleted decision."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from demo_main.tampering import copy_without_intent
 
 
 def _generate_report(stage: DemoState, home: Path, name: str) -> Any:
-    """Have the institute write a report, and put it among the results, where the auditor can read it."""
+    """Generate the institute's audit report, copy it to the results folder for the auditor, and return its summary."""
     institute, folder = stage.cast.institute, stage.results / name
     summary = stage.run_comity(institute, "audit", "--names", "--out", institute.place / name, "--home", home)
     shutil.copytree(institute.place / name, folder)
@@ -72,12 +72,12 @@ def _read_report_rows(report: Path) -> list[Any]:
 
 
 def _check_people_in_report(stage: DemoState) -> None:
-    """Find in the report the author and the reviewer of the code of `outcomes`, and the approver of its result."""
+    """Check that the audit report lists who wrote and reviewed the code of `outcomes`, and who approved its result."""
     cast = stage.cast
     rows = [row for row in _read_report_rows(stage.results / "audit") if stage.outcomes in row["versions"]]
 
     def list_people(outcome: str, field: str) -> list[str]:
-        # The report leaves out the scheme, and authority classes may follow a name.
+        # The report omits the `spiffe://` scheme, and a name may be followed by authority classes.
         return sorted(
             {
                 f"spiffe://{name.split()[0]}"

@@ -1,4 +1,4 @@
-"""A clinic transforms with dbt: one run makes a report, and leaves out a model that nobody may have."""
+"""The demo phase in which a clinic's dbt run builds a report and skips a model that the policy forbids."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ from demo_main.runs import RUN_TIMEOUT_S, build_organization_environment
 from demo_main.stage import DemoState
 
 OFFLINE: Final = {"HTTPS_PROXY": "http://127.0.0.1:9"}
-"""Nobody listens there. Whenever Dagster asks dbt for its version, dbt looks for newer ones on the internet."""
+"""A proxy address at which nothing listens. Otherwise, dbt would check the internet for updates whenever Dagster
+queries its version.
+"""
 
 
 def run_dbt_project(stage: DemoState) -> None:
-    """Run the dbt project of Clinic South. Its models read the release, which a Python asset has made."""
+    """Run Clinic South's dbt project, whose models read the `released` table that a Python asset produced."""
     south, story = stage.cast.south, stage.story
     with story.track_phase(
         "dbt", "Clinic South's analysts use dbt to build a report from the clinic's released data"

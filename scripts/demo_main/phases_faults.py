@@ -1,4 +1,4 @@
-"""Data that travels: a stranger verifies a bundle, and two wrong files take the place of a partner's file."""
+"""Demo phases in which a third party verifies a bundle, and a partner's file is altered and then rolled back."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from demo_main.tampering import temporarily_change_value, temporarily_restore_ol
 
 
 def export_and_verify_bundle(stage: DemoState) -> None:
-    """Export the lineage of `survival`, and have somebody verify it who has only the bundle and the roots."""
+    """Export the lineage of `survival`, and have a third party verify it with only the bundle and the roots."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "verify", "A third party verifies the lineage of `survival` using only a bundle and the roots file"
@@ -71,7 +71,8 @@ def export_and_verify_bundle(stage: DemoState) -> None:
         )
         if result.status != 0:
             story.print_message(f"comity verify: {result.errors or result.output}")
-        # Nobody looks at the pictures before the end. The next phases wait for other programs.
+        # Draw in the background. The pictures are not needed until the end, and the next phases mostly wait for other
+        # programs.
         stage.drawn = ThreadPoolExecutor(1).submit(_draw_pictures, stage, lineage)
 
 
@@ -81,7 +82,7 @@ def _draw_pictures(stage: DemoState, lineage: Lineage) -> None:
 
 
 def _format_command_error(done: ProcessResult) -> str:
-    """The error of a command, without the name of the file."""
+    """Format a failed command's error code and message, without the bundle's file name."""
     try:
         error: Any = json.loads(done.output)["error"]
     except (ValueError, KeyError, TypeError):
@@ -92,7 +93,7 @@ def _format_command_error(done: ProcessResult) -> str:
 
 
 def tamper_with_partner_file(stage: DemoState) -> None:
-    """Change a value in a partner's file. The file stays readable, but every reader refuses it."""
+    """Change one value in a partner's file, and check that the file is refused although it is still readable."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "tamper", "One value in Clinic South's file is tampered with. The file is still readable"
@@ -139,7 +140,10 @@ def tamper_with_partner_file(stage: DemoState) -> None:
 
 
 def replay_old_partner_file(stage: DemoState) -> None:
-    """Put back a partner's older file. Its bytes are genuine, but the decision was about the newest file."""
+    """Replace a partner's file with its previous version, and check that the file is refused.
+
+    The old file is authentic, but the decision was made about the latest version.
+    """
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "replay",

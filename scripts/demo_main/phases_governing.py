@@ -1,4 +1,4 @@
-"""The coalition changes by a quorum: a new rule while a member is offline, and the dismissal of that member."""
+"""Demo phases in which a quorum changes the coalition, by adding a rule and dismissing an offline member."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from demo_main.stage import DemoState
 
 
 def enable_ballots(stage: DemoState) -> None:
-    """All four sign the next epoch. It is the last one that needs everybody."""
+    """Have all four members sign an epoch that enables ballots, after which a quorum can change the coalition."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "ballots", "All four members agree that a quorum can change the coalition from now on"
@@ -35,13 +35,16 @@ def enable_ballots(stage: DemoState) -> None:
 
 
 def build_amended_policy() -> dict[str, bytes]:
-    """The files of the policy, with what Clinic North adds to them."""
+    """Return the contents of the policy files, by name, with Clinic North's additions appended."""
     names = ("policy.toml", "policy.cedar")
     return {name: (SITE / name).read_bytes() + (SITE / "added" / name).read_bytes() for name in names}
 
 
 def change_policy(stage: DemoState) -> None:
-    """A clinic proposes a rule while the Ethics Board is offline. Two others sign, and the next run is held to it."""
+    """Add a rule while the Ethics Board is offline, and check that the rule applies to the next run.
+
+    Clinic North proposes the rule, and the two other online members sign it.
+    """
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "new_rule",
@@ -78,7 +81,7 @@ def change_policy(stage: DemoState) -> None:
 
 
 def dismiss_board(stage: DemoState) -> None:
-    """The others dismiss the Ethics Board, which is still offline. Then they decide as three."""
+    """Have the other members dismiss the offline Ethics Board, and check that the three of them still decide steps."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "dismissed",
@@ -118,10 +121,10 @@ def _list_vote_causes(vote: dict[str, Any]) -> list[dict[str, Any]]:
 def _propose_and_sign_epoch(
     stage: DemoState, author: Organization, others: tuple[Organization, ...], reason: str, *words: str | Path
 ) -> str:
-    """Draft the next epoch and propose it; the others sign it. Returns its id when all of them are in it.
+    """Draft and propose the next epoch, have `others` sign it, and return its ID once every signer has activated it.
 
     Args:
-        words: the command that drafts it.
+        words: The arguments of the `comity` command that drafts the epoch.
     """
     file = author.place / f"{reason}.toml"
     stage.run_comity(author, *words, "--out", file, "--home", author.home)
@@ -137,7 +140,7 @@ def _propose_and_sign_epoch(
     with ThreadPoolExecutor(len(others)) as pool:
         list(pool.map(sign_proposal, others))
     for organization in (author, *others):
-        # A node writes this file when the epoch is in force for it.
+        # A node rewrites this file when it activates the epoch.
         kept = NodeDirectory(organization.home).coalition
         poll_until(
             lambda kept=kept: len(read_coalition_file(kept).epochs) > proposal["epoch"],

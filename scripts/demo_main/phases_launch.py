@@ -1,4 +1,4 @@
-"""Runs that do not begin: one that nobody asked for, and a second one with the same ticket."""
+"""The demo phase in which two runs are refused at launch: one has no ticket, and the other reuses a ticket."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from demo_main.stage import DemoState
 
 
 def launch_unauthorized_runs(stage: DemoState) -> None:
-    """Launch a run by a click at Clinic North, and another with a copied ticket. Neither begins."""
+    """Launch one run at Clinic North without a ticket and another with a used ticket, and check that neither starts."""
     cast, story = stage.cast, stage.story
-    # Its sensor sees the released data when it has loaded. The clinics go on meanwhile.
+    # The institute's sensor detects the released data once its service has loaded. Meanwhile, the clinics continue.
     load_dagster_service(stage, cast.institute)
     with story.track_phase(
         "asked",

@@ -1,4 +1,4 @@
-"""The preview of a pull request: the institute tries changed code beside production, and removes the results."""
+"""The demo phase in which the institute tests a pull request in a preview and then deletes the results."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PREVIEW: Final = "pr-12"
 
 
 def run_in_preview(stage: DemoState) -> None:
-    """Make an asset in a preview. Production has none of it, and nothing of it is left at the end."""
+    """Materialize an asset in a preview, and check that it stays out of production and is deleted afterward."""
     institute, story = stage.cast.institute, stage.story
     with story.track_phase(
         "preview", "A pull request at the institute materializes `enrolment` in a preview environment"

@@ -1,4 +1,4 @@
-"""An agent changes a transformation, and the owner of the data reviews it. The result then waits for an officer."""
+"""Demo phases in which a data owner reviews an agent's code change, and an officer approves the result."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ FILE: Final = "definitions.py"
 ORIGINAL_CODE: Final = 'agg(patients="size")'
 CHANGED_CODE: Final = 'agg(patients="size", deaths="sum")'
 UNREVIEWED_WAIT_S: Final = "5"
-"""The time for which the unreviewed step waits. All members vote within it."""
+"""How long the unreviewed step waits for its decision, which is long enough for all members to vote."""
 
 
 def review_code_change(stage: DemoState) -> None:
-    """Clinic South reviews the institute's code from a checkout of its own: at first, and after the agent's change."""
+    """Have Clinic South review the institute's code in its own checkout, before and after the agent changes it."""
     cast, story = stage.cast, stage.story
     institute, project = cast.institute, cast.institute.project_folder
     with story.track_phase(
@@ -86,7 +86,7 @@ def _issue_approver_credential(stage: DemoState, person: Subject, role: str) -> 
 
 
 def _run_as_person(stage: DemoState, person: Subject, *words: str | Path) -> Any:
-    """Run a command at a person's node, signed with the person's own key."""
+    """Run a `comity` command against a person's node, signed with that person's own key."""
     signing_options = ("--key", person.key, "--credential", stage.credentials[person.path])
     return stage.commands.run_comity(
         person.account, person.place, *words, *signing_options, "--home", person.organization.home
@@ -94,7 +94,7 @@ def _run_as_person(stage: DemoState, person: Subject, *words: str | Path) -> Any
 
 
 def _create_checkout(who: Subject, code: bytes) -> Path:
-    """Put the institute's project into a folder of a person or an agent, as `git pull` would."""
+    """Copy the institute's code into a person's or agent's folder, as `git pull` would, and return the folder."""
     return who.account.write_file(who.account.create_folder(who.place / "checkout") / FILE, code).parent
 
 
@@ -106,7 +106,10 @@ def _sign_code_review(stage: DemoState, code: bytes) -> Any:
 
 
 def _sign_as_author(stage: DemoState, code: bytes) -> str:
-    """The agent cannot read the node directory. So it signs into a file, which the institute submits."""
+    """Have the agent sign the code as its author, and return the ID of the authorship record.
+
+    The agent cannot read the node directory, so it writes the record to a file, which the institute submits.
+    """
     agent, institute = stage.cast.agent, stage.cast.institute
     out = agent.place / "authorship.record"
     response = stage.commands.run_comity(
@@ -127,7 +130,10 @@ def _materialize_outcomes(stage: DemoState) -> RunSummary:
 
 
 def approve_and_copy_result(stage: DemoState) -> None:
-    """The institute's daemon runs all the time, and its sensor copies the result only after the approval."""
+    """Have the institute's officer approve a result, and check that partners get a copy only after the approval.
+
+    The institute's Dagster daemon runs throughout, and its sensor makes the copy.
+    """
     cast, story = stage.cast, stage.story
     institute, south, officer = cast.institute, cast.south, cast.institute_officer
     original, copy = (
@@ -147,7 +153,7 @@ def approve_and_copy_result(stage: DemoState) -> None:
         _issue_approver_credential(stage, officer, "data-protection-officer")
 
         def check_copies_exist() -> tuple[bool, bool]:
-            # Clinic North reads from its bucket, and the other members from the shared folder.
+            # Clinic North reads from its bucket, and the other members read from the shared folder.
             return copy.exists(), stage.store.contains_version(
                 f"{institute.member}/{copy.name}", original.read_bytes()
             )
@@ -190,5 +196,5 @@ def approve_and_copy_result(stage: DemoState) -> None:
             "the copy matches the approved file": copy.read_bytes() == original.read_bytes(),
         }
         story.record_check("result_approved", checks, records={"version": stage.outcomes})
-    # From here on the institute makes each thing when the demo says so.
+    # Stop the service, so that from here on the institute materializes assets only when the demo tells it to.
     stage.get_service(institute).stop()

@@ -1,4 +1,4 @@
-"""A sealed table in the Ethics Board's own folder: it opens under a permit, and not after the Board's dismissal."""
+"""Demo phases in which the Ethics Board can decrypt a sealed table under a permit, but not after its dismissal."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _COUNT_SCRIPT: Final = (
 
 
 def _run_comity_exec(stage: DemoState, who: Organization, plan: str, code: str, wait_s: int) -> ProcessResult:
-    """Run a command of an organization under a permit. `plan` has its inputs and outputs."""
+    """Run Python `code` with `comity exec` as an organization. `plan` is TOML that declares the inputs and outputs."""
     text = f'step = "safety"\npurpose = "{PURPOSE}"\n{plan}\nformat = "csv"\n'
     intent = who.account.write_file(who.place / "safety.toml", text.encode())
     arguments = ("exec", "--intent", intent, "--wait", str(wait_s), "--home", who.home)
@@ -37,7 +37,7 @@ def _read_table_as_board(stage: DemoState, wait_s: int) -> ProcessResult:
 
 
 def _list_keys_given_to_board(stage: DemoState) -> list[object]:
-    """The keys that Clinic South has given to the Ethics Board, by its records."""
+    """Return the decryption keys that Clinic South has recorded as given to the Ethics Board."""
     south, board = stage.cast.south, stage.cast.board
     return [
         key
@@ -47,7 +47,7 @@ def _list_keys_given_to_board(stage: DemoState) -> list[object]:
 
 
 def seal_and_share_table(stage: DemoState) -> None:
-    """Clinic South writes a sealed table. The Ethics Board gets a copy, and opens it under a permit."""
+    """Have Clinic South write a sealed table, and the Ethics Board decrypt a copy of it under a permit."""
     south, board, story = stage.cast.south, stage.cast.board, stage.story
     with story.track_phase(
         "sealed",
@@ -83,7 +83,7 @@ def seal_and_share_table(stage: DemoState) -> None:
 
 
 def check_dismissed_board_gets_no_key(stage: DemoState) -> None:
-    """The dismissed Ethics Board starts its node again. It still has the file, and gets no key for it."""
+    """Restart the dismissed Ethics Board's node, and check that it cannot get the key for its copy of the table."""
     south, board, story = stage.cast.south, stage.cast.board, stage.story
     with story.track_phase(
         "locked_out", "The dismissed Ethics Board comes back online and tries to decrypt its local copy"

@@ -1,4 +1,4 @@
-"""The institute takes part in a second coalition, with the same node and the same definitions."""
+"""The demo phase in which the institute joins a second coalition, with the same node and Dagster definitions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ REGISTER: Final = "register"
 
 
 def transfer_to_second_coalition(stage: DemoState) -> None:
-    """A result crosses into a coalition without the clinics. Data that the clinics own do not."""
+    """Check that a result can be transferred to a coalition without the clinics, but data that they own cannot."""
     cast, story = stage.cast, stage.story
     institute, clinics = cast.institute, (cast.north.member, cast.south.member)
     with story.track_phase(

@@ -1,4 +1,4 @@
-"""Both clinics release pseudonyms that join, and a patient withdraws consent."""
+"""The demo phase in which both clinics release data with joinable pseudonyms, and a patient withdraws consent."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from demo_main.runs import DagsterWorker
 from demo_main.stage import DemoState
 
 REFERRED_PATIENTS = {"north": (4711, 4712, 4713, 4714), "south": (4712, 4713, 4714, 4715)}
-"""Made-up numbers of insurance. Three patients were seen by both clinics."""
+"""Fictitious insurance numbers, by clinic. Three patients were seen by both clinics."""
 WITHDRAWING_PATIENT = 4713
 
 

@@ -1,4 +1,4 @@
-"""A clinic works in PostgreSQL: one step loads a table by itself, and another hands Comity a query."""
+"""The demo's PostgreSQL phase, in which one step loads a table directly and another passes a query to Comity."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from postgresql_server import find_pg_ctl, run_postgresql
 
 
 def run_warehouse_job(stage: DemoState) -> None:
-    """Run the warehouse of Clinic South, under its own rules."""
+    """Run Clinic South's PostgreSQL job under the clinic's own policy, and check the restricted output."""
     south, story = stage.cast.south, stage.story
     with story.track_phase(
         "warehouse",
@@ -29,7 +29,7 @@ def run_warehouse_job(stage: DemoState) -> None:
         with run_postgresql("UTC") as server_url:
             url, folder = server_url.replace("+psycopg2", ""), Path(server_url.partition("host=")[2])
             if south.account.uid is not None:
-                # Only the clinic reaches the server's socket.
+                # Allow only the clinic's user to access the server's socket.
                 os.chown(folder, -1, south.account.uid)
                 folder.chmod(0o710)
             project = south.project_folder

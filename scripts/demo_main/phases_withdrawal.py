@@ -1,4 +1,4 @@
-"""A withdrawal ends the pooled result: nobody admits it any more, and the institute deletes it."""
+"""The demo phase in which a withdrawal of consent makes the linked result unusable, and the institute deletes it."""
 
 from __future__ import annotations
 

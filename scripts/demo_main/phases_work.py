@@ -1,6 +1,7 @@
-"""The work itself: patients are released, pooled under an approval, and survival is estimated from them.
+"""The demo's main pipeline, which releases patient data, pools it after an approval, and estimates survival.
 
-Each phase acts, and then reads what happened from event logs, nodes and files. It reports only what it read.
+Each phase performs its actions and then reads the results from event logs, nodes, and files. It reports only what it
+read.
 """
 
 from __future__ import annotations
@@ -33,11 +34,16 @@ from demo_main.stage import DemoState
 
 TOLERANCE: Final = 1e-9
 RELEASE_TICKET_ASSETS: Final = ("**",)
-"""The assets that a ticket for the job `release` names. Partners read the ticket, so it names no internal asset."""
+"""The asset patterns in a ticket for the `release` job. Partners can read the ticket, so it does not mention any
+internal asset.
+"""
 
 
 def release_patient_data(stage: DemoState) -> None:
-    """Both clinics at once: Clinic North over its webserver and daemon, Clinic South by Dagster's command line."""
+    """Run both clinics' `release` jobs concurrently, and check their outputs.
+
+    Clinic North uses its Dagster webserver and daemon, and Clinic South uses the Dagster CLI.
+    """
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "release", "Both clinics release patient data at the same time, at the request of their data stewards"
@@ -58,7 +64,7 @@ def release_patient_data(stage: DemoState) -> None:
 
 
 def _launch_north_release(stage: DemoState) -> RunSummary:
-    """A run of Clinic North. Its steward launches the run over GraphQL, and its daemon starts it after the decision."""
+    """Have Clinic North's steward launch `release` over GraphQL, and check that it starts only after the decision."""
     service = stage.get_service(stage.cast.north)
     service.wait_until_ready()
     steward = stage.cast.stewards["north"]
@@ -103,7 +109,7 @@ def _launch_north_release(stage: DemoState) -> RunSummary:
 
 
 def _execute_south_release(stage: DemoState) -> RunSummary:
-    """A run of Clinic South by `dagster job execute`, read back from the event log."""
+    """Run Clinic South's `release` job with `dagster job execute`, and read the run from the event log."""
     south = stage.cast.south
     ticket = stage.issue_ticket(stage.cast.stewards["south"], "release", *RELEASE_TICKET_ASSETS)
     project = south.project_folder
@@ -124,10 +130,10 @@ def _execute_south_release(stage: DemoState) -> RunSummary:
 
 
 def require_materialized(run: RunSummary, *assets: str) -> None:
-    """Check that a run has made these assets.
+    """Check that a run succeeded and materialized all of `assets`.
 
     Raises:
-        DemoError: it has not, with what Dagster says.
+        `DemoError`: if it did not. The message includes Dagster's description of the failure.
     """
     if not run.succeeded or set(assets) - set(run.made):
         raise DemoError(
@@ -136,7 +142,7 @@ def require_materialized(run: RunSummary, *assets: str) -> None:
 
 
 def _check_patients_asset(stage: DemoState, organization: Organization, run: RunSummary, rows: int) -> None:
-    """Check the asset that is permitted whole, and stays at home."""
+    """Check that a clinic's `patients` asset was written in full and stayed within the clinic."""
     metadata = run.made["patients"]
     client = stage.get_node(organization).create_client().with_coalition(OWN)
     permit: dict[str, Any] = dict(client.get_decision(metadata["comity/permit"]))
@@ -175,7 +181,7 @@ def _check_patients_asset(stage: DemoState, organization: Organization, run: Run
 def _check_released_asset(
     stage: DemoState, organization: Organization, run: RunSummary, expected: pd.DataFrame
 ) -> None:
-    """Check the asset that is permitted in part: its columns, its rows, and the values that are withheld."""
+    """Check the columns, rows, and withheld values of a clinic's restricted `released` asset."""
     metadata = run.made["released"]
     permit = stage.fetch_decision(organization, metadata["comity/permit"])
     content = stage.fetch_record(organization, metadata["comity/record"])["body"]["content"]
@@ -218,7 +224,7 @@ def _check_released_asset(
 
 
 def _get_prefixed_record_ids(name: str, metadata: Any) -> dict[str, str]:
-    """The records that a materialization names."""
+    """Return the intent, permit, and record IDs from a materialization's metadata, with keys prefixed by `name`."""
     return {
         f"{name}_{what}": metadata[f"comity/{key}"]
         for what, key in (("intent", "intent"), ("permit", "permit"), ("actuation", "record"))
@@ -226,7 +232,7 @@ def _get_prefixed_record_ids(name: str, metadata: Any) -> dict[str, str]:
 
 
 def pool_after_approval(stage: DemoState) -> None:
-    """The institute's sensor asks for the pooling. The run is held until another organization approves."""
+    """Check that the institute's sensor-triggered pooling run is held until another organization approves it."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "defer",
@@ -285,12 +291,12 @@ def pool_after_approval(stage: DemoState) -> None:
 
 
 def _list_approval_ids(stage: DemoState, intent: str) -> list[str]:
-    """Ids of the approvals of an intent that the institute's node holds."""
+    """Return the IDs of the approvals that the institute's node has received for an intent."""
     return [row["approval"] for row in stage.fetch_intent(intent)["approvals"]]
 
 
 def approve_as_officer(stage: DemoState, intent: str) -> str:
-    """Have the officer of Clinic South approve, at that clinic's node. Returns a sentence about it."""
+    """Have Clinic South's officer approve an intent at the clinic's node, and return a description of how."""
     officer = stage.cast.officer
     organization = officer.organization
     if stage.browser is None:
@@ -311,18 +317,18 @@ def approve_as_officer(stage: DemoState, intent: str) -> str:
 
 
 def find_key_ids(place: Path) -> set[str]:
-    """The ids of the private keys that lie anywhere below a folder. Keys of certificates for TLS sign no records."""
+    """Return the IDs of all signing keys under a folder. TLS keys are excluded, because they do not sign records."""
     public = (get_public_key_path(path) for path in place.rglob("*.pem"))
     return {compute_key_id(load_public_key(path)).hex() for path in public if path.exists()}
 
 
 def format_reasons(terms: list[dict[str, Any]]) -> str:
-    """Causes or needs in words."""
+    """Format a list of causes or needs (unmet requirements) as one line of text."""
     return "; ".join(reason["message"] or f"{reason['code']} {reason['parameters']}" for reason in terms)
 
 
 def estimate_survival(stage: DemoState) -> None:
-    """The institute estimates survival. The result is the same without Comity, and belongs to the institute alone."""
+    """Estimate survival, and check that the result matches a fit without Comity and that only the institute owns it."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "transition",
@@ -379,7 +385,7 @@ def _format_member_titles(stage: DemoState, members: list[str]) -> str:
 
 
 def check_agent_delegation(stage: DemoState) -> None:
-    """An agent makes what was delegated to it, and asks for one asset more."""
+    """Check that an agent can materialize an asset that was delegated to it, but is refused any other asset."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "agent",
@@ -437,7 +443,7 @@ def check_agent_delegation(stage: DemoState) -> None:
 
 
 def run_job_as_agent(stage: DemoState, job: str, asset: str) -> RunSummary:
-    """A run that the agent asks for, with a launch ticket that it signs for this run with its own key."""
+    """Run a job at the institute on the agent's behalf, with a ticket that the agent signs for that run."""
     run = str(uuid.uuid4())
     return stage.run_institute_job(
         job, run, COMITY_TICKET=str(stage.issue_ticket(stage.cast.agent, job, asset, run=run))

@@ -1,4 +1,4 @@
-"""Wrong writes: one beyond its permit, and a version that is found wrong after somebody has used it."""
+"""Demo phases with bad writes: one exceeds its permit, and another is invalidated after it has been used."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from demo_main.phases_work import format_reasons, require_materialized
 from demo_main.stage import DemoState
 
 DERIVED_ASSET: Final = "enrolment"
-"""The asset that the institute made from the wrong version."""
+"""The asset that the institute derived from the invalidated version."""
 
 
 def check_unpermitted_write_discarded(stage: DemoState) -> None:
-    """A program of Clinic South writes more columns than it may. No reader sees what it wrote."""
+    """Have a step at Clinic South write more columns than its permit allows, and check that no reader sees them."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "discard", "A step at Clinic South writes all columns, although its permit allows only five"
@@ -49,7 +49,7 @@ def check_unpermitted_write_discarded(stage: DemoState) -> None:
 
 
 def invalidate_and_roll_back(stage: DemoState) -> None:
-    """Clinic South finds that its correction was wrong, and rolls it back. Data made from it is marked."""
+    """Have Clinic South invalidate and roll back its correction, and check that derived data becomes tainted."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "found_wrong",
@@ -121,7 +121,7 @@ def invalidate_and_roll_back(stage: DemoState) -> None:
 
 
 def _list_derived_versions(stage: DemoState, version: str, source: str) -> list[str]:
-    """The versions of an asset of the institute that were made from a source, from `version` back."""
+    """Return the versions, from `version` back through the asset's history, that have `source` as an input."""
     derived: list[str] = []
     while version:
         body = stage.fetch_record(stage.cast.institute, version)["body"]
@@ -131,6 +131,6 @@ def _list_derived_versions(stage: DemoState, version: str, source: str) -> list[
 
 
 def _get_target_row(lineage: Any) -> dict[str, Any]:
-    """The row of the version that was asked for, from its lineage."""
+    """Return the row of a lineage response that describes the requested version."""
     row: dict[str, Any] = lineage["actuations"][0]
     return row

@@ -1,4 +1,4 @@
-"""The pictures that the demo leaves: the survival curves, and the lineage of the target."""
+"""Draws the demo's output images: the survival curves and the lineage diagram of the final asset."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ OUTCOME_COLORS: Final = {"execute": "#e3f1e3", "restrict": "#fdf0d5"}
 INK: Final = "#333333"
 _DPI: Final = 150
 _CARD_WIDTH: Final = 2.35
-"""Width of the card for one actuation, in inches. Four cards side by side are readable on a page."""
+"""The width of the box for one asset version, in inches. Four boxes side by side are still readable on a page."""
 _GAP: Final = 0.35
-"""Space between two columns, in inches: enough for an arrow."""
+"""The space between two columns, in inches, which leaves room for an arrow."""
 _LINE_HEIGHT: Final = 0.165
-"""Height of a line of text, in inches."""
+"""The height of a line of text, in inches."""
 _FONT_SIZE: Final = 8.0
-"""Size of the text in points."""
+"""The font size, in points."""
 _LINE_CHARS: Final = 36
-"""Characters that fit into one line of a card."""
+"""The number of characters that fit on one line of a version's box."""
 _HEADING_CHARS: Final = 130
-"""Characters that fit above three cards."""
+"""The number of heading characters that fit above three boxes."""
 
 
 def _import_pyplot() -> Any:
@@ -39,7 +39,7 @@ def _import_pyplot() -> Any:
 
 
 def draw_curves(fits: Fits, direct: Fits, path: Path) -> None:
-    """Draw the Kaplan-Meier curves that the pipeline made, and on top of them the curves that were fitted directly."""
+    """Plot the pipeline's Kaplan-Meier curves, overlaid with the curves that were fitted without Comity."""
     plt = _import_pyplot()
     figure, axes = plt.subplots(figsize=(7.2, 4.4), layout="constrained")
     for sex, name in SEXES.items():
@@ -72,7 +72,7 @@ def draw_curves(fits: Fits, direct: Fits, path: Path) -> None:
 
 
 def _get_curve_points(fits: Fits, sex: str) -> tuple[list[float], list[float]]:
-    """The steps of one curve: times, and the share alive from then on."""
+    """Return the times and survival probabilities of the Kaplan-Meier curve for one sex."""
     points = sorted(
         (time, value) for (what, of, time), value in fits.items() if (what, of) == ("survival", sex)
     )
@@ -80,10 +80,10 @@ def _get_curve_points(fits: Fits, sex: str) -> tuple[list[float], list[float]]:
 
 
 def draw_lineage(lineage: Lineage, names: Mapping[str, str], *paths: Path) -> None:
-    """Draw which member made which version from which inputs, and who decided it.
+    """Draw a diagram of who produced each version, from which inputs, and who voted for it, and save it to `paths`.
 
     Args:
-        names: the members' names for people.
+        names: The display name of each member.
     """
     plt = _import_pyplot()
     positions = _compute_card_positions(lineage)
@@ -101,7 +101,7 @@ def draw_lineage(lineage: Lineage, names: Mapping[str, str], *paths: Path) -> No
     axes.set_xlim(0, width)
     axes.set_ylim(-height, 0)
     axes.axis("off")
-    # Cards of one row have their middles side by side, so that arrows between them are level.
+    # Center the boxes of a row vertically, so that the arrows between them are horizontal.
     middles = {
         key: (0.15 + column * step[0], -top - row * step[1] - tallest / 2)
         for key, (column, row) in positions.items()
@@ -126,7 +126,7 @@ def draw_lineage(lineage: Lineage, names: Mapping[str, str], *paths: Path) -> No
 
 
 def _format_heading(lineage: Lineage) -> list[str]:
-    """The text above the picture: what the picture shows, and what it is made from."""
+    """Return the heading lines of the lineage diagram: a legend, and a summary of the records it is based on."""
     kinds = ", ".join(f"{kind.replace('_', ' ')} {count}" for kind, count in lineage.kinds.items())
     legend = "Lineage and votes for each asset. Green: fully permitted. Yellow: permitted with restrictions."
     source_note = f"Based on the bundle's {lineage.records} records: {kinds}."
@@ -134,7 +134,7 @@ def _format_heading(lineage: Lineage) -> list[str]:
 
 
 def _format_card_lines(version: LineageVersion, names: Mapping[str, str]) -> list[str]:
-    """The text on the card of one actuation, in lines that fit."""
+    """Return the text for one version's box in the lineage diagram, wrapped to fit the box."""
     facts = [f"{version.mode}: {version.rows} rows, {len(version.columns)} columns"]
     facts += list(version.obligations)
     for what, members in (
@@ -144,14 +144,14 @@ def _format_card_lines(version: LineageVersion, names: Mapping[str, str]) -> lis
         ("owners:", version.owners),
     ):
         if members:
-            # Names are not broken in two.
+            # Use non-breaking spaces, so that names are not split across lines.
             member_list = ", ".join(names.get(m, m).replace(" ", "\N{NO-BREAK SPACE}") for m in members)
             facts.append(f"{what} {member_list}")
     return [line for fact in facts for line in textwrap.wrap(fact, _LINE_CHARS, subsequent_indent="   ")]
 
 
 def _compute_card_positions(lineage: Lineage) -> dict[str, tuple[int, float]]:
-    """A column for each generation, and rows so that each card is at the middle height of its inputs."""
+    """Assign each version a column by its depth in the lineage, and a row midway between its inputs."""
     columns: dict[str, int] = {}
     for version in lineage.made:
         columns[version.id] = 1 + max((columns[i] for i in version.inputs), default=-1)
@@ -167,7 +167,10 @@ def _compute_card_positions(lineage: Lineage) -> dict[str, tuple[int, float]]:
 
 
 def _draw_arrow(axes: Any, source: tuple[float, float], target: tuple[float, float]) -> None:
-    """From the right side of one card to the left side of another, by the middles of their left sides."""
+    """Draw an arrow from the right edge of one box to the left edge of another.
+
+    `source` and `target` are the midpoints of the boxes' left edges.
+    """
     start = (source[0] + _CARD_WIDTH, source[1])
     axes.annotate(
         "", xy=target, xytext=start, arrowprops={"arrowstyle": "-|>", "color": INK, "linewidth": 1.2}
@@ -182,7 +185,7 @@ def _draw_card(
     middle: tuple[float, float],
     height: float,
 ) -> None:
-    """A card; `middle` is the middle of its left side."""
+    """Draw the box for one version in the lineage diagram. `middle` is the midpoint of its left edge."""
     from matplotlib.patches import FancyBboxPatch
 
     corner = (middle[0], middle[1] - height / 2)

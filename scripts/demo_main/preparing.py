@@ -1,7 +1,7 @@
-"""Prepare the demo: homes with their owners, the clinics' registries, and byte code for all users.
+"""Prepares the demo by creating each user's folder, the clinics' patient registries, and Python bytecode.
 
-The organizations' own users may not write into the environment. If this user had not compiled a module, each of their
-programs would compile it again.
+The organizations' OS users cannot write to the Python environment. Unless the user who starts the demo compiles a
+module first, each of their programs would have to recompile it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from demo_main.processes import DemoError, ProcessResult, Supervisor
 SITE: Final = Path(__file__).with_name("site")
 PACKAGE: Final = Path(comity.__file__).parent
 WARMUP_TIMEOUT_S: Final = 300.0
-"""Longest time for the first import of all modules after an installation, which also writes byte code."""
+"""The timeout for the first import of all modules after an installation, which also writes their bytecode."""
 _BYTECODE_SAMPLES: Final = (
     ("alembic", "command.py"),
     ("dagster", "_core/execution/api.py"),
@@ -40,22 +40,23 @@ _BYTECODE_SAMPLES: Final = (
     ("pandas", "__init__.py"),
     ("sqlalchemy", "engine/base.py"),
 )
-"""Files whose byte code is checked: one file of each package that takes long to compile."""
+"""The files whose bytecode is checked, one for each package that is slow to compile."""
 
 
 def prepare_folders_and_bytecode(cast: Participants, supervisor: Supervisor) -> None:
-    """Make the homes, and write missing byte code."""
+    """Create the participants' folders, and compile any missing bytecode."""
     with ThreadPoolExecutor(2) as pool:
-        # If all organizations are this user, their programs write byte code themselves.
+        # If all organizations run as the current user, their programs can write bytecode themselves.
         separate = cast.north.account.uid is not None
         missing = separate and not _has_readable_bytecode()
         if separate:
-            # Compile each folder separately: compileall follows no links, and the repository has links for these.
+            # Compile each folder separately, because compileall does not follow symlinks, and these folders are
+            # symlinked in the repository.
             for folder in (*PACKAGE.iterdir(), SITE.parent):
                 if folder.is_dir():
                     compileall.compile_dir(folder, quiet=2)
         warmups = [pool.submit(_warm_bytecode_cache, supervisor)] if missing else []
-        # The first command imports everything for all others, and writes byte code.
+        # The first command imports all the modules that later commands need, and writes their bytecode.
         warmups.append(
             pool.submit(supervisor.run, ["comity", "--version"], Account(), {}, Path("/"), WARMUP_TIMEOUT_S)
         )
@@ -71,7 +72,7 @@ def prepare_folders_and_bytecode(cast: Participants, supervisor: Supervisor) -> 
 
 
 def _has_readable_bytecode() -> bool:
-    """Whether the slow packages were compiled before, and everybody may read their byte code."""
+    """Check whether the packages that are slow to compile already have bytecode that every user can read."""
     for package, file in _BYTECODE_SAMPLES:
         spec = importlib.util.find_spec(package)
         if spec is None or spec.origin is None:
@@ -86,7 +87,7 @@ def _create_organization_folder(organization: Organization, exchange: Path) -> N
     account = organization.account
     account.create_folder(organization.place)
     account.create_folder(organization.logs)
-    # Only the owner can write here, and everybody can read.
+    # Only the owner can write here, but everyone can read.
     account.create_folder(exchange / organization.member, 0o755)
     if organization.project:
         account.create_folder(organization.dagster_home)
@@ -105,7 +106,7 @@ def _warm_bytecode_cache(supervisor: Supervisor) -> ProcessResult:
     return supervisor.run(
         [sys.executable, "-P", "-m", "demo_main.warming"],
         Account(),
-        # Write byte code whatever the environment says, because that is the purpose of this program.
+        # Override any inherited PYTHONDONTWRITEBYTECODE, because writing bytecode is this program's purpose.
         {**os.environ, "PYTHONPATH": str(Path(__file__).parents[1]), "PYTHONDONTWRITEBYTECODE": ""},
         Path("/"),
         WARMUP_TIMEOUT_S,
@@ -113,7 +114,7 @@ def _warm_bytecode_cache(supervisor: Supervisor) -> ProcessResult:
 
 
 def load_patients(cast: Participants) -> pd.DataFrame:
-    """Load all patients of the study, and write each clinic's own registry into its home."""
+    """Load all the study's patients, write each clinic's share to a registry file in its folder, and return them all."""
     patients = load_all_patients()
     for organization, institutions in ((cast.north, NORTH_INSTITUTIONS), (cast.south, SOUTH_INSTITUTIONS)):
         registry = organization.account.create_folder(organization.place / "registry")
@@ -123,9 +124,9 @@ def load_patients(cast: Participants) -> pd.DataFrame:
 
 
 def check_folder_isolation(cast: Participants) -> tuple[int, list[str]]:
-    """Try to read every other organization's home, and to write into its part of the exchange.
+    """Have each organization try to read the other organizations' folders and write to their exchange subfolders.
 
-    Returns the number of attempts, and the attempts that succeeded.
+    Return the number of attempts, and a description of each attempt that succeeded.
     """
     attempts, breaches = 0, []
     for organization in cast.organizations:

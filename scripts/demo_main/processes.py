@@ -1,4 +1,4 @@
-"""Every process of the demo. It runs as its user, has a deadline, and ends with the demo, however the demo ends."""
+"""Runs the demo's processes as the right OS users, with timeouts, and stops them however the demo exits."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from comity_process import ComityProcess
 from demo_main.accounts import Account
 
 UMASK: Final = 0o022
-"""Partners read the exchange. Everything else is below folders of mode 0700."""
+"""Partners must be able to read the exchange folder. Everything else is under folders with mode 0700."""
 
 
 class DemoError(ComityError):
-    """The demo cannot go on. The message says why, for people."""
+    """An error that stops the demo, with a message that explains the reason to the user."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessResult:
-    """A program that has ended."""
+    """The exit status, standard output, and standard error of a process that has exited."""
 
     status: int
     output: str
@@ -36,7 +36,7 @@ class ProcessResult:
 
 
 class Supervisor:
-    """Starts processes and ends them all. Programs may be run from several threads."""
+    """A supervisor that starts the demo's processes and stops them all. Several threads may run programs at once."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -47,10 +47,13 @@ class Supervisor:
     def run(
         self, argv: Sequence[str], account: Account, env: Mapping[str, str], cwd: Path, timeout_s: float
     ) -> ProcessResult:
-        """Run a program to its end. `comity` alone is forked from a process that has imported it, which saves a second.
+        """Run a program, wait for it to exit, and return its status and output.
+
+        If `argv[0]` is just `comity`, the command is forked from a process that has already imported Comity, which
+        saves a second.
 
         Raises:
-            DemoError: the program does not end in time, or the demo is ending.
+            `DemoError`: if the program times out, or the demo is shutting down.
         """
         with self._guard_process_start():
             process = _spawn_process(argv, account, env, cwd)
@@ -61,7 +64,7 @@ class Supervisor:
             raise DemoError(f"{' '.join(argv)} timed out after {timeout_s:g} s.") from None
         finally:
             signal_process_group(process.pid, signal.SIGKILL)
-            # Again, to read the rest of the output and to close the pipes.
+            # Call `communicate` again to drain the remaining output and close the pipes.
             process.communicate()
             with self._lock:
                 self._programs.discard(process)
@@ -77,13 +80,13 @@ class Supervisor:
         log: Path,
         **more: Any,
     ) -> ChildProcess:
-        """Start a process that stays. It has to end when its standard input is closed.
+        """Start a long-running process, which must exit when its standard input is closed.
 
         Args:
-            more: as for `start_process`.
+            more: Additional keyword arguments for `start_process`.
 
         Raises:
-            DemoError: the demo is ending.
+            `DemoError`: if the demo is shutting down.
         """
         with self._guard_process_start():
             account.write_file(log, b"")
@@ -94,18 +97,18 @@ class Supervisor:
         return child
 
     def kill(self, child: ChildProcess) -> None:
-        """End a process at once, as a loss of power would."""
+        """Kill a process immediately, to simulate a power failure."""
         child.wait_or_kill(deadline=0)
         self._children.remove(child)
 
     def stop(self, children: Sequence[ChildProcess]) -> None:
-        """End processes in order."""
+        """Stop the given processes gracefully, and stop tracking them."""
         stop_processes(children)
-        # Not before: Ctrl-C may have interrupted this, and then `stop_all` does it again.
+        # Forget the processes only afterward, so that `stop_all` retries if Ctrl-C interrupted the call above.
         self._children = [child for child in self._children if child not in children]
 
     def stop_all(self) -> None:
-        """End every process. Nothing can be started after that."""
+        """Stop every process, and refuse to start any more."""
         with self._lock:
             self._ended = True
             programs = list(self._programs)

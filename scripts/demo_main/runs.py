@@ -1,4 +1,4 @@
-"""Dagster runs of the organizations: starts them in processes of their own, and reads their event logs."""
+"""Starts the organizations' Dagster runs in separate processes, and reads their event logs."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from demo_main.organizations import Organization
 from demo_main.processes import DemoError, Supervisor
 
 READY_TIMEOUT_S: Final = 120.0
-"""Importing Dagster, on a slow machine with everything else going on."""
+"""The timeout for importing Dagster, which allows for a slow machine that is busy with the rest of the demo."""
 RUN_TIMEOUT_S: Final = 120.0
-"""One run, waiting for its decision included."""
+"""The timeout for one run, including the wait for its decision."""
 PRELOADED_MODULES: Final = (
     "alembic.command",
     "comity.dagster_bridge.io_managers.files_io_manager",
@@ -27,19 +27,22 @@ PRELOADED_MODULES: Final = (
     "s3fs",
     "upath.core",
 )
-"""Modules that every run uses. Each run imports other modules again, after the fork."""
+"""Modules that every run uses, which are imported before forking. Each run has to import any other modules itself."""
 PRELOADED_WITH_LIFELINES: Final = (*PRELOADED_MODULES, "lifelines")
 SINGLE_THREAD_ENV: Final = {"OPENBLAS_NUM_THREADS": "1", "JE_ARROW_MALLOC_CONF": "background_thread:false"}
-"""A worker forks for every run, which is safe only without threads. numpy, scipy and Arrow would each start one."""
+"""Environment variables that stop NumPy, SciPy, and Arrow from each starting a thread. A worker forks for every run,
+which is safe only without threads.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class RunSummary:
-    """A run, as its event log describes it.
+    """A summary of a Dagster run, taken from its event log.
 
-    `made` maps assets to the metadata of their materialization, `failed` steps to description, metadata and
-    error. `events` says when the run was first enqueued, dequeued, started and so on, by Dagster's names, in seconds
-    since 1970.
+    Attributes:
+        made: The materialization metadata of each asset that the run materialized.
+        failed: The description, metadata, and error of each step that failed.
+        events: The Unix time at which each Dagster event type, such as enqueueing or starting, first occurred.
     """
 
     id: str
@@ -55,22 +58,22 @@ class RunSummary:
         return self.status == "SUCCESS"
 
     def get_failure_metadata(self) -> Mapping[str, Any]:
-        """The metadata of the step that failed. Empty if none did."""
+        """Return the metadata of the step that failed, or an empty mapping if no step failed."""
         return next((step["metadata"] for step in self.failed.values()), {})
 
     def get_failure_description(self) -> str:
-        """Why a step failed, in Dagster's words."""
+        """Return Dagster's description of why a step failed, or an empty string if no step failed."""
         return next((str(step["description"]) for step in self.failed.values()), "")
 
     def list_reason_codes(self, key: str) -> list[str]:
-        """The codes of the causes (`comity/causes`) or needs (`comity/needs`) of the failure."""
+        """Return the failed step's reason codes under `key`, which is `comity/causes` or `comity/needs`."""
         return [str(reason["code"]) for reason in self.get_failure_metadata().get(key, [])]
 
 
 def build_organization_environment(
     organization: Organization, exchange: Path, more: Mapping[str, str] | None = None
 ) -> dict[str, str]:
-    """The environment of an organization's programs. Nothing comes from the user who started the demo."""
+    """Return the environment variables for an organization's programs. None are inherited from the demo's user."""
     return {
         "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin",
         "LANG": "C.UTF-8",
@@ -86,11 +89,11 @@ def build_organization_environment(
 
 
 WORKER_NAME: Final = "dagster"
-"""The name of the token with which the institute's runs reach their node."""
+"""The name of the worker token that the institute's runs use to connect to their node."""
 
 
 def build_dagster_environment(organization: Organization, exchange: Path) -> dict[str, str]:
-    """The environment of an organization's Dagster, with the variables in the files `*.env` of its folder."""
+    """Return the environment variables for an organization's Dagster, including those in its `*.env` files."""
     environment = build_organization_environment(organization, exchange)
     if organization.has_worker:
         del environment["COMITY_HOME"]
@@ -100,13 +103,13 @@ def build_dagster_environment(organization: Organization, exchange: Path) -> dic
 
 
 def read_env_file(file: Path) -> dict[str, str]:
-    """The variables in a file with a line for each. Lines that begin with # are comments."""
+    """Parse a file with one `NAME=value` per line, ignoring lines that start with `#`."""
     lines = [line for line in file.read_text().splitlines() if not line.startswith("#")]
     return dict(line.split("=", 1) for line in lines)
 
 
 class DagsterWorker:
-    """One organization's Dagster, in a process of its own (`dagster_worker`)."""
+    """A handle to the process that executes one organization's Dagster runs (see `dagster_worker.py`)."""
 
     def __init__(self, supervisor: Supervisor, organization: Organization, exchange: Path) -> None:
         self.organization = organization
@@ -130,37 +133,37 @@ class DagsterWorker:
         )
 
     def wait_until_ready(self) -> float:
-        """Wait until it has imported Dagster and made its instance. Returns the CPU seconds of importing Dagster.
+        """Wait until the worker has imported Dagster and created its instance. Return the import's CPU seconds.
 
         Raises:
-            DemoError: it does not come up.
+            `ChildProcessFailedError`: if the worker exits or does not become ready in time.
         """
         return float(json.loads(self._running.read_line(READY_TIMEOUT_S))["import_dagster_cpu_s"])
 
     def run_job(self, job: str, env: Mapping[str, str] | None = None, run: str | None = None) -> RunSummary:
-        """Make a run, and read its event log.
+        """Run a job, and return a summary of its event log.
 
         Args:
-            run: the id for the run. Without it, the run gets a new id.
+            run: The run ID to use. By default, a new ID is generated.
         """
-        # The process is older than the node, and so than its token.
+        # Send the current environment, because the worker process started before the node and its token existed.
         variables = (
             build_dagster_environment(self.organization, self._exchange) | SINGLE_THREAD_ENV | dict(env or {})
         )
         return _parse_run_summary(self._send_request({"do": "run", "job": job, "env": variables, "run": run}))
 
     def read_latest_run(self, job: str) -> RunSummary:
-        """Read the newest run of a job."""
+        """Return a summary of a job's most recent run."""
         return _parse_run_summary(self._send_request({"do": "read", "job": job}))
 
     def wait_for_run(self, job: str, *statuses: str, hold: str = "") -> RunSummary:
-        """Wait until the newest run of a job has one of these statuses, and read it.
+        """Wait until a job's most recent run has one of `statuses`, and return a summary of the run.
 
         Args:
-            hold: the value that its tag `comity/hold` has to have, if any.
+            hold: The value that the run's `comity/hold` tag must also have, unless it is empty.
 
         Raises:
-            DemoError: it has not in time.
+            `ChildProcessFailedError`: if the run does not reach that state in time.
         """
         return _parse_run_summary(
             self._send_request({"do": "wait", "job": job, "statuses": statuses, "hold": hold})

@@ -1,4 +1,4 @@
-"""Leaves the demo running, says what to look at and to try, and starts nodes again that were killed."""
+"""Implements `--serve`, which keeps the demo running, suggests commands, and restarts killed nodes on request."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from demo_main.runs import build_organization_environment
 from demo_main.stage import DemoState
 
 WAIT_S: Final = "8"
-"""How long a step waits for its decision: longer than a node waits for votes."""
+"""How long a step waits for its decision, which is longer than a node waits for votes."""
 VARIABLES: Final = (
     "PATH",
     "HOME",
@@ -29,17 +29,17 @@ VARIABLES: Final = (
     "COMITY_EXCHANGE",
     "COMITY_WAIT_S",
 )
-"""The variables that make a command the organization's."""
+"""The environment variables that a wrapper script sets to run a command as an organization."""
 JOIN_GUIDE: Final = Path(__file__).parents[2] / "docs/join.md"
 DEFINITIONS: Final = "project/definitions.py"
 RESTART_SIGNAL: Final = signal.SIGUSR1
 
 
 def serve_until_interrupted(stage: DemoState, *, own_view: bool) -> None:
-    """Say what to try, and wait until somebody wants the demo to end.
+    """Print suggested commands, and keep the demo running until the user interrupts it.
 
     Args:
-        own_view: whether the demo sees folders that others see differently (`doors`).
+        own_view: Whether the demo runs in its own mount namespace (see `doors.py`).
     """
     story = stage.story
     signal.signal(RESTART_SIGNAL, _handle_restart_signal)
@@ -66,13 +66,13 @@ def serve_until_interrupted(stage: DemoState, *, own_view: bool) -> None:
                 restart_stopped_nodes(stage)
         except KeyboardInterrupt:
             ignore_interrupts()
-        # The programs are of no use when the demo has ended.
+        # The wrapper scripts are useless once the demo has stopped.
         for wrapper in wrappers:
             wrapper.unlink(missing_ok=True)
 
 
 def restart_stopped_nodes(stage: DemoState) -> None:
-    """Start every node that is down, and say which."""
+    """Restart every node that is down, and print which nodes were restarted."""
     stopped = [node for node in stage.nodes.values() if not node.is_running]
     for node in stopped:
         node.start()
@@ -88,7 +88,7 @@ def restart_stopped_nodes(stage: DemoState) -> None:
 
 
 def _handle_restart_signal(number: int, frame: FrameType | None) -> None:
-    """Do nothing. The signal ends the pause."""
+    """Do nothing. The signal only needs to wake up `signal.pause`."""
     del number, frame
 
 
@@ -135,7 +135,7 @@ def _list_experiment_commands(stage: DemoState, within: Path) -> list[tuple[str,
         f"{within} dagster-webserver -f {DEFINITIONS}",
     )
     if not Path(get_program_path("dagster-webserver")).exists():
-        # It may bring another Dagster, which what runs now must not see.
+        # Installing the webserver may change the Dagster version, which must not happen while the demo is running.
         uv, python = Path(__file__).parents[1] / "_uv", get_program_path("python")
         dagster_ui_hint = (
             "To use the Dagster UI, stop the demo, run this command, and start the demo again",
@@ -170,12 +170,12 @@ def _list_experiment_commands(stage: DemoState, within: Path) -> list[tuple[str,
 
 
 def get_wrapper_path(stage: DemoState, organization: Organization) -> Path:
-    """The program that runs a command as an organization."""
+    """Return the path of the wrapper script that runs a command as `organization`."""
     return stage.cast.place / f"as-{organization.name}"
 
 
 def write_wrapper_script(stage: DemoState, organization: Organization, *, own_view: bool) -> Path:
-    """Write a program that runs a command with the user, the folder and the variables of an organization."""
+    """Write a script that runs a command with an organization's user, folder, and environment, and return its path."""
     overrides = {"COMITY_WAIT_S": WAIT_S, "COMITY_COALITION": STUDY}
     variables = build_organization_environment(organization, stage.cast.exchange, overrides)
     assignments = (f"{name}={shlex.quote(variables[name])}" for name in VARIABLES)
@@ -193,7 +193,7 @@ def write_wrapper_script(stage: DemoState, organization: Organization, *, own_vi
 
 
 def _find_survival_permit(stage: DemoState) -> str:
-    """The decision that permitted `survival`."""
+    """Return the ID of the latest decision that permitted the `survival` asset."""
     expected_assets = [f"{stage.cast.institute.member}/survival"]
     rows = (
         row

@@ -1,4 +1,4 @@
-"""The state that all parts of the demo share, and queries to the nodes."""
+"""The state that all phases of the demo share, with helpers for running commands and querying the nodes."""
 
 from __future__ import annotations
 
@@ -24,26 +24,28 @@ from demo_main.story import DemoReporter
 
 @dataclass(slots=True)
 class DemoState:
-    """The running demo.
+    """The shared state of the running demo.
 
     Attributes:
-        patients: all patients of the study, for the direct fits.
-        decisions: rows of the permits and refusals that were seen at the nodes, by id.
-        services: Dagster as a service, by the organization's name.
-        store: the object store through which Clinic North gives data to the institute.
-        browser: the browser in which the officer approves; None if there is none.
-        credentials: ids of the people's and the agent's credentials, by their path.
-        transitions: ids of the clinics' transitions, by member.
-        launched: the run that Clinic North's steward has launched.
-        registry_before, released_before: Clinic South's registry before its correction, and what it then released.
-        outcomes: the actuation of the newest `outcomes`, which the officer approves.
-        survival: the actuation of `survival`.
-        revocation: the record that revokes the agent's credential.
-        dismissed: the stopped node of the member that was dismissed.
-        held: the intent for which no quorum was in reach.
-        drawn: the drawing of the pictures, which runs in parallel to the phases.
-        import_dagster_cpu_s: what importing Dagster costs here, in CPU seconds.
-        direct, fits: the estimates made without Comity, and through it.
+        patients: All patients of the study, used to fit the models without Comity.
+        decisions: The permits and refusals that were collected from the nodes, by ID.
+        services: The Dagster services, by organization name.
+        store: The object store through which Clinic North delivers data to the institute.
+        browser: The browser in which the officer approves, or `None` if no browser is used.
+        credentials: The credential IDs of the people and the agent, by subject path.
+        transitions: The IDs of the clinics' transitions, by member.
+        launched: The ID of the run that Clinic North's steward launched.
+        registry_before: The contents of Clinic South's registry before its correction.
+        released_before: The ID of the version that Clinic South released before its correction.
+        outcomes: The materialization record ID of the latest `outcomes` version, which the officer approves.
+        survival: The materialization record ID of `survival`.
+        revocation: The ID of the record that revokes the agent's credential.
+        dismissed: The stopped node of the dismissed member.
+        held: The ID of the intent that had to wait because no quorum was reachable.
+        drawn: The background task that draws the pictures while the phases continue.
+        import_dagster_cpu_s: The CPU seconds that importing Dagster takes on this machine.
+        direct: The estimates computed without Comity.
+        fits: The estimates computed by the governed pipeline.
     """
 
     cast: Participants
@@ -81,17 +83,17 @@ class DemoState:
         return self.workers[organization.name]
 
     def run_comity(self, organization: Organization, *arguments: str | Path) -> Any:
-        """Run a command as an organization, in its own folder."""
+        """Run a `comity` command as an organization, in its folder, and return the parsed JSON output."""
         return self.commands.run_comity(organization.account, organization.place, *arguments)
 
     def get_service(self, organization: Organization) -> DagsterService:
         return self.services[organization.name]
 
     def issue_ticket(self, who: Subject, job: str, *assets: str, run: str = "") -> Path:
-        """A launch ticket that a person or the agent signs with an own key, handed to the organization.
+        """Have a person or the agent sign a launch ticket, copy it to their organization's folder, and return its path.
 
         Args:
-            run: the run that the ticket is for. By default, it is for the first run that uses it.
+            run: The ID of the run that the ticket authorizes. By default, it authorizes the first run that uses it.
         """
         name = f"{run or job}.ticket"
         credential = self.credentials[who.path]
@@ -113,40 +115,40 @@ class DemoState:
         return organization.account.write_file(organization.place / name, (who.place / name).read_bytes())
 
     def run_institute_job(self, job: str, run: str | None = None, **env: str) -> RunSummary:
-        """Do a run of the institute."""
+        """Run one of the institute's Dagster jobs, with `env` as additional environment variables."""
         return self.get_worker(self.cast.institute).run_job(job, env, run)
 
     def list_withheld_data(self, organization: Organization) -> list[dict[str, Any]]:
-        """The data that obligations withheld, as the organization's own node lists it."""
+        """Return the data that obligations withheld, as listed by the organization's own node."""
         versions: list[dict[str, Any]] = self.run_comity(
             organization, "withheld", "--home", organization.home
         )["withheld"]
         return versions
 
     def find_requester(self, organization: Organization, run: RunSummary) -> str:
-        """The id of the subject that requested a run's results, from the intents that the run names."""
+        """Return the ID of the subject that requested a run, taken from the intents of its materializations."""
         intent_ids = {metadata["comity/intent"] for metadata in run.made.values()}
         client = self.get_node(organization).create_client().with_coalition("")
         (requester,) = {client.get_record(intent)["body"]["requester"] for intent in intent_ids}
         return str(requester)
 
     def fetch_record(self, organization: Organization, record: str) -> dict[str, Any]:
-        """A record, decoded, as an organization's node holds it."""
+        """Fetch a decoded record from an organization's node."""
         view: dict[str, Any] = self.get_node(organization).create_client().get_record(record)
         return view
 
     def fetch_intent(self, intent: str) -> dict[str, Any]:
-        """The standing of an intent of the institute, as its node reports it."""
+        """Fetch an intent's status and details from the institute's node."""
         view: dict[str, Any] = self.get_node(self.cast.institute).create_client().get_intent(intent)
         return view
 
     def fetch_decision(self, organization: Organization, decision: str) -> dict[str, Any]:
-        """A permit or refusal with its votes, as an organization's node holds it."""
+        """Fetch a permit or a refusal, with its votes, from an organization's node."""
         view: dict[str, Any] = self.get_node(organization).create_client().get_decision(decision)
         return view
 
     def collect_decisions(self) -> None:
-        """Remember every decision that the running nodes hold."""
+        """Add the decisions stored on every running node to `decisions`."""
         for node in self.nodes.values():
             if node.is_running:
                 try:

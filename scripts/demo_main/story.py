@@ -1,4 +1,4 @@
-"""The log of the demo, the claims that it observed, and the records and runs that show them."""
+"""Prints the demo's progress, and tracks its checks and the records and runs that support them."""
 
 from __future__ import annotations
 
@@ -60,12 +60,12 @@ REQUIRED_CHECKS: Final = (
     "report_names_people",
     "removal_found",
 )
-"""Claims that the demo has to observe to succeed. Any other claim counts only if the demo states it."""
+"""The checks that must pass for the demo to succeed. Any other check counts only if the demo records it."""
 
 
 @dataclass(slots=True)
 class Phase:
-    """One part of the demo: its title, how long it took, and what it reported."""
+    """One phase of the demo, with its title, its duration, and the messages that it printed."""
 
     name: str
     title: str
@@ -75,7 +75,7 @@ class Phase:
 
 @dataclass(frozen=True, slots=True)
 class CheckEvidence:
-    """The ids of the records and runs by which a claim was observed."""
+    """The IDs of the records and runs that support one of the demo's checks."""
 
     records: dict[str, str]
     runs: dict[str, str]
@@ -85,7 +85,7 @@ class CheckEvidence:
 
 
 class DemoReporter:
-    """Prints what happens, and keeps the claims."""
+    """The demo's reporter, which prints progress and collects the results of checks."""
 
     def __init__(self, out: TextIO = sys.stdout) -> None:
         self._out = out
@@ -100,16 +100,16 @@ class DemoReporter:
 
     @property
     def is_complete(self) -> bool:
-        """Whether every claim was observed."""
+        """Whether all of the demo's checks have passed."""
         return not self.list_failed_checks()
 
     def get_check_results(self) -> dict[str, bool]:
-        """Whether each claim was observed."""
+        """Return whether each check passed, by name. A required check that has not run counts as failed."""
         return dict.fromkeys(REQUIRED_CHECKS, False) | self.claims
 
     @contextmanager
     def track_phase(self, name: str, title: str) -> Generator[Phase]:
-        """A part of the demo, from its heading to its end."""
+        """Print the heading of a demo phase, and time the `with` block that runs the phase."""
         phase = Phase(name, title)
         self.phases.append(phase)
         print(f"{self.seconds:7.1f} s  {title}", file=self._out, flush=True)
@@ -120,11 +120,11 @@ class DemoReporter:
             phase.seconds = time.monotonic() - began
 
     def print_command(self, command: str) -> None:
-        """Print a command in one line, so that people can copy it."""
+        """Print a command on a single line, without wrapping, so that it can be copied."""
         print(f"{INDENT}    {command}", file=self._out, flush=True)
 
     def print_message(self, text: str) -> None:
-        """Print a sentence about what was just seen."""
+        """Print a wrapped progress message, and add it to the current phase."""
         if self.phases:
             self.phases[-1].said.append(text)
         for line in textwrap.wrap(text, WIDTH - len(INDENT)):
@@ -138,9 +138,10 @@ class DemoReporter:
         records: Mapping[str, str] | None = None,
         runs: Mapping[str, str] | None = None,
     ) -> None:
-        """State a claim. It holds if everything in `seen` is true.
+        """Record the result of a check, which passes if every condition in `seen` is true.
 
-        A claim that is stated several times holds if it held each time. Its proofs are merged.
+        A check that is recorded several times passes only if it passes every time. Its supporting records and runs are
+        merged.
         """
         before = self.proofs.get(name, CheckEvidence({}, {}))
         self.claims[name] = self.claims.get(name, True) and all(seen.values())
@@ -152,5 +153,5 @@ class DemoReporter:
             self.print_message(f"NOT OBSERVED: {name.replace('_', ' ')}: {'; '.join(failed)}")
 
     def list_failed_checks(self) -> list[str]:
-        """The claims that were not observed."""
+        """Return the names of the checks that failed or have not run."""
         return [name for name, passed in self.get_check_results().items() if not passed]

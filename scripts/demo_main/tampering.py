@@ -1,6 +1,7 @@
-"""Changes that a partner, or anybody who can write to the shared folder, might make to a file.
+"""Simulates tampering by a partner, by anyone who can write to the shared folder, or by a node's operator.
 
-They change a value in the file, or put back an older file. An operator may also remove a decision from a node's store.
+A file can have one value changed or be replaced by an older version. An operator can also delete a decision from a
+node's store.
 """
 
 from __future__ import annotations
@@ -34,12 +35,14 @@ DELETE FROM subtrees;
 DELETE FROM checkpoints;
 DELETE FROM witnessed;
 """
-"""Removes the rows in the table `gone`, closes the gaps in all numbers, and drops the signatures that would tell."""
+"""Deletes the rows listed in the table `gone`, renumbers the rest to close the gaps, and drops the signatures that
+would reveal the change.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Tampering:
-    """One changed value in a file that is still readable."""
+    """A description of one value that was changed in a file, and whether the file is still readable."""
 
     path: Path
     column: str
@@ -51,9 +54,9 @@ class Tampering:
 
 @contextmanager
 def temporarily_change_value(path: Path, column: str) -> Generator[Tampering]:
-    """Change one value of a Parquet file, and restore the file at the end.
+    """Change one value in a Parquet file for the duration of the `with` block.
 
-    The file keeps its owner, its mode and its sidecar.
+    The file keeps its owner, its mode, and its sidecar file.
     """
     original = path.read_bytes()
     table = pd.read_parquet(path)
@@ -72,7 +75,7 @@ def temporarily_change_value(path: Path, column: str) -> Generator[Tampering]:
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """An older file in place of a newer one. `differ` says whether their bytes do."""
+    """A file that was replaced by an older version. `differ` is true if the two versions have different bytes."""
 
     path: Path
     differ: bool
@@ -80,9 +83,9 @@ class Replay:
 
 @contextmanager
 def temporarily_restore_old_file(path: Path, older: bytes, sidecar: Path, beside: bytes) -> Generator[Replay]:
-    """Put back an older file with its sidecar, and restore the newer ones at the end.
+    """Replace a file and its sidecar with older contents for the duration of the `with` block.
 
-    Both keep their owner and mode.
+    Both files keep their owner and mode.
     """
     newest, newest_sidecar = path.read_bytes(), sidecar.read_bytes()
     try:
@@ -95,7 +98,10 @@ def temporarily_restore_old_file(path: Path, older: bytes, sidecar: Path, beside
 
 
 def copy_without_intent(home: Path, copy: Path, intent: bytes) -> None:
-    """Copy the directory of a node, which may run. The copy lacks an intent, and all votes and decisions on it."""
+    """Copy a node directory, and delete an intent and all its votes and decisions from the copy.
+
+    The node may be running.
+    """
     shutil.copytree(home, copy, ignore=shutil.ignore_patterns("*.sqlite3*", "*.sock"))
     for path in home.rglob("*.sqlite3"):
         target = copy / path.relative_to(home)

@@ -1,8 +1,8 @@
-"""Imports everything that a run by Dagster imports, so that Python writes its byte code.
+"""Imports every module that a Dagster run uses, so that Python writes their bytecode.
 
     python -m demo_main.warming
 
-Some modules are imported only on use. So this program runs a job.
+Some modules are imported lazily, so this script runs an actual job.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ defs = dg.Definitions([nothing], jobs=[dg.define_asset_job("make")], executor=dg
 
 
 def warm_dagster(folder: Path) -> None:
-    """Import what a run by Dagster's command line and the organizations' assets use."""
+    """Run a trivial job to import the modules that the Dagster CLI and the organizations' assets use."""
     definitions = folder / "definitions.py"
     definitions.write_text(_DEFINITIONS, encoding="utf-8")
     (folder / "dagster.yaml").write_text("telemetry:\n  enabled: false\n", encoding="utf-8")

@@ -1,6 +1,7 @@
-"""An institute asks three clinics one question, pools their answers, and proves the result. All data are made up.
+"""The pooled query demo, in which an institute queries three clinics, combines the responses, and proves the result.
 
-This program types the commands that people of the four would type, and fails if a claim does not hold.
+All data is synthetic. The script runs the commands that people at the four organizations would type, and fails if any
+check does not pass.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ docs/pool.md                     Run your own pooled query"""
 
 
 def run_and_format(folder: CommandFolder, command: str, *claims: str, status: int = 0) -> str:
-    """A command with its answer, which has to contain each claim."""
+    """Run a command, check that its output contains each of `claims`, and return both as a terminal transcript."""
     output = folder.run(command, status).strip()
     for expected in claims:
         require(expected in output, f"the output of `{command}` contains {expected!r}:\n{output}")
@@ -106,7 +107,7 @@ def run_pooled_queries(study: Study) -> None:
 
 
 def require_correct_result(study: Study) -> None:
-    """Compare the result with the same query on all rows, which no member could run."""
+    """Check the pooled result against the same query on all clinics' rows, which no single member could run."""
     visits = duckdb.read_csv([str(clinic.path / "visits.csv") for clinic in study.clinics])
     rows = csv.DictReader((study.institute.path / "wards.csv").read_text().splitlines())
     pooled = {row["ward"]: row for row in rows}
@@ -148,7 +149,7 @@ def verify_proof_offline(study: Study, reviewer: CommandFolder) -> None:
 
 
 def run_pool_demo(place: Path) -> None:
-    """The story, from four empty folders to the proof."""
+    """Run the pooled query demo in `place`, from four empty folders to a verified proof."""
     study = Study(place, ("north", "south", "west"))
     study.init_nodes()
     print_progress(

@@ -1,4 +1,7 @@
-"""An institute and some clinics, from empty folders to a coalition with a table. `scripts/bench pool` uses it, too."""
+"""Sets up an institute and several clinics as a coalition with one table definition for pooled queries.
+
+The pooled query demo and `scripts/bench pool` both use this module.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ FROM (SELECT range AS visit, range // 2 AS patient FROM range($rows))
 
 
 class Member(CommandFolder):
-    """An organization with a node. `commands` are all that were typed in its folder."""
+    """An organization with a node. `commands` lists every command that was run in its folder."""
 
     def __init__(self, place: Path, name: str) -> None:
         super().__init__(place / name)
@@ -57,7 +60,7 @@ class Member(CommandFolder):
     def write_visits(
         self, file: str, rows: int, burns: int, sexes: Sequence[str] = ("female", "male")
     ) -> None:
-        """Make up two visits of each patient. `burns` is the number of patients in that ward."""
+        """Write a synthetic table with two visits per patient. `burns` is the number of patients in the burns ward."""
         values = {"site": self.path.name, "rows": rows, "burns": burns, "sexes": list(sexes)}
         path = str(self.path / file).replace("'", "''")
         with duckdb.connect() as database:
@@ -66,7 +69,7 @@ class Member(CommandFolder):
 
 
 class Study:
-    """The members. Only the institute opens a port, so it relays between the clinics."""
+    """The institute and clinics of a study. Only the institute opens a port, so it relays between the clinics."""
 
     def __init__(self, place: Path, clinics: Sequence[str]) -> None:
         self.members = [Member(place, name) for name in ("institute", *clinics)]
@@ -89,7 +92,7 @@ class Study:
         )
 
     def start(self) -> None:
-        # A node ends with this program, however this program ends.
+        # `--until-eof` stops each node when this program exits, whatever the reason.
         command = "comity node start --json --until-eof --log-file node.log"
         self.nodes = [member.start(command, speaks=True) for member in self.members]
         for node in self.nodes:
@@ -99,9 +102,9 @@ class Study:
         _stop_processes(self.nodes)
 
     def create_coalition(self, options: str = "") -> str:
-        """Found the coalition by one invitation. Returns the command, without the options that answer its prompts."""
+        """Create the coalition with one invitation. Return the invite command, without the options that skip prompts."""
         self.institute.write_visits("visits.csv", 1_000, 50)
-        # People compare the fingerprint in a phone call.
+        # In practice, people would compare the fingerprint over the phone.
         fingerprint = compute_founders_fingerprint(
             read_card(member.home.card).to_member_entry().to_member() for member in self.members
         )

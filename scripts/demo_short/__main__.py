@@ -1,6 +1,6 @@
-"""Two organizations, each with its own node and Dagster project: a clinic releases data, and an institute uses them.
+"""The short demo, in which a clinic releases data and an institute uses it, each with its own node and Dagster.
 
-This program types the commands that people of the two would type, and fails if a claim does not hold.
+The script runs the commands that people at the two organizations would type, and fails if any check does not pass.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from demo_short.terminal import RUNNING, CommandFolder, print_progress, require,
 
 HERE: Final = Path(__file__).parent
 WAIT_S: Final = 60
-"""Time for the institute's step to ask, and for the step to go on."""
+"""How long to wait for the institute's step to request approval, and then to finish after it is approved."""
 MATERIALIZE_COMMAND: Final = "dagster asset materialize -f definitions.py --select"
 ISSUE_COMMAND: Final = "comity credential issue --subject"
 NEXT_STEPS: Final = """\
@@ -43,7 +43,7 @@ class Organization(CommandFolder):
 
 
 def create_coalitions(clinic: Organization, institute: Organization) -> None:
-    """Make a home for each node, a coalition whose policy both organizations sign, and one of the clinic alone."""
+    """Create both node directories, a coalition that both organizations sign, and one for the clinic alone."""
     init = "comity node init --purpose survival_study"
     ports = find_free_ports(2)
     run_concurrently(
@@ -65,8 +65,8 @@ def create_coalitions(clinic: Organization, institute: Organization) -> None:
 
 
 def start_nodes(clinic: Organization, institute: Organization) -> None:
-    """Start both nodes, and give authority to both Dagster projects."""
-    # A node ends with this program, however this program ends.
+    """Start both nodes, and issue automation credentials for both Dagster projects."""
+    # `--until-eof` stops each node when this program exits, whatever the reason.
     nodes = [
         member.start("comity node start --json --until-eof", speaks=True) for member in (clinic, institute)
     ]
@@ -77,12 +77,12 @@ def start_nodes(clinic: Organization, institute: Organization) -> None:
     automation = "automation/dagster --kind automation --node-key --class data-steward"
     run_concurrently(dict.fromkeys((clinic, institute), f"{ISSUE_COMMAND} {automation}"))
     clinic.run(f"{ISSUE_COMMAND} {automation} --coalition own")
-    # The backup makes the secret under which the clinic seals.
+    # Creating a backup also generates the secret that the clinic uses to seal data.
     clinic.run("comity node backup clinic.backup")
 
 
 def materialize_and_share(clinic: Organization, institute: Organization) -> None:
-    """The clinic makes its assets. One asset and one column do not leave it."""
+    """Share and materialize the clinic's assets. One asset and one column are not exported."""
     print_progress(
         "The clinic runs its Dagster project. One line of code applies the policies to every asset:",
         "defs = govern(defs)",
@@ -110,7 +110,7 @@ def materialize_and_share(clinic: Organization, institute: Organization) -> None
 
 
 def add_upstream_column(clinic: Organization) -> None:
-    """The source gains a column that no rule knows. The same job runs again, and the column stays at the clinic."""
+    """Add a column that no rule mentions to the clinic's source, and rerun the job. The column is not exported."""
     source, log = clinic.path / "patients.csv", clinic.path / "dagster.log"
     header, *rows = source.read_text().splitlines()
     source.write_text("\n".join([f"{header},diagnosis", *(f"{row},C34.1" for row in rows), ""]))
@@ -137,8 +137,8 @@ def wait_for_approval_request(clinic: Organization) -> Any:
 
 
 def estimate_after_approval(clinic: Organization, institute: Organization) -> None:
-    """The institute uses the table, after the officer of the clinic has approved that."""
-    # Dagster starts while the clinic gives authority to its officer, and looks at its own decision.
+    """Have the institute build `survival` from the shared table, after the clinic's officer approves the step."""
+    # Dagster starts up while the clinic issues its officer's credential and inspects its own decision.
     run = institute.start(f"{MATERIALIZE_COMMAND} survival")
     officer = "officer/eve --kind person --public officer.pub.json --class data-protection-officer"
     clinic.run(f"{ISSUE_COMMAND} {officer} --action approve --asset '*/survival' --out officer --publish")
@@ -189,7 +189,7 @@ def estimate_after_approval(clinic: Organization, institute: Organization) -> No
 
 
 def run_short_demo(place: Path) -> None:
-    """The story, from two empty folders to the proof."""
+    """Run the short demo in `place`, from two empty folders to a verified proof."""
     clinic, institute = Organization(place, "clinic"), Organization(place, "institute")
     for name in ("taxonomy.toml", "policy.toml", "policy.cedar", "own.toml", "own.cedar"):
         shutil.copy(HERE / name, place)

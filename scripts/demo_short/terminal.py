@@ -1,4 +1,4 @@
-"""Types the commands of a demo, prints its story, and ends all its processes."""
+"""Runs a demo's commands, prints its progress, and stops all its processes when it finishes."""
 
 from __future__ import annotations
 
@@ -22,18 +22,20 @@ from comity.protocol.errors import ComityError
 
 PROGRAMS: Final = Path(sys.executable).parent
 FOLDER_PATH_BYTES_MAX: Final = 64
-"""Length of the demo's folder: the path of a node's socket below it has at most 103 bytes."""
+"""The maximum length of the demo folder's path. Node sockets are created under it, and a socket's path is limited to
+103 bytes.
+"""
 STARTED_AT: Final = time.monotonic()
 RUNNING: Final[list[ChildProcess]] = []
-"""Commands that go on beside this program. They end with it."""
+"""The commands that are running in the background. They are stopped when this program exits."""
 
 
 class DemoError(ComityError):
-    """A command has failed, or a claim does not hold."""
+    """An error raised when one of the demo's commands or checks fails."""
 
 
 class CommandFolder:
-    """The folder in which somebody types commands."""
+    """A participant's working directory, in which the demo runs commands with that participant's environment."""
 
     def __init__(self, path: Path, **variables: str) -> None:
         self.path = path
@@ -43,7 +45,7 @@ class CommandFolder:
         self._variables = build_child_env(**homes, **plain, **variables)
 
     def start(self, command: str, *, speaks: bool = False) -> ChildProcess:
-        """Start a command that goes on beside this program. Its log is in the folder."""
+        """Start a command in the background, with its log file in this folder."""
         program, *arguments = shlex.split(command)
         log = self.path / f"{program}.log"
         argv = [str(PROGRAMS / program), *arguments]
@@ -53,7 +55,7 @@ class CommandFolder:
         return child
 
     def run(self, command: str, status: int = 0) -> str:
-        """Run a command to its end, and return what it prints. After a failure, that includes its errors."""
+        """Run a command, check that it exits with `status`, and return its output, plus stderr if `status` is nonzero."""
         log = self.path / f"{command.split(maxsplit=1)[0]}.log"
         log_offset = log.stat().st_size if log.exists() else 0
         child = self.start(command, speaks=True)
@@ -78,26 +80,26 @@ class CommandFolder:
 
 
 def print_progress(sentence: str, shown: str = "") -> None:
-    """Print what happens, and below it a part of a file, or a command and its answer."""
+    """Print a timestamped message, followed by an optional indented block such as a file excerpt or command output."""
     print(f"\n{time.monotonic() - STARTED_AT:4.0f} s  {sentence}", flush=True)
     if shown:
         print(textwrap.indent(shown, " " * 10), flush=True)
 
 
 def require(holds: object, claim: str) -> None:
-    """End the demo if a claim does not hold."""
+    """Raise `DemoError` with the description `claim` unless `holds` is truthy."""
     if not holds:
         raise DemoError(f"this check did not pass: {claim}")
 
 
 def run_concurrently(commands: Mapping[CommandFolder, str]) -> None:
-    """Let organizations run a command at the same time."""
+    """Run one command in each organization's folder, all at the same time."""
     with ThreadPoolExecutor() as pool:
         list(pool.map(CommandFolder.run, commands, commands.values()))
 
 
 def _parse_keep_folder(parser: argparse.ArgumentParser) -> Path | None:
-    """The folder that the command line names, if it names one."""
+    """Parse the command line, and create and return the `--keep` folder, or return `None` if there is none."""
     parser.add_argument(
         "--keep", type=Path, metavar="DIR", help="Keep all files in DIR, which must be new or empty."
     )
@@ -116,7 +118,7 @@ def _parse_keep_folder(parser: argparse.ArgumentParser) -> Path | None:
 
 
 def run_demo(parser: argparse.ArgumentParser, tell: Callable[[Path], None], next_steps: str) -> int:
-    """Run the demo, and return its exit status: 0 only if every claim holds."""
+    """Run the demo function `tell`, clean up, and return the exit status, which is 0 only if every check passes."""
     keep = _parse_keep_folder(parser)
     folder = keep or Path(tempfile.mkdtemp(prefix="comity-demo-", dir="/tmp"))
     install_interrupt_handlers()

@@ -1,4 +1,4 @@
-"""The manual's tools: `scripts/docs` writes the reference pages, counts the words, and builds the site."""
+"""The documentation tools behind `scripts/docs`, which generate reference pages, count words, and build the site."""
 
 from pathlib import Path
 

@@ -12,7 +12,7 @@ from manual.words import count_words
 
 
 def main() -> int:
-    """Do what the arguments say, and return the exit status."""
+    """Generate, build, or serve the documentation according to the arguments, and return the exit status."""
     parser = argparse.ArgumentParser(prog="scripts/docs", description=__doc__)
     parser.add_argument(
         "--write", action="store_true", help="Regenerate the reference pages from the code first."

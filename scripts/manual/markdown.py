@@ -1,4 +1,4 @@
-"""Pieces of Markdown for the generated pages."""
+"""Markdown formatting helpers for the generated reference pages."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ _CODE = re.compile(r"(`[^`]*`)")
 
 
 def escape_prose(text: str) -> str:
-    """Return a text on one line. Outside of code spans, angle brackets and stars stay text."""
+    """Collapse text onto one line, and escape `<` and `*` outside code spans so that Markdown shows them literally."""
     parts = _CODE.split(" ".join(text.split()))
     parts[::2] = [part.replace("<", "&lt;").replace("*", r"\*") for part in parts[::2]]
     return "".join(parts)
 
 
 def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Return a table. A cell may have code spans, line ends and bars."""
+    """Format a Markdown table. Cells may contain code spans, newlines, and pipe characters."""
     lines = [_format_row(header), "|" + "---|" * len(header), *map(_format_row, rows)]
     return "\n".join(lines)
 

@@ -1,4 +1,4 @@
-"""The size of the manual: all pages that people write, counted as `wc -w` counts."""
+"""Counts the words in the manual's handwritten pages, in the same way as `wc -w`."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Final
 
 _NOT_COUNTED: Final = ("spec", "reference")
-"""Folders of `docs/`: the specification, and the pages that are generated from the code."""
+"""The folders in `docs/` that are excluded: the specification, and the pages that are generated from the code."""
 
 
 def count_words(root: Path) -> dict[str, int]:
-    """Return the words of each page, by its path below the repository's root. Code blocks and tables count."""
+    """Return each page's word count, including code blocks and tables, keyed by its path relative to `root`."""
     docs = root / "docs"
     pages = [page for page in docs.rglob("*.md") if page.relative_to(docs).parts[0] not in _NOT_COUNTED]
     return {

@@ -31,14 +31,14 @@ EXTRAS: Final = ("node", "dagster", "duckdb")
 HERE: Final = Path(__file__).parent
 OSV: Final = "https://api.osv.dev/v1/query"
 KNOWN_VULNERABLE_PACKAGE: Final = "django==2.0"
-"""An old version with dozens of advisories. A service that does not know them counts as unreachable."""
+"""An old release with dozens of advisories. A service that reports none for it is treated as unreachable."""
 NOT_CHECKED_STATUS: Final = 75
-"""The exit status of `advisories` if no service has answered. scripts/check knows it."""
+"""The exit status of the `advisories` command if no service responded. scripts/check recognizes this status."""
 
 
 def brought(installed: Iterable[Distribution], extras: Iterable[str] = EXTRAS) -> dict[str, set[str]]:
-    """Comity and all that it needs, directly or not, by canonical name. Each has the names of what it needs itself."""
-    # The first of two equal names is the one that Python imports.
+    """Map Comity and each of its transitive dependencies to its direct dependencies, using canonical package names."""
+    # If two distributions have the same name, Python imports the first.
     by_name = {canonicalize_name(package.name): package for package in reversed(list(installed))}
     dependencies: dict[str, set[str]] = {}
     seen: set[tuple[str, str]] = set()
@@ -60,7 +60,7 @@ def brought(installed: Iterable[Distribution], extras: Iterable[str] = EXTRAS) -
 
 
 def generate_sbom() -> dict[str, Any]:
-    """The bill of materials: what cyclonedx-py says of this environment, without packages that Comity does not need."""
+    """Generate a CycloneDX SBOM of this environment, without the packages that Comity does not depend on."""
     command = [
         *(
             sys.executable,
@@ -77,7 +77,7 @@ def generate_sbom() -> dict[str, Any]:
     if result.returncode:
         raise SystemExit(f"cyclonedx-py failed:\n{result.stderr}")
     document, dependencies = json.loads(result.stdout), brought(distributions())
-    # Comity is the main component. The entry of its editable installation would name a folder of this machine.
+    # Comity is the main component. The entry for its editable installation would reveal a local path.
     main = document["metadata"]["component"]
     main["version"] = __version__
     document["metadata"]["properties"] += [
@@ -102,7 +102,7 @@ def generate_sbom() -> dict[str, Any]:
 
 
 def find_license_problems(components: Iterable[Mapping[str, Any]], rules: Mapping[str, Any]) -> list[str]:
-    """The packages that licences.toml does not accept. It has to have every licence that a package names."""
+    """Describe each package that licences.toml does not allow. Every license that a package declares must be listed."""
     problems: list[str] = []
     for component in components:
         licenses: set[str] = set()
@@ -122,7 +122,7 @@ def find_license_problems(components: Iterable[Mapping[str, Any]], rules: Mappin
 
 
 def run_pip_audit(service: str, packages: Iterable[str], *options: str) -> subprocess.CompletedProcess[str]:
-    """Ask an OSV service about packages with their versions. pip-audit prints what it knows, and then ends with 1."""
+    """Run pip-audit against an OSV service for pinned `packages`. It exits with status 1 if it finds advisories."""
     with tempfile.NamedTemporaryFile("w", suffix=".txt") as listing:
         listing.write("\n".join(packages))
         listing.flush()
@@ -135,12 +135,12 @@ def run_pip_audit(service: str, packages: Iterable[str], *options: str) -> subpr
 
 
 def check_advisories(wish: str, accepted: Mapping[str, Any], default: str = OSV) -> int:
-    """Print what is known against the installed versions. Returns the exit status.
+    """Print the known security advisories for the installed dependencies, and return the exit status.
 
     Args:
-        wish: `required`, `off`, the URL of a service, or nothing. CONTRIBUTING.md explains them.
-        accepted: the advisories of advisories.toml.
-        default: the service if the wish names none.
+        wish: `required`, `off`, the URL of an OSV service, or an empty string. See CONTRIBUTING.md.
+        accepted: The accepted advisories from advisories.toml.
+        default: The service to use if `wish` is not a URL.
     """
     if wish not in ("", "required", "off") and "://" not in wish:
         print(f"COMITY_ADVISORIES={wish} is invalid. Use `required`, `off`, or the URL of an OSV service.")

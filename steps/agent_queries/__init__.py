@@ -1,1 +1,1 @@
-"""The queries of an agent: a runner that makes permitted extracts, and a sandbox in which SQL runs over them."""
+"""Runs AI agents' queries: a runner process builds the permitted extracts, and a sandbox runs SQL against them."""

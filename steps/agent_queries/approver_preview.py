@@ -1,7 +1,8 @@
-"""Previews a waiting result for its approver: columns, first rows, smallest groups, and what has changed.
+"""Builds an approver's preview of a pending result: its columns, first rows, smallest groups, and changes.
 
-Rows are read in batches, and nothing is written. Groups and differences come from a hash of 64 bits for each row. Its
-keys are random for each look, so the author of a table cannot compute rows that hide each other beforehand.
+Rows are read in batches, and nothing is written. Groups and differences are computed from a 64-bit hash of each row.
+The hash keys are chosen at random for each preview, so a table's author can't precompute rows that hide each other by
+colliding.
 """
 
 from __future__ import annotations
@@ -26,21 +27,23 @@ from comity.steps.tables.pandas_types import decode_dictionary, pa, pd
 from comity.steps.tables.parquet_batches import ParquetTable
 
 ROWS_SHOWN: Final = 20
-"""The first rows: a screen full. Half as many groups and added rows are shown."""
+"""The number of leading rows to show, which fills a screen. Half as many groups and added rows are shown."""
 COLUMNS_SHOWN: Final = 100
-"""Columns of each row that is shown. The list of columns has all of them."""
+"""The number of columns to show in each row. The list of columns still includes every column."""
 CELL_CHARS: Final = 300
-"""Characters of a cell: a paragraph. All rows of a look then take a few megabytes at most."""
+"""The maximum number of characters to show in a cell, which is about a paragraph. This limits all the rows of a preview
+to a few megabytes.
+"""
 SORT_BYTES_PER_ROW: Final = 96
-"""Memory for each row while hashes are sorted. It turns the setting `memory_mb` into a number of rows."""
+"""The memory needed for each row while hashes are sorted. It converts the `memory_mb` setting to a row limit."""
 
 
 class _LimitExceededError(Exception):
-    """Reading all rows would take more time or memory than the settings allow."""
+    """Raised when reading all rows would take more time or memory than the settings allow."""
 
 
 class _TableFile:
-    """A verified file of Parquet or CSV. Each cell of CSV is its text."""
+    """A reader for a verified Parquet or CSV file. Every CSV cell is read as a string."""
 
     def __init__(self, file: OpenFile | bytes, stored: VersionContent) -> None:
         self._file, self._is_csv, self.rows = file, stored.media_type == MEDIA_TYPES["csv"], stored.rows
@@ -60,7 +63,7 @@ class _TableFile:
         return ParquetTable(self._file).iter_column_batches(names)
 
     def read_cells(self, row_indexes: Sequence[int], names: Sequence[str]) -> list[list[str | None]]:
-        """Some columns of the rows at some places, as texts."""
+        """Return the values of the columns `names` in the rows at `row_indexes`, as strings for display."""
         rows, first, batches = dict[int, list[str | None]](), 0, self.iter_batches(names[:COLUMNS_SHOWN])
         while len(rows) < len(row_indexes) and (batch := next(batches, None)) is not None:
             for row_index in (at for at in row_indexes if first <= at < first + len(batch)):
@@ -73,7 +76,10 @@ class _TableFile:
 
 
 def preview_result(job: ResultPreviewJob, settings: RunnerSettings) -> JobResult:
-    """Show a version whose file has the recorded digest. No error repeats a value, because errors may be logged."""
+    """Build an approver's preview of a version, from a file that matches the version's recorded digest.
+
+    Error messages never include a data value, because errors may be logged.
+    """
     try:
         file = open_version_file(settings, job, job.version)
         if file is None:
@@ -88,7 +94,7 @@ def preview_result(job: ResultPreviewJob, settings: RunnerSettings) -> JobResult
             )
             return JobResult(parts=[ResultPreviewSection("file", "File", [note])])
         return JobResult(parts=_PreviewBuilder(job, settings, _TableFile(file, job.version)).build_sections())
-    except Exception as exc:  # noqa: BLE001  # a traceback would go to the node's log
+    except Exception as exc:  # noqa: BLE001  # a traceback would end up in the node's log
         return JobResult("data_unreadable", f"Cannot read the file for this version ({type(exc).__name__}).")
 
 
@@ -169,7 +175,10 @@ class _PreviewBuilder:
         ]
 
     def _fill_changes(self, section: ResultPreviewSection) -> None:
-        """Compare with the last released version. Its rows are only counted: a list may exclude them today."""
+        """Fill a preview section with the differences between this version and the last released version.
+
+        The earlier version's rows are only counted and never shown, because a filter list may exclude them by now.
+        """
         before, new = self._job.before, self._table
         if before is None:
             section.notes.append("No earlier version has been approved and copied.")
@@ -219,7 +228,7 @@ class _PreviewBuilder:
             section.notes.append("Examples of added rows:")
 
     def _hash_rows(self, table: _TableFile, names: Sequence[str], *, of_persons: bool = False) -> Any:
-        """A hash of the values in some columns, for each row. A missing value adds nothing to it."""
+        """Return one hash for each row, computed from the columns `names`. Null values don't contribute to the hash."""
         parts, rows = [np.zeros(0, np.uint64)], 0
         for batch in table.iter_batches(names):
             if (rows := rows + len(batch)) * SORT_BYTES_PER_ROW > self._settings.memory_mb * 1_048_576:
@@ -237,7 +246,7 @@ class _PreviewBuilder:
 
 
 def _hash_column(chunks: Any, key: str) -> Any:
-    """The hash of each value of a column under a key of 16 hex digits; 0 for a missing value."""
+    """Hash each value in a column with a key of 16 hex digits. A null value hashes to 0."""
     column = decode_dictionary(chunks).combine_chunks()
     arrow_type, has_value = column.type, column.is_valid().to_numpy(zero_copy_only=False)
     if (
@@ -260,7 +269,7 @@ def _hash_column(chunks: Any, key: str) -> Any:
 
 
 def _format_value(value: Any, *, is_inner: bool = False) -> str | None:
-    """The exact text of a value of Arrow: bytes in hex, and texts inside a list or a struct in quotes."""
+    """Format an Arrow scalar exactly, with bytes in hex and with quotes around strings inside lists and structs."""
     arrow_type = value.type
     if not value.is_valid:
         return "NULL" if is_inner else None

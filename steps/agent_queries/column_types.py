@@ -1,8 +1,10 @@
-"""Converts Arrow and pandas types in the runner: into an agent's extract, and from a query's result into a version.
+"""Converts Arrow and pandas types in the runner, both for an agent's extract and for storing a query result.
 
-An extract is Parquet, which has no durations, periods, or order of categories. Such values are written as text, and the
-view of the table casts them back. A column that cannot arrive is named by each query that reads it. `sandbox_types` is
-the other end, in the sandbox.
+An extract is stored as Parquet, which has no durations, periods, or category order. Such values are written as strings,
+and the table's SQL view casts them back. If a column can't be converted, every query that reads it fails with an error
+that identifies the column. `steps/agent_queries/sandbox_types.py` is the counterpart in the sandbox.
+
+A *leaf* is a non-nested field of a column's type. A *type hint* records a leaf's original SQL type.
 """
 
 from __future__ import annotations
@@ -43,19 +45,25 @@ from comity.steps.tables.pandas_types import ARROW_ERRORS, TABLE_KIND_KEY, get_s
 from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader
 
 CATEGORIES_MAX: Final = 100_000
-"""Most categories of an ENUM. The definition of a view lists them."""
+"""The maximum number of categories in an ENUM, because the view's definition lists all of them."""
 _DIGITS_MAX: Final = 38
-"""Digits of DuckDB's largest decimal."""
+"""The precision of DuckDB's largest decimal type."""
 _DAY_US: Final = 86_400_000_000
 _PANDAS: Final = PANDAS.encode()
 _INTERVAL: Final = "INTERVAL"
 
 _LeafKey: TypeAlias = tuple[str, int]
-"""The name of a column in small letters, because a store may change the capitals, and the number of a leaf."""
+"""A lowercase column name and the index of a leaf within that column. The name is lowercase because a store may change
+its case.
+"""
 
 
 class ExtractTypeConverter:
-    """The types of one table of an extract. Each partition passes `taken`, its restriction, and then `written`."""
+    """A converter that preserves the column types of one extract table when the table is written to Parquet.
+
+    Pass each partition through `normalize_input`, apply the permit, and then pass the result through
+    `convert_for_parquet`.
+    """
 
     def __init__(self, permitted: PermittedOutput) -> None:
         self._has_allowlist = bool(permitted.columns) and not permitted.withheld_keys
@@ -66,21 +74,21 @@ class ExtractTypeConverter:
         self._used_categories: dict[_LeafKey, set[str]] = defaultdict(set)
         self._names: set[str] = set()
         self._seen_types: dict[str, dict[tuple[str, ...], Any]] = defaultdict(dict)
-        """By column: its types in Arrow, each under the types that its leaves are cast to."""
+        """The Arrow types seen for each column, keyed by the SQL types that the column's leaves are cast to."""
         self._rejected_columns: dict[str, str] = {}
 
     @redact_errors
     def normalize_input(self, value: Any) -> Any:
-        """A table in Arrow's plain types, which a permit can be applied to.
+        """Convert a loaded table to plain Arrow types, so that a permit can be applied to it.
 
         Raises:
-            UnwritableError: the value is no table, or Arrow cannot hold a column.
+            `UnwritableError`: if the value is not a table, or if Arrow can't represent one of its columns.
         """
         if isinstance(value, pd.DataFrame):
             value = with_default_pandas_kind(convert_to_arrow(self._move_index_to_columns(value)))
         table = value if isinstance(value, ParquetTable) else convert_to_arrow(value)
         metadata = get_schema_metadata(table.schema)
-        # DuckDB shows 26 hours from pandas as a day and two hours.
+        # DuckDB displays a pandas duration of 26 hours as one day and two hours.
         self._has_days = (
             metadata.get(TABLE_KIND_KEY, _PANDAS if isinstance(table, ParquetTable) else b"") == _PANDAS
         )
@@ -99,7 +107,11 @@ class ExtractTypeConverter:
         return _build_transforming_reader(table, unwrap) if isinstance(table, ParquetTable) else unwrap(table)
 
     def _move_index_to_columns(self, frame: Any) -> Any:
-        """A data frame whose index levels with names are columns. They are served only if the permit lists them."""
+        """Return the data frame with its named index levels converted to columns and the rest of its index dropped.
+
+        The levels are kept only if the permit has a column allowlist, so they reach the agent only if the permit lists
+        them.
+        """
         levels = [name for name in frame.index.names if isinstance(name, str) and name not in frame.columns]
         return (frame.reset_index(levels) if levels and self._has_allowlist else frame).reset_index(drop=True)
 
@@ -125,7 +137,7 @@ class ExtractTypeConverter:
         return array.storage.cast(pa.bool_()) if arrow_type.extension_name == "arrow.bool8" else array.storage
 
     def convert_for_parquet(self, permitted_rows: Any) -> BatchedTable:
-        """The permitted part of a table, in types that Parquet keeps."""
+        """Convert the permitted part of a table to batches whose types Parquet can store without loss."""
         batches = (
             permitted_rows
             if isinstance(permitted_rows, BatchedTable)
@@ -175,7 +187,10 @@ class ExtractTypeConverter:
         return table
 
     def _convert_leaf_for_parquet(self, name: str, casts: list[str], array: Any, leaf_index: int) -> Any:
-        """A leaf as Parquet keeps it. `casts` gets the type that the view has to cast it to."""
+        """Convert the values of one leaf (a non-nested field of a column) to a type that Parquet preserves.
+
+        If the SQL view must cast the values back, the target type is stored in `casts[leaf_index]`.
+        """
         arrow_type, leaf = array.type, (name.casefold(), leaf_index)
         type_hint = self._type_hints.get(leaf, "")
         if pa.types.is_dictionary(arrow_type):
@@ -205,10 +220,10 @@ class ExtractTypeConverter:
         return array.cast(pa.float32()) if pa.types.is_float16(arrow_type) else array
 
     def write_view_casts(self, files: Sequence[str]) -> None:
-        """Write the casts of the view beside the files of the table, if it needs any.
+        """Save the SQL casts that restore the table's column types next to its Parquet files, if any are needed.
 
         Raises:
-            UnwritableError: SQL cannot tell a column that needs a cast from another one.
+            `UnwritableError`: if a column that needs a cast has a name that differs from another only by case.
         """
         replaced: list[str] = []
         for name in sorted(self._names):
@@ -230,7 +245,10 @@ class ExtractTypeConverter:
             get_select_list_path(files).write_bytes(f"* REPLACE ({', '.join(replaced)})".encode())
 
     def _build_cast_expression(self, name: str) -> str:
-        """The expression that gives a column its type; empty if it has its type, or is refused."""
+        """Return the SQL expression that restores a column's type, or an empty string if no cast applies.
+
+        If the column's type can't be restored, the column is added to `_rejected_columns`.
+        """
         seen = self._seen_types[name]
         if len(seen) > 1 and any(
             cast == _INTERVAL or (name.casefold(), leaf_index) in self._ordered
@@ -253,7 +271,10 @@ class ExtractTypeConverter:
         )
 
     def _build_enum_type(self, name: str, leaf_index: int) -> str:
-        """The type of a leaf with categories. It names only those that served rows have."""
+        """Return the SQL ENUM type for a categorical field, listing only the categories that occur in permitted rows.
+
+        Return `VARCHAR` if no such ENUM can be built.
+        """
         leaf = name.casefold(), leaf_index
         used_categories = self._used_categories[leaf]
         if len(used_categories) > CATEGORIES_MAX or any("\0" in category for category in used_categories):
@@ -275,9 +296,10 @@ class ExtractTypeConverter:
 
 @redact_errors
 def read_query_result(result: ParquetTable) -> Any:
-    """The result that `sandbox_types.build_result_copy_sql` has written, as a reader with the types that a version gets.
+    """Return a batch reader for the sandbox's query result, with the types that it will have as an asset version.
 
-    Sums are whole numbers, intervals are durations, and an ENUM has ordered categories, if all values allow it.
+    The file was written by the statement from `build_result_copy_sql`. Sums become integers, intervals become
+    durations, and ENUMs become ordered categories, provided that all of the values allow the conversion.
     """
     stored, categories = json.loads(bytes.fromhex(result.schema.metadata[RESULT_TYPES_KEY.encode()].decode()))
     type_hints: TypeMarkers = read_type_markers({TYPE_MARKERS_KEY: json.dumps(stored).encode()})
@@ -297,7 +319,7 @@ def read_query_result(result: ParquetTable) -> Any:
     def restore_leaf_type(name: str, array: Any, leaf_index: int) -> Any:
         type_hint = "" if (name, leaf_index) in unconvertible else type_hints[name][leaf_index]
         if type_hint == ENUM:
-            # A category that no row has would carry a value of another row into the version.
+            # An unused category would leak a value from another row into the version.
             values = pa.array(
                 [label for label in categories[name][leaf_index] if label in used[name, leaf_index]],
                 pa.string(),
@@ -320,7 +342,7 @@ def read_query_result(result: ParquetTable) -> Any:
 
 
 def _build_transforming_reader(table: ParquetTable, transform: Callable[[Table], Table]) -> Any:
-    """The rows of a file as a reader, changed batch by batch."""
+    """Return a batch reader that applies `transform` to each batch of a Parquet file."""
     batches = (part for batch in to_batch_reader(table) for part in transform(pa.table(batch)).to_batches())
     return pa.RecordBatchReader.from_batches(transform(_create_empty_table(table.schema)).schema, batches)
 
@@ -361,7 +383,7 @@ def _is_string_type(arrow_type: Any) -> bool:
 
 
 def _is_preserved_by_parquet(arrow_type: Any) -> bool:
-    """Whether DuckDB reads a type from Parquet as it reads it from Arrow."""
+    """Check whether DuckDB reads a type from Parquet in the same way as it reads the type from Arrow."""
     types = pa.types
     if types.is_timestamp(arrow_type):
         return bool(arrow_type.tz is not None or arrow_type.unit not in ("s", "ms"))
@@ -372,7 +394,7 @@ def _is_preserved_by_parquet(arrow_type: Any) -> bool:
 
 
 def _get_unsupported_type_name(arrow_type: Any, type_hint: str) -> str:
-    """The name of the type of a leaf whose values cannot arrive; empty if they can."""
+    """Return the name of a field's type if its values can't be passed to the sandbox, or else an empty string."""
     arrow_type = arrow_type.value_type if pa.types.is_dictionary(arrow_type) else arrow_type
     if type_hint in OPAQUE_TYPES or (
         type_hint in TEXT_SAFE_TYPES and (pa.types.is_binary(arrow_type) or pa.types.is_time(arrow_type))
@@ -385,7 +407,7 @@ def _get_unsupported_type_name(arrow_type: Any, type_hint: str) -> str:
 
 
 def _format_extension_values(array: Any) -> Any:
-    """Values of an extension type as the texts that Python shows, such as `2026-01` or `(0, 18]`."""
+    """Convert the values of an Arrow extension type to their Python strings, such as `2026-01` or `(0, 18]`."""
     encoded = pc.dictionary_encode(array.storage) if pa.types.is_primitive(array.type.storage_type) else None
     distinct = array if encoded is None else array.type.wrap_array(encoded.dictionary)
     values = distinct.to_pandas() if array.type.extension_name.startswith("pandas.") else distinct.to_pylist()
@@ -394,7 +416,7 @@ def _format_extension_values(array: Any) -> Any:
 
 
 def _format_durations(array: Any, *, has_days: bool) -> Any:
-    """Durations or intervals as DuckDB reads them. Like DuckDB, this leaves out nanoseconds."""
+    """Convert durations or intervals to strings that DuckDB can parse. As in DuckDB, nanoseconds are dropped."""
     if pa.types.is_interval(array.type):
         return _evaluate_sql_expression("x::VARCHAR", array).cast(pa.string())
     micros = array.cast(pa.duration("us"), safe=array.type.unit != "ns").cast(pa.int64())
@@ -406,7 +428,10 @@ def _format_durations(array: Any, *, has_days: bool) -> Any:
 
 
 def _fits_type_hint(array: Any, type_hint: str) -> bool:
-    """Whether values are the same in the type of a mark. A step or a permit may have replaced them since."""
+    """Check whether the values can be cast to their recorded SQL type, `type_hint`, without changing.
+
+    The check is needed because a step or a permit may have replaced the values since the type was recorded.
+    """
     arrow_type = array.type
     if type_hint in HUGE_INTEGER_TYPES:
         is_whole = pa.types.is_integer(arrow_type) or (
@@ -428,7 +453,10 @@ def _fits_int64(array: Any) -> bool:
 
 
 def _merge_category_orders(orders: Iterable[Sequence[str]], used_categories: set[str]) -> list[str] | None:
-    """The one order of some categories that fits all of these orders; None if there is none, or several."""
+    """Return the only ordering of `used_categories` that is consistent with all of `orders`.
+
+    Return `None` if no ordering is consistent, or if several are.
+    """
     sorter = graphlib.TopologicalSorter[str](dict.fromkeys(used_categories, ()))
     for order in orders:
         for before, after in pairwise(category for category in order if category in used_categories):
@@ -445,7 +473,10 @@ def _merge_category_orders(orders: Iterable[Sequence[str]], used_categories: set
 
 
 def _to_sql_type(arrow_type: Any, casts: Sequence[str], leaf_indexes: Iterator[int]) -> str:
-    """A type of Arrow in SQL, with these types for its leaves. A leaf without one has the type that DuckDB gives it."""
+    """Convert an Arrow type to a SQL type, using `casts` as the types of its non-nested fields.
+
+    A field whose entry in `casts` is empty gets the type that DuckDB would give it.
+    """
     if nesting := get_nesting_kind(arrow_type):
         inner = [
             (field.name, _to_sql_type(field.type, casts, leaf_indexes))
@@ -468,7 +499,7 @@ def _to_sql_type(arrow_type: Any, casts: Sequence[str], leaf_indexes: Iterator[i
 
 
 def _evaluate_sql_expression(expression: str, array: Any) -> Any:
-    """The values of an expression of SQL about the column `x`."""
+    """Evaluate a SQL expression in DuckDB with `array` as the column `x`, and return the resulting values."""
     return (
         pa.table(_get_conversion_database().from_arrow(pa.table({"x": array})).select(expression))
         .column(0)
@@ -478,6 +509,6 @@ def _evaluate_sql_expression(expression: str, array: Any) -> Any:
 
 @functools.cache
 def _get_conversion_database() -> Any:
-    """A database for conversions. It gets no SQL of an agent."""
+    """Return the cached DuckDB connection that is used for type conversions. It never runs an agent's SQL."""
     settings = {"threads": 1, "autoinstall_known_extensions": False}
     return importlib.import_module("duckdb").connect(config=settings)

@@ -1,6 +1,7 @@
-"""Confines the sandbox of an agent's SQL: resource limits, and on Linux Landlock for files and seccomp for calls.
+"""Confines the sandbox process that runs an agent's SQL.
 
-Nothing here can be undone by the process. docs/threats.md says what each part holds.
+It sets resource limits and, on Linux, restricts file access with Landlock and system calls with seccomp. The process
+can't undo any of these restrictions. See docs/threats.md for what each one protects against.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from typing import Any, Final
 from comity.protocol.errors import ConfigError
 
 FILE_BYTES_MAX: Final = 4 * 1_024**3
-"""The size of one file that the process writes: the largest file that a reader of versions takes."""
+"""The maximum size of a file that the process writes. It equals the largest file that a reader of versions accepts."""
 _DESCRIPTORS_MAX: Final = 16_384
-"""A statement may read 10,000 partitions, each from a file of its own."""
+"""The limit on open files. A statement may read 10,000 partitions, each from its own file."""
 _THREAD_EXIT_TIMEOUT_S: Final = 2.0
-"""How long a thread that has been told to end is waited for."""
+"""How long to wait for a thread that has been asked to stop."""
 
 _SYSTEM_CALLS: Final = """
 read 0 63  write 1 64  close 3 57  stat 4 -  fstat 5 80  lstat 6 -  lseek 8 62  mmap 9 222  mprotect 10 226
@@ -38,33 +39,44 @@ restart_syscall 219 128  clock_gettime 228 113  clock_nanosleep 230 115  exit_gr
 mkdirat 258 34  newfstatat 262 79  unlinkat 263 35  renameat 264 38  faccessat 269 48  set_robust_list 273 99
 fallocate 285 47  getcpu 309 168  renameat2 316 276  getrandom 318 278  statx 332 291  rseq 334 293
 """
-"""The calls that DuckDB and Python need, each with its numbers on x86-64 and arm64. None of them reaches a socket or
-another process."""
+"""The system calls that DuckDB and Python need, each with its numbers on x86-64 and arm64. None of them can reach a
+socket or another process.
+"""
 _ARCHITECTURES: Final = {"x86_64": (1, 0xC000003E, 56, 72), "aarch64": (2, 0xC00000B7, 220, 25)}
-"""By machine: its column above, its name in seccomp, and the numbers of `clone` and `fcntl`."""
+"""For each architecture: its column in `_SYSTEM_CALLS`, its seccomp identifier, and the numbers of `clone` and `fcntl`.
+"""
 
 _PDEATHSIG, _SECCOMP, _NO_NEW_PRIVS = 1, 22, 38
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
 _CGROUP_PATHS: Final = ("/proc/self/cgroup", "/sys/fs/cgroup")
-"""DuckDB does not start unless it can read how many cores and how much memory it has."""
+"""DuckDB doesn't start unless it can read how many cores and how much memory are available."""
 _READ_FILE: Final = 1 << 2
 _READ: Final = _READ_FILE | 1 << 3
 _WRITE: Final = 1 << 1 | 1 << 4 | 1 << 5 | 1 << 7 | 1 << 8 | 1 << 14
-"""Rights of Landlock: write, remove folders and files, make folders and regular files, truncate."""
+"""The Landlock rights to write files, remove directories and files, create directories and regular files, and truncate
+files.
+"""
 _RIGHT_COUNTS: Final = {1: 13, 2: 14, 3: 15, 4: 15}
-"""By version of Landlock: how many rights on files it has. Later versions have 16."""
+"""The number of file access rights in each Landlock version. Later versions have 16."""
 
 
 def has_one_thread() -> bool:
-    """Whether this process has one thread. Always true outside Linux: only Landlock and seccomp need it."""
+    """Check whether this process is single-threaded.
+
+    Always return `True` outside Linux, because only Landlock and seccomp require a single thread.
+    """
     return sys.platform != "linux" or len(list(Path("/proc/self/task").iterdir())) == 1
 
 
 def confine_process(readable: Path, writable: Path, memory_bytes: int, cpu_s: int) -> list[str]:
-    """Confine this process to two folders, and return the protections in force: `limits`, `landlock`, `seccomp`.
+    """Confine this process to one readable and one writable directory, and limit its resources.
+
+    Returns:
+        The protections that are in force, out of `limits`, `landlock`, and `seccomp`.
 
     Raises:
-        ConfigError: another thread runs. The walls would hold only for this thread and those that it starts.
+        `ConfigError`: if another thread is running. The restrictions would apply only to the calling thread and the
+            threads that it starts.
     """
     deadline = time.monotonic() + _THREAD_EXIT_TIMEOUT_S
     while not has_one_thread():
@@ -83,7 +95,7 @@ def confine_process(readable: Path, writable: Path, memory_bytes: int, cpu_s: in
     }
     for kind, maximum in limits.items():
         hard_limit = resource.getrlimit(kind)[1]
-        # macOS has no limit for memory.
+        # macOS doesn't support a memory limit.
         with contextlib.suppress(OSError, ValueError):
             limit = maximum if hard_limit == resource.RLIM_INFINITY else min(maximum, hard_limit)
             resource.setrlimit(kind, (limit, limit))
@@ -134,9 +146,11 @@ def _apply_seccomp(libc: Any) -> bool:
     program = [architecture, (if_equal, 1, 0, machine), kill, number]
     for syscall in numbers:
         program += [(if_equal, 0, 1, syscall), allow]
-    # Only threads: CLONE_THREAD. The C library falls back to this call, because `clone3` is absent.
+    # Allow `clone` only for threads (CLONE_THREAD). The C library falls back to `clone` because `clone3` is
+    # unavailable.
     program += [(if_equal, 0, 4, clone), first, (if_bits, 0, 1, 0x10000), allow, absent]
-    # Only the commands 0 to 7 of `fcntl`, for flags and locks. Later ones can have signals sent to other processes.
+    # Allow only `fcntl` commands 0 to 7, which handle flags and locks. Higher commands can cause signals to be sent to
+    # other processes.
     program += [(if_equal, 0, 3, fcntl), second, (if_bits, 1, 0, 0xFFFFFFF8), allow, absent]
     code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *line) for line in program))
     return (

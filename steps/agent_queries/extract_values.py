@@ -1,7 +1,8 @@
-"""Checks pseudonyms, masks and lists in an agent's extracts and results, and refuses copies of masked columns.
+"""Checks pseudonyms, masks, and filter lists in an agent's extracts and results, and rejects unmasked copies.
 
-An agent writes SQL, and must learn neither a key's pseudonyms nor a list.
-`extracts.py` reads and writes the tables. The node refuses tables whose pseudonyms come from an agent's values.
+An agent writes its own SQL, and must not be able to learn which pseudonyms a key produces or who is on a filter list.
+`steps/agent_queries/extracts.py` reads and writes the tables. The node rejects tables whose pseudonyms were computed
+from values that an agent chose.
 
 Spec: docs/spec/execution.md section 12.2.
 """
@@ -52,13 +53,13 @@ from comity.steps.tables.parquet_reader import ParquetReader
 
 @dataclass(frozen=True, slots=True)
 class ExtractTable:
-    """One table of an extract, as it was written.
+    """The files and masking details of one table in an extract, after the table has been written.
 
     Attributes:
-        pseudonyms: those of the columns in which some were seen.
-        keys: the keys that the extract has used, as the record of a version names them.
-        lists: the lists that it has met, each with its column.
-        by_agent: whether an agent has chosen its values.
+        pseudonyms: The origin of the pseudonyms in each column where pseudonyms were found.
+        keys: The pseudonym keys that the extract used, in the format of a materialization record.
+        lists: The filter lists that were applied, each paired with its column.
+        by_agent: Whether an agent chose the table's values.
     """
 
     files: Sequence[str]
@@ -80,13 +81,19 @@ def _get_permit_values(permitted: PermittedOutput) -> PermitValues:
 
 
 def _get_list_version_id(obligation: CodedReason, values: PermitValues) -> str:
-    """A list in one version. Each version has its own key."""
+    """Return a string that identifies the version of the filter list that an obligation uses.
+
+    The string includes a key ID, because each version of a list has its own key.
+    """
     name = str(obligation.parameters.get("list"))
     return f"{format_list_filter(obligation.code, name)} {compute_pseudonym_key_id(values.lists[name].key).hex()}"
 
 
 def list_remaining_obligations(permitted: PermittedOutput) -> list[CodedReason]:
-    """The obligations of an extract, without the conditions that its table has met and that cannot be tested again."""
+    """Return the obligations that still have to be applied to an extract.
+
+    Row conditions that the source table has already met, and that can't be tested again, are omitted.
+    """
     met, remaining = (
         _get_permit_values(permitted).earlier.get(permitted.asset, UpstreamMasking()).met,
         list[CodedReason](),
@@ -112,7 +119,10 @@ def list_remaining_obligations(permitted: PermittedOutput) -> list[CodedReason]:
 def inspect_extract_table(
     files: Sequence[str], permitted: PermittedOutput, step: MaskedColumn
 ) -> ExtractTable:
-    """Look at the files of one table. `step` has the table's name, and the writer and purpose of the extract."""
+    """Scan the files of one extract table, and return its columns, pseudonyms, keys, and applied filter lists.
+
+    `step` supplies the table's name, and the writer and purpose of the extract.
+    """
     values = _get_permit_values(permitted)
     columns = list(dict.fromkeys(name for file in files for name in ParquetReader(file).names))
     lists = {
@@ -155,7 +165,7 @@ def inspect_extract_table(
 
 
 def _find_pseudonym_columns(files: Iterable[str]) -> set[str]:
-    """The columns of some files that have pseudonyms, in lower case."""
+    """Return the lowercase names of the columns that contain pseudonyms in the given Parquet files."""
     columns: set[str] = set()
     for name in files:
         for batch in ParquetReader(name).iter_batches(BATCH_ROWS):
@@ -165,10 +175,13 @@ def _find_pseudonym_columns(files: Iterable[str]) -> set[str]:
 
 
 def check_pseudonym_keys(tables: Iterable[ExtractTable]) -> str:
-    """A warning if the tables of a statement have pseudonyms of several owners' own keys; otherwise empty.
+    """Check that the tables in a SQL statement use compatible pseudonym keys.
+
+    Returns:
+        A warning if the tables have pseudonyms from several owners' separate keys, or else an empty string.
 
     Raises:
-        UnwritableError: `pseudonyms_differ`: they should have one key.
+        `UnwritableError`: `pseudonyms_differ`, if pseudonyms that should share one key use different keys.
     """
     refusal, warning = find_pseudonym_key_mismatch(
         [replacement for table in tables for replacement in table.pseudonyms]
@@ -180,21 +193,21 @@ def check_pseudonym_keys(tables: Iterable[ExtractTable]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class QueryResultLineage:
-    """The result of a statement that is to become a version.
+    """The source tables and columns of a query result that will be stored as an asset version.
 
     Attributes:
-        tables: those that the statement names.
-        sources: for each column, the columns of the tables that it may be made from.
+        tables: The tables that the SQL statement references.
+        sources: For each result column, the table columns that it may be derived from.
     """
 
     tables: Sequence[ExtractTable]
     sources: Mapping[str, Sequence[str]]
 
     def require_no_unmasked_copies(self, permitted: PermittedOutput) -> None:
-        """Check that no column keeps values that the permit replaces in another.
+        """Check that no result column exposes the original values of a column that the permit masks.
 
         Raises:
-            UnwritableError: `obligation_column_invalid`.
+            `UnwritableError`: `obligation_column_invalid`.
         """
         changes = parse_column_obligations(
             (obligation for obligation in permitted.obligations if obligation.code not in ROW_FILTERS),
@@ -230,10 +243,15 @@ class QueryResultLineage:
     def prepare_permit(
         self, file: str, permitted: PermittedOutput
     ) -> tuple[PermittedOutput, list[str], bool]:
-        """The permit for the result in a file, the keys for its record, and whether a list is applied to it.
+        """Validate the query result in `file`, and adapt the permit's obligations so that they can be applied to it.
+
+        Returns:
+            The adapted permit, the pseudonym key IDs for the version's record, and whether a filter list will be
+                applied.
 
         Raises:
-            UnwritableError: a pseudonym or a list would be applied to values that are not those of a table.
+            `UnwritableError`: if pseudonymization or a filter list would be applied to values that didn't come from a
+                source table.
         """
         earlier = UpstreamMasking(
             sorted(replacement for table in self.tables for replacement in table.pseudonyms)
@@ -252,7 +270,7 @@ class QueryResultLineage:
                         change, _collect_distinct_values(result, change), include_agent_tables=is_met
                     )
             if is_met:
-                # Rows without a value are still left out.
+                # Use an empty list, so that rows with a null value are still removed.
                 lists[""] = FilterListValues(b"", b"")
             obligations.append(
                 CodedReason(WITHOUT_LISTED, {**obligation.parameters, "list": ""}) if is_met else obligation
@@ -282,9 +300,10 @@ class QueryResultLineage:
     def _require_values_from_sources(
         self, change: ColumnObligation, texts: set[bytes], *, include_agent_tables: bool
     ) -> None:
-        """Raise unless each of `texts` is a value of one of the column's sources. It empties `texts`.
+        """Raise an error unless every value in `texts` occurs in one of the source columns of the result column.
 
-        Tables whose values an agent has chosen count only with `of_agents`.
+        The values that are found are removed from `texts` in place. Tables whose values an agent chose are searched
+        only if `include_agent_tables` is true.
         """
         tables = [table for table in self.tables if include_agent_tables or not table.by_agent]
         for source in self._get_source_columns(change.column):

@@ -1,4 +1,7 @@
-"""Makes and records an agent's extract, the permitted part of verified versions, and stores a result as a version."""
+"""Builds and records an agent's extract, and stores a query result as an asset version.
+
+An extract is the permitted part of one or more verified versions.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,10 @@ from comity.steps.tables.parquet_reader import ParquetReader
 
 
 class DataUnreadableError(ComityError):
-    """No place has a version that the node admits. `private` says more, for people."""
+    """Raised when no source has data that the node accepts as the required version.
+
+    `private` contains additional detail that is meant for people instead of the agent.
+    """
 
     def __init__(self, asset: str, private: str) -> None:
         super().__init__(f"The data for {asset} was not found or does not match its record.")
@@ -59,12 +65,15 @@ class DataUnreadableError(ComityError):
 
 
 class SealedDataOnDiskError(BaseException):
-    """Sealed data would reach a folder on disk. It is no `Exception`, so that no IO manager takes it for its own."""
+    """Raised when sealed data would be written to a directory on disk.
+
+    It doesn't derive from `Exception`, so that an IO manager can't mistake it for its own error.
+    """
 
 
 @dataclass(slots=True)
 class Extract:
-    """The files of an extract by asset, and the reads that the node has admitted for it."""
+    """An extract's Parquet files for each asset, and the input reads that the node accepted while it was built."""
 
     folder: Path
     in_memory: bool = False
@@ -75,7 +84,7 @@ class Extract:
 
 @dataclass(frozen=True, slots=True)
 class PendingResultWrite:
-    """The work on a version that is made from an extract."""
+    """The state of a query result that is being written as an asset version."""
 
     lifecycle: StepLifecycle
     store: Files
@@ -90,10 +99,10 @@ def write_extract(
     tables: Sequence[ExtractTableSpec],
     sources: Sequence[DataSource],
 ) -> None:
-    """Write the files of an extract. No byte of them is withheld.
+    """Write the permitted part of each table to the extract's files, which never contain any withheld data.
 
     Raises:
-        ComityError: the work may not begin, a version cannot be read, or it cannot be held to the permit.
+        `ComityError`: if the step may not start, a version can't be read, or the permit can't be applied to it.
     """
     lifecycle = StepLifecycle(client, permit.form, permit.answer)
     lifecycle.start(permit.answer.outputs, has_read=True)
@@ -109,7 +118,7 @@ def write_extract(
             for key in table.partitions
         )
         if output.permitted.obligations and len(table.partitions) > 1:
-            # Groups of rows reach across partitions.
+            # Combine the partitions first, because a group of rows can span partitions.
             values = iter([concatenate_partitions(values)])
         for value in values:
             files.append(str(extract.folder / f"{len(extract.files)}-{len(files)}.parquet"))
@@ -136,14 +145,18 @@ def read_partition(
     partition: str,
     sources: Sequence[DataSource],
 ) -> object:
-    """A partition from the first source whose content the node admits by its digest; else `DataUnreadableError`."""
+    """Read a partition from the first source whose content digest the node accepts.
+
+    Raises:
+        `DataUnreadableError`: if no source has matching data.
+    """
     read_requests: list[ReadRequest] = []
     problems: list[str] = []
 
     def verify_content(digest: str, size: int) -> ReadResponse:
         read_requests.append(ReadRequest(lifecycle.response.intent, table.asset, digest, size, partition))
         response = lifecycle.client.verify_input(read_requests[-1])
-        # Without a size, a source only asks how the version was hashed.
+        # A source that passes no size is only asking how the version was hashed.
         is_probe = not size and is_engine_table(response.media_type)
         problems.extend([] if response.admitted or is_probe else [format_reasons(response.causes)])
         return replace(response, admitted=response.admitted and response.bound)
@@ -190,14 +203,16 @@ def concatenate_partitions(values: Iterator[object]) -> object:
 
 
 def apply_permit_to_table(value: Any, permitted: PermittedOutput, met: Sequence[CodedReason]) -> Any:
-    """The permitted part of a table. An obligation is done if the version was made under it, and lacks its column.
+    """Apply a permit to a table, and return the permitted rows and columns.
 
-    The persons of a version are counted again only if the extract could lose rows. Their ids may be gone.
+    `met` lists the obligations under which the source version was written. An obligation about groups or counts in
+    `met` is skipped for columns that the table lacks. Distinct people are counted again only if the extract could lose
+    rows, because the version may no longer contain their IDs.
     """
     value = to_batch_reader(value) if isinstance(value, ParquetTable) else value
     if not isinstance(value, pa.RecordBatchReader):
         value = convert_to_arrow(value)
-        # Many databases return names in capitals.
+        # Many databases return column names in uppercase.
         names = match_known_names(value.column_names, permitted.columns, fold_case)
         value = value if names == value.column_names else value.rename_columns(names)
     met_group_obligations = [
@@ -232,7 +247,10 @@ def apply_permit_to_table(value: Any, permitted: PermittedOutput, met: Sequence[
 
 
 def _narrow_to_present_columns(obligation: CodedReason, names: Sequence[str]) -> list[CodedReason]:
-    """An obligation about groups or counts for those of its columns that a table has; none if it has none."""
+    """Narrow an obligation about groups or counts to those of its columns that are in `names`.
+
+    Return an empty list if none of its columns are present.
+    """
     columns = resolve_obligation_columns(obligation.parameters)
     present = [column for column in columns if find_matching_columns(names, column)]
     if present == columns:
@@ -256,11 +274,11 @@ def _measure_files(files: Sequence[str]) -> MeasuredVersion:
 def begin_result_write(
     extract: Extract, client: RetryingClient, permit: PermittedStep, results: Path
 ) -> PendingResultWrite:
-    """Begin the work on a version that is made from an extract, and is kept below the folder `results`.
+    """Start the step that stores a query result as an asset version under the `results` directory.
 
     Raises:
-        ComityError: the permit rests on other versions than the extract, a column would keep values that it replaces,
-            or the work may not begin.
+        `ComityError`: if the permit is based on different versions than the extract, a column would expose values that
+            the permit masks, or the step may not start.
     """
     input_assets = {source.asset for source in permit.form.inputs}
     sources = {note.name: note.sources for note in permit.form.outputs[0].column_notes}
@@ -273,7 +291,7 @@ def begin_result_write(
         if not response.admitted:
             raise DataUnreadableError(unescape_asset_names(read.asset), format_reasons(response.causes))
     (output,) = permit.answer.outputs
-    # The extract has the data already, so this step needs no key of an input.
+    # The extract already contains the data, so this step needs no decryption key for its inputs.
     lifecycle, store = (
         StepLifecycle(client, permit.form, replace(permit.answer, sealed_inputs=[])),
         Files(results),
@@ -285,13 +303,13 @@ def begin_result_write(
 
 
 def commit_result(pending: PendingResultWrite, result: Path) -> JobResult:
-    """Hold the result of a query to its permit, have it recorded, and put it in place.
+    """Apply the permit to a query result, have the node record the result, and commit it as an asset version.
 
     Raises:
-        ComityError: it is beyond the permit, the node refuses the record, or the disk refuses.
+        `ComityError`: if the result violates the permit, the node rejects the record, or writing to disk fails.
     """
     lifecycle, store, slot = pending.lifecycle, pending.store, pending.slot
-    # First, because it refuses a link that the sandbox has put in the file's place.
+    # Read the file first, because `read_own_version` rejects a link that the sandbox has substituted for the file.
     file: Any = read_own_version(result)
     permitted = lifecycle.get_started_output(
         lifecycle.require_permitted_output(slot.name, slot.partition)

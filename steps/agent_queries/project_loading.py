@@ -1,4 +1,4 @@
-"""Loads a Dagster project when an agent's runner first needs it, and notices when its files have changed."""
+"""Loads a Dagster project when an agent's runner first needs it, and detects changes to the project's files."""
 
 from __future__ import annotations
 
@@ -14,13 +14,15 @@ if TYPE_CHECKING:
 
 _ROOT_FILES: Final = ("pyproject.toml", "setup.py", "workspace.yaml", "dagster.yaml")
 _SETTINGS_PATTERNS: Final = (".env", "*.json", "*.toml", "*.yaml", "*.yml")
-"""Files beside a project's code from which its definitions are usually made."""
+"""Patterns for the files next to a project's code that its definitions are typically built from."""
 _PROJECT_SOURCE_CLASS: Final = "comity.dagster_bridge.projects.agent_reads:ProjectSource"
-"""Only the bridge can load a Dagster project. It is named here, so that a runner for other stores needs no Dagster."""
+"""The import path of the class that loads a Dagster project. Only the Dagster integration can load a project, and
+importing the class lazily means that a runner for other stores doesn't need Dagster.
+"""
 
 
 class ProjectSource(Protocol):
-    """Reads versions through the IO managers of a loaded project."""
+    """The interface for reading asset versions through the IO managers of a loaded Dagster project."""
 
     def read(self, request: PartitionLookup) -> object | None: ...
 
@@ -28,7 +30,10 @@ class ProjectSource(Protocol):
 
 
 class LazyProject:
-    """The definitions in a Python file. Python cannot load them twice, so a change needs another runner."""
+    """The Dagster definitions in a Python file, which are loaded on first use.
+
+    Python can't load the definitions twice, so a change to the project requires a new runner process.
+    """
 
     def __init__(self, file: Path) -> None:
         roots = (folder for folder in file.parents if any((folder / name).exists() for name in _ROOT_FILES))
@@ -38,7 +43,7 @@ class LazyProject:
 
     @property
     def is_loaded(self) -> bool:
-        """Whether some of its code has run, perhaps with an error."""
+        """Whether any of the project's code has run, even if loading failed."""
         return bool(self._files)
 
     def has_changed(self) -> bool:
@@ -55,14 +60,14 @@ class LazyProject:
         return self._loaded.read(request)
 
     def release(self) -> None:
-        """Close the project's instance and resources, which stay open from one partition to the next."""
+        """Close the project's Dagster instance and resources, which stay open between partition reads."""
         if self._loaded is not None:
             self._loaded.release()
 
     def _iter_source_files(self, modules: Iterable[str]) -> Iterator[Path]:
-        """The files of the modules that are not installed packages, and the settings beside them."""
+        """Yield the files of the modules that aren't part of installed packages, and the settings files next to them."""
         installed = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
-        # Lazy modules load something when they are asked for an attribute.
+        # Read `__dict__` directly, because accessing an attribute of a lazy module triggers an import.
         names = (getattr(sys.modules[name], "__dict__", {}).get("__file__") for name in modules)
         code = {self._file, *(Path(n) for n in names if isinstance(n, str) and not n.startswith(installed))}
         yield from (*code, self._root / ".env")

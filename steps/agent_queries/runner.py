@@ -1,10 +1,12 @@
-"""The process that does one agent's jobs, or previews results: caches extracts, and times out the sandbox's queries.
+"""The runner process, which handles one agent's query jobs or builds previews of results for approvers.
 
-Its node gives it jobs on the standard input.
+The runner caches extracts and enforces a timeout on the sandbox's queries. Its node starts it with the following
+command, and sends it jobs on standard input:
 
     python -m comity.steps.agent_queries.runner SETTINGS
 
-It has the credentials of the stores, and leaves all SQL to its sandbox. It ends with its input, or when it is idle.
+The runner has the stores' credentials, so it leaves all SQL to its sandbox. It exits when its input is closed or when
+it has been idle for too long.
 """
 
 from __future__ import annotations
@@ -59,23 +61,26 @@ from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.tables.formats import UnwritableError
 
 IDLE_TIMEOUT_S: Final = 600.0
-"""After this time without a job the runner deletes its extracts and ends: as long as a permit lasts."""
+"""The time without a job after which the runner deletes its extracts and exits. It equals the lifetime of a permit."""
 EXTRACTS_MAX: Final = 8
-"""Extracts that are kept on disk: those that were used last."""
+"""The number of most recently used extracts to keep on disk."""
 SANDBOX_START_TIMEOUT_S: Final = 10.0
-"""The time that the sandbox gets to start, on a busy machine."""
+"""The time that the sandbox is given to start, which allows for a busy machine."""
 DESCRIBE_TIMEOUT_S: Final = 10.0
-"""After this time, no further table is read for its types. The next call goes on."""
+"""The time after which no more tables are read to determine their types. The next call continues with the rest."""
 _SANDBOX_ENV_VARS: Final = ("LD_LIBRARY_PATH", "PYTHONPATH")
-"""The only variables of the sandbox. Some installations need them to start."""
+"""The only environment variables that the sandbox receives. Some installations need them to start."""
 
 
 class _JobCanceledError(BaseException):
-    """The caller has gone. It is no `Exception`, so that no IO manager takes it for an error of its own."""
+    """Raised when the job's caller has gone away.
+
+    It doesn't derive from `Exception`, so that an IO manager can't mistake it for its own error.
+    """
 
 
 class _CancelableClient(RetryingClient):
-    """A client that reads and records nothing more once the job is cancelled."""
+    """A node client that stops reading inputs and recording outputs once the job is canceled."""
 
     def __init__(self, client: NodeClient, is_cancelled: Callable[[], bool]) -> None:
         super().__init__(client, 0.0)
@@ -88,14 +93,17 @@ class _CancelableClient(RetryingClient):
 
     def record_materialization(self, form: MaterializationRequest) -> MaterializationResponse:
         if self._is_cancelled():
-            # After a denial, the staged version is discarded.
+            # Raise a denial, because a denial causes the staged version to be discarded.
             raise NotPermittedError("The call was canceled.", code="cancelled")
         return super().record_materialization(form)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _MoveToFrontSource:
-    """A source that moves to the front of all sources when it has a partition: it probably has the next one, too."""
+    """A data source that moves to the front of the search order whenever it supplies a partition.
+
+    A source that has one partition probably has the next partition too.
+    """
 
     source: DataSource
     all_sources: list[DataSource]
@@ -108,7 +116,7 @@ class _MoveToFrontSource:
 
 
 class Runner:
-    """The extracts of one agent, and its sandbox."""
+    """The job handler that manages one agent's cached extracts and SQL sandbox."""
 
     def __init__(self, settings: RunnerSettings) -> None:
         self._settings = settings
@@ -121,7 +129,7 @@ class Runner:
         self._init_workspace(Path(settings.folder))
 
     def _init_workspace(self, folder: Path) -> None:
-        """Begin with an empty folder, and a sandbox that is confined to it."""
+        """Recreate `folder` as an empty working directory, and set up a sandbox that is confined to it."""
         shutil.rmtree(folder, ignore_errors=True)
         for path in (folder.parent, folder, folder / "tables", folder / "work"):
             path.mkdir(0o700, exist_ok=True)
@@ -133,7 +141,7 @@ class Runner:
         )
 
     def close(self) -> None:
-        """End the sandbox, and delete the extracts."""
+        """Stop the sandbox, and delete the extracts."""
         self.sandbox.close()
         shutil.rmtree(self._folder, ignore_errors=True)
 
@@ -142,14 +150,17 @@ class Runner:
         return self._folder != Path(self._settings.folder)
 
     def _move_to_memory(self) -> None:
-        """From the first sealed table on, extracts, results and what the sandbox spills are in memory."""
+        """Switch to a memory-backed directory for extracts, results, and the sandbox's spill files.
+
+        The runner does this when it first encounters a sealed table, and never switches back to disk.
+        """
         if not self._in_memory:
             folder = get_sealed_extracts_folder(self._folder.parent) / self._folder.name
             self.close()
             self._init_workspace(folder)
 
     def handle_job(self, job: Job) -> JobResult:
-        """Do a job. An error is an answer."""
+        """Run a job and return its result. Expected errors are reported in the result instead of being raised."""
         if isinstance(job, ResultPreviewJob):
             return preview_result(job, self._settings)
         if any(project.has_changed() for project in self._projects):
@@ -160,7 +171,7 @@ class Runner:
         except _JobCanceledError:
             return JobResult("runner_failed", "The call was canceled.")
         except DataUnreadableError as exc:
-            # Definitions can also come from elsewhere than from the project's files.
+            # Request a new runner, because the definitions may depend on something other than the project's files.
             return JobResult("data_unreadable", str(exc), private=exc.private, worn=was_loaded)
         except UnwritableError as exc:
             return JobResult(exc.cause.code, exc.cause.describe())
@@ -199,7 +210,7 @@ class Runner:
                 cached_description, types = self._types.get(asset, (None, dict[str, str]()))
                 if cached_description != description or not types:
                     types = {}
-                    # A query of the table says what is wrong with it.
+                    # Ignore errors here. A query on the table will report what is wrong with it.
                     with (
                         suppress(Exception, SystemExit),
                         tempfile.TemporaryDirectory(dir=self._folder) as folder,
@@ -230,7 +241,7 @@ class Runner:
             )
         if result.worn:
             self.sandbox.close()
-        # Only the runner says that a version was made.
+        # Clear these fields, because only the runner, and never the sandbox, may report that a version was written.
         return msgspec.structs.replace(result, private="", version="", rows_made=0, worn=False, parts=[])
 
     def _clear_work_folder(self) -> None:
@@ -243,7 +254,7 @@ class Runner:
         try:
             extract = self._get_or_build_extract(job)
         except SealedDataOnDiskError:
-            # No record tells of a version that was sealed in place, by the rules of another coalition.
+            # The records don't reveal that a version was sealed in storage under another coalition's rules.
             self._move_to_memory()
             extract = self._get_or_build_extract(job)
         warning = extract_values.check_pseudonym_keys(
@@ -259,7 +270,7 @@ class Runner:
         pending = extracts.begin_result_write(extract, self._client, job.make, Path(self._settings.results))
         try:
             result = self._call_sandbox(sql=job.sql, views=views, keep=True)
-            # Nothing changes the file while it is read.
+            # Stop the sandbox, so that nothing can change the file while it is being read.
             self.sandbox.close()
             return (
                 result
@@ -270,7 +281,10 @@ class Runner:
             self._clear_work_folder()
 
     def _get_or_build_extract(self, job: QueryJob) -> Extract:
-        """The extract under a permit. A kept one serves only if it would be made in the same way now."""
+        """Return the extract for a job's permit, building the extract if necessary.
+
+        A cached extract is reused only if it would be built in exactly the same way now.
+        """
         intent = job.extract.answer.intent
         for old_intent in job.outdated:
             self._evict_extract(old_intent)
@@ -284,7 +298,10 @@ class Runner:
         return extract
 
     def _compute_extract_cache_key(self, job: QueryJob) -> bytes:
-        """A digest of all that can differ under one intent: a later permit may allow less, and a key may be new."""
+        """Return a digest of everything that can make two extracts differ under the same intent.
+
+        For example, a later permit may allow less, or a key may have changed.
+        """
         response = job.extract.answer
         values = fetch_permit_values(self._client, response.intent) if response.intent else None
         tables = sorted(job.tables, key=lambda table: table.asset)
@@ -309,7 +326,10 @@ class Runner:
 
     @contextmanager
     def _open_sources(self, first: str = "") -> Generator[list[DataSource]]:
-        """The places with data, as they are now. Projects come last, because they take seconds to load."""
+        """Provide the list of data sources to search, based on the current state of the configured paths.
+
+        Dagster projects come last, because they take seconds to load.
+        """
         paths = [path for path in (first, self._settings.results, *self._settings.data) if path]
         sources = [*create_sources([path for path in paths if not path.endswith(".py")]), *self._projects]
         ordered_sources: list[DataSource] = []
@@ -322,7 +342,7 @@ class Runner:
 
 
 def main(settings: RunnerSettings, kind: type[Runner] = Runner) -> None:
-    # The project gets neither the jobs nor the pipe for the answers.
+    # Move the job and response pipes off the standard streams, so that the project's code doesn't use them.
     jobs, responses = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)

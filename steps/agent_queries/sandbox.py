@@ -1,11 +1,11 @@
-"""The process that parses and runs an agent's SQL in DuckDB, and cuts the answer's rows and cells to their limits.
+"""The sandbox process, which parses and runs an agent's SQL in DuckDB and truncates oversized results.
 
-It sees the extracts of one agent, and nothing else.
+The sandbox can see one agent's extracts and nothing else. It is started with:
 
     python -m comity.steps.agent_queries.sandbox FOLDER MEMORY_MB CPU_S
 
-It reads `FOLDER/tables` and writes `FOLDER/work`. Each line of its input is a job, which it answers with a line in the
-form of `JobResult`. It imports nothing after it is confined.
+It reads from `FOLDER/tables` and writes to `FOLDER/work`. Each line of its input is a job, and each line of its output
+is a response in the format of `JobResult`. It imports nothing after it has been confined.
 """
 
 from __future__ import annotations
@@ -34,24 +34,24 @@ from comity.steps.agent_queries.statement import (
 from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
 CELL_CHARS_MAX: Final = 10_000
-"""Some pages of text. A query gets the rest by `substr`."""
+"""The maximum length of a returned cell, which is a few pages of text. A query can get the rest with `substr`."""
 ROWS_BYTES_MAX: Final = 1_048_576
-"""The rows of any answer as JSON. A job may allow less for all rows but the first."""
+"""The maximum size of a response's rows as JSON. A job may set a lower limit, which doesn't apply to the first row."""
 COLUMNS_MAX: Final = 2_000
 DETAIL_CHARS: Final = 1_000
 RESULT_FILE: Final = "result.parquet"
 _OVERHEAD_MB: Final = 512
-"""Memory beside DuckDB's own account: Python, the stacks of threads, and the answer."""
+"""The memory needed in addition to what DuckDB accounts for: Python, thread stacks, and the response."""
 _THREADS_MAX: Final = 4
 _EXACT_INTEGER_MAX: Final = 2**53
 _INTEGERS: Final = ("TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT")
 _NUMBERS: Final = frozenset({"BOOLEAN", "FLOAT", "DOUBLE", *_INTEGERS, *(f"U{size}" for size in _INTEGERS)})
 _NON_TEXT_TYPE_PREFIXES: Final = ("DATE", "DECIMAL", "INTERVAL", "TIME", "UUID")
-"""The beginnings of types whose text cannot be a sentence."""
+"""The prefixes of the SQL types whose values can't contain free text."""
 
 
 class Sandbox:
-    """A database in memory, with views of one extract at a time."""
+    """An in-memory DuckDB database that exposes the tables of one extract at a time as views."""
 
     def __init__(self, work: Path, memory_mb: int, threads: int) -> None:
         self._work_folder = work
@@ -69,7 +69,7 @@ class Sandbox:
         self._database = self._create_database([])
 
     def _create_database(self, views: list[Any]) -> Any:
-        """A new database. Each view has the parts of its name, and its files."""
+        """Create a locked-down database with the given views, each a pair of name parts and Parquet files."""
         database = duckdb.connect(config=self._settings)
         database.execute("SET TimeZone = 'UTC'")
         for parts, files in views:
@@ -92,8 +92,8 @@ class Sandbox:
         return database
 
     def _parse_query(self, sql: str) -> Any:
-        """The tree of a text that is one query."""
-        # Before `extract_statements`, which runs pragmas in some versions.
+        """Parse SQL that must be a single SELECT statement, and return its syntax tree."""
+        # Use `json_serialize_sql` instead of `extract_statements`, which runs pragmas in some DuckDB versions.
         (text,) = self._database.execute(f"SELECT json_serialize_sql({quote_literal(sql)})").fetchone()
         parsed = json.loads(text)
         if parsed.get("error_type") == "parser":
@@ -120,7 +120,11 @@ class Sandbox:
         *,
         keep: bool = False,
     ) -> dict[str, Any]:
-        """Do one job: without views, name the tables; else write the result, or give rows, or only the columns."""
+        """Run one sandbox job for a SQL query, and return the response.
+
+        Without `views`, only list the tables that the query references. Otherwise, write the result to a file if `keep`
+        is true, return up to `rows` rows, or describe only the columns if `rows` is 0.
+        """
         if "\0" in sql:
             raise StatementError("sql_wrong", "The SQL contains a null byte.")
         tree = self._parse_query(sql)
@@ -151,7 +155,7 @@ class Sandbox:
         return response
 
     def _describe_columns(self, table: str) -> list[tuple[str, str]]:
-        """The name and the type of each column. The database makes the names differ."""
+        """Return the name and type of each column of a table expression. DuckDB makes duplicate names unique."""
         return [
             (row[0], strip_enum_categories(row[1]))
             for row in self._database.execute(f"DESCRIBE FROM {table}").fetchall()
@@ -165,7 +169,7 @@ class Sandbox:
         )
 
     def _fetch_rows(self, sql: str, sql_types: list[str], rows_max: int, bytes_max: int) -> dict[str, Any]:
-        """The first rows of a result as JSON can hold them, and why others are left out."""
+        """Run a query, and return its first rows as JSON values, with the reason if anything was truncated."""
         select_list = ", ".join(
             f"#{position}" if sql_type in _NUMBERS else f"left(#{position}::VARCHAR, {CELL_CHARS_MAX + 1})"
             for position, sql_type in enumerate(sql_types, 1)
@@ -225,17 +229,18 @@ def _run_job_catching_errors(sandbox: Sandbox, job: dict[str, Any], folder: str)
 
 def main(folder: Path, memory_mb: int, cpu_s: int) -> None:
     threads = min(os.cpu_count() or 1, _THREADS_MAX)
-    # Three queries can take all their time. The process ends early enough for the runner to start another one.
+    # The CPU limit lets three queries use their full time. The process asks to be replaced early enough for the runner
+    # to start another sandbox.
     cpu_s *= threads
     if not has_one_thread():
-        # Some releases of DuckDB open a connection with threads when they are imported.
+        # Some DuckDB releases open a connection, which starts threads, when they are imported.
         duckdb.default_connection().close()
     devnull = os.open(os.devnull, os.O_WRONLY)
     protections = confine_process(
         folder / "tables", folder / "work", (2 * memory_mb + _OVERHEAD_MB) * 1_048_576, 3 * cpu_s + 5
     )
     sandbox = Sandbox(folder / "work", memory_mb, threads)
-    # The error output is the node's log. It is only for the reason why this process does not start.
+    # Standard error goes to the node's log, and is meant only for explaining why this process failed to start.
     os.dup2(devnull, 2)
     for line in sys.stdin.buffer:
         response = _run_job_catching_errors(sandbox, json.loads(line), str(folder))

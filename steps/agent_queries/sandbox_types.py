@@ -1,6 +1,7 @@
-"""Casts DuckDB's types in the sandbox, to read an extract and to write a result to Parquet without losing a value.
+"""Casts DuckDB types in the sandbox, in order to read an extract and write a result to Parquet without loss.
 
-`column_types` is the other end, in the runner. This module imports no library, because the sandbox imports it.
+`steps/agent_queries/column_types.py` is the counterpart in the runner. This module imports no third-party libraries,
+because the sandbox imports it.
 """
 
 from __future__ import annotations
@@ -24,30 +25,35 @@ from comity.steps.tables.duckdb_types import (
 )
 
 RESULT_TYPES_KEY: Final = "comity.result_types"
-"""The entry of a result's metadata with its marks and the categories of its leaves: JSON, in hex."""
+"""The Parquet metadata key that stores a result's original SQL types and ENUM categories, as hex-encoded JSON."""
 _ARRAY: Final = re.compile(r"\[\d+\]")
-"""An array becomes a list. Arrow cannot read the missing arrays in a file of DuckDB."""
+"""Matches a fixed-size array type. Arrays are written as lists, because Arrow can't read null arrays from a file that
+DuckDB wrote.
+"""
 _CATEGORIES: Final = re.compile(r"ENUM\('(?:[^']|'')*+'(?:, '(?:[^']|'')*+')*+\)")
 
 
 def get_select_list_path(files: Sequence[str]) -> Path:
-    """The file with the list after SELECT that gives the columns of a table of an extract their types."""
+    """Return the path of the file that stores the SELECT list for restoring an extract table's column types."""
     return Path(f"{files[0]}.select")
 
 
 def read_select_list(files: Sequence[str]) -> str:
-    """The list after SELECT for the view of a table of an extract."""
+    """Return the SELECT list for an extract table's view, or `*` if its columns need no casts."""
     file = get_select_list_path(files)
     return file.read_bytes().decode() if file.exists() else "*"
 
 
 def strip_enum_categories(sql_type: str) -> str:
-    """A type without the categories of an ENUM. They are cells, and an answer marks every cell as data."""
+    """Remove the ENUM categories from a SQL type name.
+
+    The categories are cell values, and a response to an agent must mark every cell value as data.
+    """
     return _CATEGORIES.sub("ENUM", sql_type)
 
 
 def format_nested_type(nesting: str, inner: Sequence[tuple[str, str]], size: int | None = None) -> str:
-    """A nested type in SQL, from the names and types inside of it. `size` is the length of an array."""
+    """Format a SQL list, array, map, or struct type from its inner names and types. `size` is an array's length."""
     if nesting in ("list", "array"):
         return f"{inner[0][1]}[{size or ''}]"
     if nesting == "map":
@@ -60,14 +66,14 @@ def format_nested_type(nesting: str, inner: Sequence[tuple[str, str]], size: int
 
 
 def build_result_copy_sql(query: str, names: Sequence[str], sql_types: Sequence[Any], file: Path) -> str:
-    """The statement that writes the result of a query into a Parquet file, for `column_types.read_query_result`.
+    """Build the COPY statement that writes a query's result to a Parquet file for `read_query_result` to read.
 
     Args:
-        query: a table in SQL.
-        kinds: the types of its columns, as DuckDB's relations give them.
+        query: A SQL table expression.
+        sql_types: The types of its columns, as a DuckDB relation reports them.
 
     Raises:
-        ValueError: a column has a type that no version can keep.
+        ValueError: if a column has a type that can't be stored in an asset version.
     """
     type_hints = build_type_markers(names, sql_types)
     select_list: list[str] = []
@@ -89,11 +95,15 @@ def build_result_copy_sql(query: str, names: Sequence[str], sql_types: Sequence[
     options = (
         f"FORMAT parquet, USE_TMP_FILE false, KV_METADATA {{{quote_literal(RESULT_TYPES_KEY)}: {types}}}"
     )
-    return f"COPY (SELECT {', '.join(select_list)} FROM {query}) TO {quote_literal(file)} ({options})"  # quoted names
+    # names are quoted
+    return f"COPY (SELECT {', '.join(select_list)} FROM {query}) TO {quote_literal(file)} ({options})"
 
 
 def _get_lossless_parquet_type(sql_type: Any) -> str:
-    """A type in which Parquet keeps all values. It would round whole numbers of 128 bits, and intervals."""
+    """Return a SQL type in which Parquet can store every value of `sql_type` exactly.
+
+    Parquet would otherwise round 128-bit integers and intervals.
+    """
     if sql_type.id in NESTED_TYPE_IDS:
         return format_nested_type(
             sql_type.id,

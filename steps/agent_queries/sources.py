@@ -1,6 +1,7 @@
-"""Finds a version in the folders and DuckDB files of `[agents] data`, and reads it once the node admits its content.
+"""Finds an asset version in the directories and DuckDB files that are listed under `[agents] data`.
 
-Nothing is written there. A name only says where to look: the digest decides whether data are the version.
+The data is parsed only after the node has accepted its content, and nothing is written to these locations. A name only
+suggests where to search. The digest determines whether the data is the required version.
 """
 
 from __future__ import annotations
@@ -62,9 +63,11 @@ from comity.steps.tables.pandas_types import ARROW_ERRORS
 from comity.steps.tables.parquet_batches import ParquetTable
 
 PARTNER_BYTES_MAX: Final = 2 * 1_024**3
-"""One partition of a partner's table in memory: a few compressed bytes may stand for any number of values."""
+"""The maximum in-memory size of one partition of a partner's table. A few compressed bytes can expand to any number of
+values.
+"""
 CANDIDATE_TABLES_MAX: Final = 32
-"""Tables of a database that are tried for an asset because they have its columns. Each is read as a whole."""
+"""The maximum number of database tables to try because they have the asset's columns. Each table is read in full."""
 _PARQUET_MAGIC: Final = b"PAR1"
 _COLUMNS_SQL: Final = """
 SELECT table_schema, table_name, column_name FROM information_schema.columns
@@ -72,12 +75,16 @@ WHERE table_schema NOT IN ('comity', 'comity_versions') ORDER BY ALL
 """
 
 ContentCheck: TypeAlias = Callable[[str, int], ReadResponse]
-"""Asks the node about the digest and the size of some content."""
+"""A callback that asks the node whether a digest and size match the required version."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartitionLookup:
-    """One partition of a table. `way` names the place of results that are kept apart, as `get_output_folder` does."""
+    """A request to find and read one partition of a table.
+
+    `way` selects the separate location for results that are stored apart from production data, as `get_output_folder`
+    returns it.
+    """
 
     table: ExtractTableSpec
     partition: str
@@ -93,7 +100,11 @@ class PartitionLookup:
         return self.check(content.digest, content.size).admitted
 
     def decrypt_if_sealed(self, file: VersionFile) -> InMemoryFile | LargeFile:
-        """The plaintext of an admitted file. Raises: FileError: it is sealed, and changed or without a key."""
+        """Return the plaintext of a file that the node has accepted, decrypting the file if it is sealed.
+
+        Raises:
+            `FileError`: if the file is sealed, and either it has been modified or no key is available.
+        """
         if not isinstance(file, SealedFile):
             return file
         if self.key_of is None or (key := self.key_of(file.heading)) is None:
@@ -101,25 +112,32 @@ class PartitionLookup:
         return file.decrypt(key)
 
     def fetch_recorded_media_type(self) -> str:
-        """The media type of the version, which says how to hash it; empty if it has no digest."""
+        """Ask the node for the version's media type, which determines how to hash the data.
+
+        The media type is empty if the version has no digest.
+        """
         return self.check(UNBOUND.digest, 0).media_type
 
 
 class DataSource(Protocol):
     def read(self, request: PartitionLookup) -> object | None:
-        """The table that the node admits; None if this place has none."""
+        """Return the table whose content the node accepts, or `None` if this source has no such table."""
         ...
 
 
 def create_sources(paths: Sequence[str]) -> list[DataSource]:
-    """The folders and the files of DuckDB with these paths."""
+    """Create a data source for each path, treating files as DuckDB databases and other paths as directories."""
     return [_DuckDBSource(path) if path.is_file() else _FolderSource(path) for path in map(Path, paths)]
 
 
 def open_version_file(
     settings: RunnerSettings, job: ResultPreviewJob, version: VersionContent
 ) -> OpenFile | bytes | None:
-    """The open file of an own version that is in place or kept, or its plaintext. It has the recorded digest."""
+    """Find and open the file that matches the recorded digest of one of this organization's versions.
+
+    Both current and retained files are searched. Return the open file, its plaintext bytes if it is sealed or stored
+    for a share, or `None` if no file matches.
+    """
     path = AssetName.from_id(job.asset).unescaped_parts
     for root in filter(Path.is_absolute, map(Path, (*settings.data, settings.results))):
         for location in _FolderSource(root).iter_candidate_paths(job.asset, path, job.partition):
@@ -147,7 +165,10 @@ def open_version_file(
 
 
 def _read_shared_file(job: ResultPreviewJob, version: VersionContent) -> bytes | None:
-    """The plaintext of the file that the node keeps for a share. A store keeps waiting results only if it publishes."""
+    """Return the plaintext of the copy that the node stores for a share, or `None` if it can't be verified or read.
+
+    This fallback is needed because a store retains results that await approval only if it publishes them.
+    """
     path = Path(version.shared_file)
     file, keys = OpenFile(path), dict(job.keys)
     if (sealed := parse_sealed_file(path, file)) is not None:
@@ -160,7 +181,10 @@ def _read_shared_file(job: ResultPreviewJob, version: VersionContent) -> bytes |
 
 
 class _FolderSource:
-    """Files with their records beside them: of Comity's IO manager, of `comity exec`, and copies of partners."""
+    """A directory of data files with sidecar records.
+
+    The files come from Comity's IO manager or `comity exec`, or are copies received from partners.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -185,7 +209,7 @@ class _FolderSource:
     def iter_candidate_paths(
         self, asset: str, path: Sequence[str], partition: str, way: str = ""
     ) -> Iterator[Path]:
-        """The usual places of a version, and then the files whose records name it."""
+        """Yield the standard paths of an asset partition, followed by the files whose sidecars identify that partition."""
         asset_folder, writer = AssetFolder(self._root, shared=False), AssetName.from_id(asset).member
         for file_format in FORMATS.values():
             with contextlib.suppress(ConfigError):
@@ -213,7 +237,7 @@ class _FolderSource:
 
 
 def load_table_from_file(file: InMemoryFile | LargeFile, bounds: ReadLimits | None = None) -> object:
-    """The table in a file of Parquet or CSV that the node has admitted."""
+    """Load the table from a Parquet or CSV file whose content the node has accepted."""
     if isinstance(file, LargeFile) and file.path.suffix != ".csv":
         return ParquetTable(file.opened)
     if file.data.startswith(_PARQUET_MAGIC):
@@ -222,12 +246,15 @@ def load_table_from_file(file: InMemoryFile | LargeFile, bounds: ReadLimits | No
 
 
 def _parse_csv_table(data: bytes, bounds: ReadLimits | None) -> Table:
-    """A CSV file with the types that a step gets. As in DuckDB, dates and times without quotes are no texts."""
+    """Parse a CSV file with the column types that a step would get.
+
+    As in DuckDB, unquoted dates and times are parsed instead of being kept as strings.
+    """
     frame: Any = parse_table(data, "csv", as_arrow=False, bounds=bounds)
     texts = parse_written_table(data, "csv")
     quoted_names, columns = get_quoted_columns(texts), list(texts.columns)
     for index, name in enumerate(texts.column_names):
-        # A number that is too large for Arrow stays a text.
+        # A number that is too large for Arrow remains a string.
         with contextlib.suppress(*ARROW_ERRORS):
             columns[index] = pa.chunked_array([pa.array(frame.iloc[:, index], from_pandas=True)])
         if name not in quoted_names:
@@ -236,7 +263,7 @@ def _parse_csv_table(data: bytes, bounds: ReadLimits | None) -> Table:
 
 
 class _DuckDBSource:
-    """A file of DuckDB: that of Comity's IO manager, or one with a table or view of the asset."""
+    """A DuckDB file that either belongs to Comity's IO manager or contains the asset as a table or view."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -267,7 +294,10 @@ class _DuckDBSource:
         return None
 
     def _iter_candidate_tables(self, request: PartitionLookup) -> Iterator[tuple[tuple[str, str], Table]]:
-        """The tables and views that are named like the asset, and then those with its columns, as under an alias."""
+        """Yield the tables and views that have the asset's name, followed by those that have its columns.
+
+        Matching by columns finds an asset that is stored under an alias.
+        """
         columns: dict[tuple[str, str], set[str]] = {}
         with open_duckdb(self._path, writes=False) as connection:
             for schema, name, column in connection.execute(_COLUMNS_SQL).fetchall():
@@ -282,7 +312,7 @@ class _DuckDBSource:
             *sorted(column_matches, key=lambda candidate: len(columns[candidate]))[:CANDIDATE_TABLES_MAX],
         ]:
             source, table = ".".join(map(quote_identifier, candidate)), None
-            # A table that cannot be read may belong to another asset.
+            # Skip an unreadable table that only matches by columns, because it may belong to another asset.
             with (
                 contextlib.nullcontext() if candidate in name_matches else contextlib.suppress(FileError),
                 open_duckdb(self._path, writes=False) as connection,

@@ -1,6 +1,7 @@
-"""Refuses an agent's SQL that is no query or calls a forbidden table function; lists its tables and column sources.
+"""Validates an agent's SQL, and lists the tables and source columns that it reads.
 
-Nothing here keeps data safe: a query only ever sees the tables that were registered for it.
+SQL is rejected if it is not a query or if it calls a forbidden table function. These checks are not what protects the
+data: a query can only ever see the tables that were registered for it.
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ from comity.node.sql_tracing.sources import trace_column_sources
 from comity.protocol.errors import ComityError
 
 ALLOWED_TABLE_FUNCTIONS: Final = ("generate_series", "json_each", "json_tree", "range", "unnest")
-"""The functions that may stand for a table. The others read files, run further SQL, or change settings."""
+"""The table functions that a query may call. The others read files, run additional SQL, or change settings."""
 _QUERY_NODE_TYPES: Final = frozenset({"SELECT_NODE", "SET_OPERATION_NODE", "RECURSIVE_CTE_NODE", "CTE_NODE"})
 
 
 class StatementError(ComityError):
-    """A statement is not run. `detail` has the words of the database, which may quote data."""
+    """Raised when a SQL statement is rejected. `detail` is the database's own message, which may quote data."""
 
     def __init__(self, code: str, message: str, detail: str = "") -> None:
         super().__init__(message)
@@ -28,7 +29,7 @@ class StatementError(ComityError):
 def _walk_syntax_tree(
     value: Any, cte_names: frozenset[str] = frozenset()
 ) -> Iterator[tuple[dict[str, Any], frozenset[str]]]:
-    """Every part of a tree, with the names that WITH defines for it."""
+    """Yield every node of a SQL syntax tree, with the names of the CTEs that are in scope for that node."""
     if isinstance(value, list):
         for child in cast("list[object]", value):
             yield from _walk_syntax_tree(child, cte_names)
@@ -43,10 +44,11 @@ def _walk_syntax_tree(
 
 
 def list_referenced_tables(tree: Any) -> list[list[str]]:
-    """The tables of a query, each name in its parts, without the names that WITH defines.
+    """Return the tables that a query references, excluding CTEs, with each name split into its parts.
 
     Raises:
-        StatementError: a part is not a query, is a SHOW without one, or is a function outside `ALLOWED_TABLE_FUNCTIONS`.
+        `StatementError`: if the tree contains a statement that is not a query, a SHOW without a query, or a table
+            function that is not in `ALLOWED_TABLE_FUNCTIONS`.
     """
     tables: dict[tuple[str, ...], None] = {}
     for node, cte_names in _walk_syntax_tree(tree):
@@ -80,11 +82,13 @@ def list_referenced_tables(tree: Any) -> list[list[str]]:
 def trace_statement_sources(
     sql: str, result: Sequence[str], tables: Mapping[tuple[str, ...], Sequence[str]]
 ) -> list[list[str]]:
-    """For each column of a result: the columns of tables that it may be made from. In doubt it has more sources.
+    """Return the table columns that each column of a query's result may be derived from.
+
+    When the lineage is uncertain, more sources are reported instead of fewer.
 
     Args:
-        result: the names of the result's columns.
-        tables: the columns of each table, by the parts of its name in the statement.
+        result: The names of the result's columns.
+        tables: The columns of each table, keyed by the parts of the table's name in the statement.
     """
     columns_by_table = {tuple(node.lower() for node in parts): names for parts, names in tables.items()}
     all_names = {name for names in tables.values() for name in names}
@@ -94,5 +98,6 @@ def trace_statement_sources(
     return [sorted(all_names if ALL_COLUMNS in read else all_names & read) for _, read in columns]
 
 
-# The sandbox cannot import anything once it is confined, and sqlglot imports its parts at their first use.
+# Warm up sqlglot, which imports its modules on first use, because the sandbox can't import anything once it is
+# confined.
 trace_statement_sources("SELECT a FROM t", ["a"], {("t",): ["a"]})

@@ -1,4 +1,7 @@
-"""Tells an agent the SQL types of a table's columns. Records name none, so they are read from a version's rows."""
+"""Determines the SQL types of a table's columns for an agent.
+
+Records don't contain column types, so the types are read from a version's rows.
+"""
 
 from __future__ import annotations
 
@@ -20,18 +23,20 @@ from comity.steps.tables.duckdb_types import quote_literal
 from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader, write_large_parquet
 
 SAMPLE_ROWS: Final = 1_000
-"""Rows that are looked at. Some types, such as an interval, show only in a column with a value."""
+"""The number of rows to sample. Some types, such as intervals, can be detected only if the column has a value."""
 _TYPES_WITH_FIELD_NAMES: Final = ("STRUCT", "UNION")
-"""Types with names of fields. Such names may come from the values of rows that are withheld."""
+"""The types that contain field names. Those names may come from the values of withheld rows."""
 
 
 def infer_column_types(
     request: TableToDescribe, client: NodeClient, sources: Sequence[DataSource], folder: Path
 ) -> dict[str, str]:
-    """The types of the permitted columns of a table; none if no source has it. `folder` is out of the sandbox's reach.
+    """Return the SQL type of each permitted column of a table, or an empty dict if no source has the table.
+
+    `folder` is a scratch directory that the sandbox can't access.
 
     Raises:
-        Exception: whatever the project's own code raises.
+        Exception: anything that the project's own code raises.
     """
     table, (partition,) = request.table, request.table.partitions
 
@@ -54,9 +59,8 @@ def infer_column_types(
     types.write_view_casts(files)
     with importlib.import_module("duckdb").connect(config={"threads": 1}) as database:
         read = f"read_parquet({quote_literal(files[0])}, hive_partitioning = false)"
-        columns = database.execute(
-            f"DESCRIBE SELECT {read_select_list(files)} FROM {read}"
-        ).fetchall()  # ours
+        # our own SQL
+        columns = database.execute(f"DESCRIBE SELECT {read_select_list(files)} FROM {read}").fetchall()
     return {row[0]: _strip_field_names(strip_enum_categories(row[1])) for row in columns}
 
 
@@ -69,7 +73,10 @@ def _read_sample_rows(table: Any) -> Any:
 
 
 def _strip_field_names(sql_type: str) -> str:
-    """A type, or only the outermost word of one that names fields."""
+    """Reduce a SQL type that contains field names to its outermost keyword, such as `STRUCT` or `LIST`.
+
+    Other types are returned unchanged.
+    """
     if not any(f"{type_name}(" in sql_type for type_name in _TYPES_WITH_FIELD_NAMES):
         return sql_type
     return "LIST" if sql_type.endswith("]") else sql_type.partition("(")[0]

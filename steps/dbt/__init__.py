@@ -1,1 +1,1 @@
-"""dbt's own command in one process, held to a permit model by model. Nothing here imports Dagster."""
+"""Runs the dbt CLI in one process and enforces a permit on each model. This package doesn't import Dagster."""

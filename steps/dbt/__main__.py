@@ -1,4 +1,4 @@
-"""`python -P -m comity.steps.dbt PLAN build ...`: dbt's own command, held to the permits of a plan."""
+"""Runs the dbt CLI and enforces the permits in a plan file: `python -P -m comity.steps.dbt PLAN build ...`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def main(arguments: list[str]) -> None:
         else:
             run_dbt(arguments[1:], PermitEnforcer(plan))
     except ConfigError as exc:
-        # `dagster-dbt` reads dbt's log, and shows its errors in the failure of the step.
+        # Emit a dbt log event, because `dagster-dbt` reads dbt's log and shows its errors in the step's failure.
         event = {"info": {"level": "error", "name": "Comity", "msg": str(exc)}, "data": {}}
         raise SystemExit(json.dumps(event)) from exc
 

@@ -1,7 +1,7 @@
-"""Runs Comity's SQL through dbt's adapter for DuckDB, PostgreSQL, Spark or others, on the calling thread's connection.
+"""Runs Comity's SQL through a dbt adapter, on the calling thread's connection.
 
-In DuckDB and PostgreSQL, statements go past dbt's log, into dbt's transaction. Other adapters have many ways to
-connect, so dbt runs their statements. These engines only read.
+For DuckDB and PostgreSQL, statements bypass dbt's log and run in dbt's transaction. Other adapters, including Spark,
+have many ways to connect, so dbt runs their statements, and Comity only reads through them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ from comity.steps.engines.adapters.spark import SparkEngine
 from comity.steps.engines.engine_base import Engine
 
 DIRECT_DRIVER_ADAPTERS: Final = ("duckdb", "postgres")
-"""The adapters whose driver Comity uses. Only there can it replace values, reduce a table, and load its rows."""
+"""The dbt adapters whose database driver Comity uses directly. Only with these can Comity mask values, remove data from
+an existing table, and load a table's rows.
+"""
 _ENUM_TYPES_SQL: Final = "select oid, typarray from pg_type where typtype = 'e'"
 
 
@@ -30,7 +32,10 @@ def create_dbt_engine(adapter: Any) -> Engine:
 
 class _DbtPostgreSQLEngine(PostgreSQLEngine):
     def get_enum_replacement_types(self, rows: str) -> dict[str, str]:
-        """A masked model is a new table, so its enums can become texts."""
+        """Return `text` or `text[]` as the replacement type of each enum column.
+
+        A masked model is built as a new table, so its enum columns can be converted to text.
+        """
         columns, enums = self.get_column_types(rows), dict[str | None, str]()
         for enum, array in self.run(_ENUM_TYPES_SQL):
             enums |= {self._type_names.get(enum): "text", self._type_names.get(array): "text[]"}
@@ -51,7 +56,7 @@ class _DbtSparkEngine(SparkEngine):
         }
 
     def iter_distinct_values(self, rows: str, column: str) -> Iterator[Any]:
-        """The distinct values of a column of texts, such as counts that are stored as texts."""
+        """Yield the distinct values of a string column, such as a column of counts that are stored as strings."""
         from comity.steps.tables.arrow import pa
 
         values = self.run(f"select distinct {self.quote_identifier(column)} from {rows} comity_rows")

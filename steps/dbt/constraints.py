@@ -1,4 +1,4 @@
-"""Refuses a dbt model before its build if withholding or masking a column would violate the model's contract."""
+"""Rejects a dbt model before it is built if withholding or masking a column would violate the model's contract."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 def require_constraints_met(
     model: DbtModel, columns: Sequence[str], withheld: Collection[str], masked: Collection[str]
 ) -> None:
-    """Raise `UnwritableError` if the restricted query violates a constraint on a withheld or replaced column."""
+    """Raise `UnwritableError` if the restricted query violates a constraint on a withheld or masked column."""
     conflicts: list[str] = []
     for constraint in model.list_constraints():
         covered = [name for name in columns if model.engine.fold_case(name) in constraint.columns]
@@ -56,7 +56,7 @@ def _is_constraint_violated(
         "primary_key": [nulls, duplicates],
         "check": [f"where not ({constraint.expression}\n)"],
     }
-    # A check may qualify its columns with the table's name.
+    # Alias the query, because a check constraint may qualify its columns with the table's name.
     rows = f"{model.subquery} as {model.engine.quote_identifier(model.alias)}"
     return any(
         model.engine.count_rows(f"(select 1 as violation from {rows} {clause} limit 1)")

@@ -1,4 +1,4 @@
-"""Notes the columns of a dbt model that is an export, and searches its kept text before the build."""
+"""Reports the columns of a dbt model that is an export, and scans its exported text for PII before the build."""
 
 from __future__ import annotations
 
@@ -22,25 +22,30 @@ if TYPE_CHECKING:
 
 
 def _has_runnable_query(model: DbtModel) -> bool:
-    """Whether the engine can describe and run a model's query before the build."""
+    """Check whether the database can describe and run a model's query before dbt builds the model."""
     return model.kind not in ("seed", "python") and not model.has_header
 
 
 def describe_model_columns(model: DbtModel, permitted: PermittedOutput) -> ReturnedColumns:
-    """The columns that a model would have without its permit. Raises: UnwritableError: its query fails."""
+    """Describe the columns that a dbt model would have if its permit weren't applied.
+
+    Raises:
+        `UnwritableError`: if the model's query fails.
+    """
     if not _has_runnable_query(model):
         return ReturnedColumns(permitted.asset, list(model.list_static_columns()))
     model.run_pre_hooks()
-    # No row is read yet, so dbt may name a mistake in the statement.
+    # No rows are read yet, so it is safe for dbt to show an error in the statement.
     model.engine.get_column_types(model.subquery)
     with _translate_engine_errors():
         return describe_query_columns(model.engine, model.subquery, permitted)
 
 
 def require_no_pii_in_query(model: DbtModel, permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` if the narrowed query of an export has addresses or numbers in its kept text.
+    """Raise `UnwritableError` if an export's restricted query returns PII, such as email addresses or phone numbers.
 
-    The built relation is searched again: a hook, an older row or a second run of the query may add a value.
+    The built relation is scanned again later, because a hook, an older row, or a second run of the query may add a
+    value.
     """
     if needs_pii_scan(permitted) and _has_runnable_query(model):
         with _translate_engine_errors():
@@ -60,7 +65,7 @@ def _translate_engine_errors() -> Generator[None]:
 
 
 def record_audit_mode_columns(plan: DbtPlan, model: DbtModel) -> None:
-    """Write down the columns of an export that dbt has built in audit mode. Nothing here stops the build."""
+    """Append the columns of an export that dbt built in audit mode to the results file, without ever failing the build."""
     permitted = plan.models.get(model.id)
     if permitted is None:
         return

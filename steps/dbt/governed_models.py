@@ -1,4 +1,7 @@
-"""Checks each dbt model against its permit before and after its build, notices changed files, and writes results."""
+"""Checks each dbt model against its permit before and after it is built.
+
+It also detects source files that have changed, and writes a result for each model.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,10 @@ from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwr
 
 
 class PermitEnforcer:
-    """The plan of a run, and what was withheld so far. Implements `ModelEnforcer`; dbt calls it from several threads."""
+    """The `ModelEnforcer` that enforces the permits in a dbt run's plan and tracks what has been withheld so far.
+
+    dbt calls it from several threads.
+    """
 
     def __init__(self, plan: DbtPlan) -> None:
         self.excluded_nodes = frozenset(plan.left_out)
@@ -57,7 +63,7 @@ class PermitEnforcer:
         self._returned: dict[str, ReturnedColumns] = {}
         self._quarantine_tables: dict[str, str] = {}
         self._keeps_older_rows: dict[str, bool] = {}
-        """By model: whether its table has kept the rows of earlier runs."""
+        """For each model, whether its table has kept rows from earlier runs."""
         self._started_ns = time.time_ns() - FILE_CLOCK_LAG_NS
         self._unchecked = dict(plan.sources.assets)
         self._seeds: dict[str, str] = {}
@@ -66,7 +72,10 @@ class PermitEnforcer:
     def check_parsed_project(
         self, project: str, graph: Mapping[str, Any], macros: Iterable[tuple[str, str]]
     ) -> str:
-        """Check once that dbt has parsed the files that the intent names, and that none was touched meanwhile."""
+        """Check that dbt parsed the same files that the intent lists, and that none of them changed in the meantime.
+
+        The check runs only once. Return a message that describes the problem, or an empty string if there is none.
+        """
         self._graph = graph
         planned, self._unchecked = self._unchecked, {}
         if not (models := sorted(planned.keys() & graph["nodes"].keys())):
@@ -97,10 +106,12 @@ class PermitEnforcer:
         return ""
 
     def on_before_build(self, model: DbtModel) -> None:
-        """Narrow the query of a model to its permit. Each batch of a microbatch model is narrowed by itself.
+        """Restrict a model's query to its permit before dbt builds it.
+
+        Each batch of a microbatch model is restricted separately.
 
         Raises:
-            DbtRuntimeError: the permit refuses the model, or nobody has asked for it.
+            DbtRuntimeError: if the model can't be built under its permit, or if no permit was requested for it.
         """
         if problem := self._plan.stopped.get(model.id):
             self._append_result(ModelResult(model.id, "", 0, "", 0, [], "nothing", [], 0, problem))
@@ -111,9 +122,9 @@ class PermitEnforcer:
                 f"{model.id} is not an output of this step, so it has no permit. Let Dagster select the"
                 " models with dbt.cli([...], context=context). If the project has changed, run `dbt parse`."
             )
-        # Other adapters have materializations of their own, which may keep rows.
+        # Other adapters have their own materializations, which may keep existing rows.
         is_known = model.has_direct_driver or model.materialized in ("table", "view", "seed", "incremental")
-        # Later batches of a model add to the first one.
+        # Only the first batch decides, because a model's later batches always add to the first.
         self._keeps_older_rows.setdefault(
             model.id, not is_known or model.will_add_to_existing_table() or model.reads_itself
         )
@@ -152,10 +163,10 @@ class PermitEnforcer:
             totals.rows += withheld.rows
 
     def on_after_build(self, model: DbtModel, *, built: bool = True) -> None:
-        """Check what was built against its permit, and write down its content.
+        """Check a built model against its permit, and append its hashed content to the results file.
 
         Raises:
-            DbtRuntimeError: the relation holds more than the permit allows, or the permit refused every batch.
+            DbtRuntimeError: if the relation contains more than the permit allows, or if every batch was refused.
         """
         permitted = self._plan.models.get(model.id)
         if permitted is None:
@@ -164,13 +175,13 @@ class PermitEnforcer:
             raise model.build_dbt_error(f"Comity: {problem.message}")
         if not built:
             return
-        # dbt reads a seed only when it loads it.
+        # dbt doesn't read a seed file until it loads the seed.
         if model.id in self._seeds and is_changed_since(self._seeds[model.id], self._started_ns):
             raise self._record_refusal(
                 model,
                 _build_code_drift_cause(f"{self._seeds[model.id]} was modified while dbt was reading it"),
             )
-        # The table has all partitions, so its digest would be that of none of them.
+        # The table contains all partitions, so its digest wouldn't match any single partition.
         should_hash = not permitted.partition and model.id not in self._plan.without_digest
         with model.read_committed_state():
             relation = BuiltRelation(model)
@@ -208,7 +219,10 @@ class PermitEnforcer:
         )
 
     def explain_error(self, model: DbtModel, error: Exception) -> str:
-        """Name the columns in an error that permits withhold from the model, or have withheld from its parents."""
+        """Explain how a permit may have caused a dbt error, or return an empty string if there is no explanation.
+
+        The explanation lists the columns that appear in the error and that were withheld from the model or its parents.
+        """
         if model.id in self._problems:
             return ""
         with self._lock:
@@ -238,7 +252,10 @@ class PermitEnforcer:
         return "; ".join(hints)
 
     def _get_permit_values(self, model: DbtModel) -> PermitValues | None:
-        """The keys and lists for a model. A list does not count as met after a table that has kept older rows."""
+        """Return the pseudonym keys and filter lists for a model.
+
+        A filter list doesn't count as already applied if an upstream table has kept rows from earlier runs.
+        """
         values = self._plan.values
         if values is None or not any(
             map(self._keeps_older_rows.get, find_dbt_ancestors(self._graph, model.parents))
@@ -251,7 +268,7 @@ class PermitEnforcer:
         return replace(values, earlier=earlier)
 
     def _collect_withheld_upstream_columns(self, model: DbtModel) -> set[str]:
-        """The columns that this run has withheld from the models that a growing table is made from."""
+        """Return the columns that this run has withheld from the ancestors of an incremental model or snapshot."""
         with self._lock:
             withheld = {name: set(part.columns) for name, part in self._withheld.items() if part.columns}
         ancestors = (
@@ -301,14 +318,14 @@ def _build_code_drift_cause(change: str) -> CodedReason:
 
 
 def _quarantine_relation(model: DbtModel, permitted: PermittedOutput) -> str:
-    """Set aside a built relation that exceeds its permit. Returns a sentence that says what is left."""
+    """Move aside a built relation that violates its permit, and return a message that describes what remains."""
     if not model.has_direct_driver:
         quarantine_table, outcome = (
             model.back_up_and_restrict_table((), ""),
             "There is no longer a table with the model's name.",
         )
     elif needs_python_functions(permitted):
-        # Nobody can tell which rows of a changed table are those of a hook.
+        # In a masked table, there is no way to tell which rows a hook added, so delete them all.
         quarantine_table, outcome = (
             model.back_up_and_restrict_table((), f"delete from {model.name}"),
             "The model's table is now empty.",
@@ -326,13 +343,13 @@ def _quarantine_relation(model: DbtModel, permitted: PermittedOutput) -> str:
 
 
 def _restrict_existing_table(model: DbtModel, permitted: PermittedOutput) -> str:
-    """Take out of a table what the permit withholds. Returns the name of a table that has all of it.
+    """Remove what the permit withholds from a model's table, and return the name of a full copy of the original.
 
-    The name is empty for a view, which is dropped.
+    A view is dropped instead, in which case the name is empty.
     """
     relation = BuiltRelation(model)
     filled, removal = relation.list_non_empty_columns(relation.names), ""
-    # Small groups can only be found by columns that have values.
+    # Small groups can be identified only by columns that have values.
     obligations = [
         narrowed
         for obligation in resolve_count_obligations(relation.names, permitted)
@@ -341,7 +358,7 @@ def _restrict_existing_table(model: DbtModel, permitted: PermittedOutput) -> str
     if obligations:
         removal = f"delete from {model.name} as comity_old"
         rows = f"(select {model.row_id} as comity_row, * from {model.name})"
-        # If the passes do not end, no row stays.
+        # If removing small groups doesn't converge, delete every row.
         with suppress(UnwritableError):
             kept_rows = remove_small_groups(
                 model.engine, rows, model.engine.get_column_types(rows), obligations, for_view=True
@@ -352,14 +369,17 @@ def _restrict_existing_table(model: DbtModel, permitted: PermittedOutput) -> str
 
 
 def _has_restrictions(permitted: PermittedOutput) -> bool:
-    """Whether a model may have more than its permit allows."""
+    """Check whether a permit restricts anything, so that a model could contain more than the permit allows."""
     return bool(
         permitted.columns or permitted.obligations or permitted.withheld_keys or needs_pii_scan(permitted)
     )
 
 
 def _find_permit_violation(model: DbtModel, permitted: PermittedOutput) -> CodedReason | None:
-    """The excess of a built relation over its permit. An older table may have more, and a hook may add to it."""
+    """Return the way in which a model's built relation violates its permit, or `None` if it complies.
+
+    A violation is possible because the table may predate the permit, or a hook may have added data.
+    """
     with model.engine.translate_errors(f"Cannot check {model.name}", hide_values=bool(permitted.obligations)):
         return (
             find_permit_violation(BuiltRelation(model), permitted) if _has_restrictions(permitted) else None
@@ -367,7 +387,7 @@ def _find_permit_violation(model: DbtModel, permitted: PermittedOutput) -> Coded
 
 
 class BuiltRelation(EngineRows):
-    """The table or view of a model. No permit has to list the columns that dbt adds by itself."""
+    """The table or view of a dbt model. The columns that dbt adds automatically don't have to be in the permit."""
 
     def __init__(self, model: DbtModel) -> None:
         super().__init__(model.engine, model.name, "added_to")
@@ -378,5 +398,8 @@ class BuiltRelation(EngineRows):
         return dbt_columns | super().get_allowed_columns(permitted)
 
     def require_columns_absent(self, names: Sequence[str]) -> None:
-        """An empty column passes with any type, because a contract or an older table may have fixed the type."""
+        """Raise an error if any of the given columns contains a value.
+
+        An empty column passes regardless of its type, because a contract or an older table may have fixed the type.
+        """
         super().require_columns_absent(self.list_non_empty_columns(names))

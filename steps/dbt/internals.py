@@ -1,9 +1,8 @@
-"""Checks dbt's version, patches its selection, builds and tests, reads models' settings, and sets tables aside.
+"""Contains every use of dbt's private APIs: version checks, patches, model settings, and table operations.
 
-Everything of dbt that a governed run uses and dbt does not promise to keep, in one place.
-
-dbt has no public hook around the build of a model, so some of its methods are replaced. Before dbt starts, the names
-that this module uses and their parameters are looked up in the installed dbt. Importing this module imports no dbt.
+dbt has no public hook around the build of a model, so this module patches the methods that select, build, and test
+models. Before dbt starts, the names and parameters that this module relies on are looked up in the installed dbt.
+Importing this module doesn't import dbt.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from comity.steps.engines.engine_base import ASCII_LOWERCASE_TABLE, Engine
 from comity.steps.storage.dataset_names import build_table_dataset_name
 
 SUPPORTED_VERSIONS: Final = ("1.9.3", "1.12")
-"""The first and the last version of dbt-core that fit."""
+"""The oldest and newest supported versions of dbt-core."""
 
 REQUIRED_DBT_APIS: Final = {
     "dbt.cli.main": ("cli.commands",),
@@ -62,23 +61,25 @@ REQUIRED_DBT_APIS: Final = {
     ),
     "dbt_common.exceptions": ("DbtRuntimeError(msg)",),
 }
-"""The names that are used, by module, with their parameters. Three dots stand for parameters that are passed on."""
+"""The dbt names that this module uses, with their parameters, keyed by module. `...` stands for parameters that are
+only passed through.
+"""
 
 UNSUPPORTED_COMMANDS: Final = ("clone", "retry")
-"""Commands that build models in ways of their own, past the selection or the permits."""
+"""The dbt commands that build models in their own way, bypassing the selection or the permits."""
 
 _LATEST_VIEW_METHOD: Final = "_latest_version_pointer_identifier"
 _WITHHELD_SUFFIX: Final = "__comity_withheld"
 _NAME_BYTES_MAX: Final = 63
-"""Bytes of a relation's name in PostgreSQL."""
+"""The maximum length of a relation name in PostgreSQL, in bytes."""
 
 _GRANTEES_SQL: Final = """
 select distinct case grantee when 0 then 'public' else grantee::regrole::text end
 from pg_class, aclexplode(relacl) where oid = {relation}::regclass and grantee <> relowner
 """
-"""PostgreSQL: those who may use a new table because of default privileges."""
+"""A PostgreSQL query for the roles that can access a new table because of default privileges."""
 _IDENTIFIERS: Final = re.compile(r"""'(?:[^']|'')*'|"((?:[^"]|"")+)"|([^\W\d][\w$]*)""")
-"""The names in a piece of SQL, quoted or not. Texts are skipped."""
+"""Matches the quoted and unquoted identifiers in a SQL fragment, skipping string literals."""
 _KEY_SETTINGS: Final = (
     "unique_key",
     "updated_at",
@@ -89,7 +90,7 @@ _KEY_SETTINGS: Final = (
     "merge_update_condition",
     "merge_insert_condition",
 )
-"""The settings of a model that name the columns by which dbt finds its rows again."""
+"""The model settings that specify the columns by which dbt matches existing rows."""
 _COLUMN_SETTINGS: Final = (
     "check_cols",
     "clustered_by",
@@ -100,12 +101,12 @@ _COLUMN_SETTINGS: Final = (
     "partitioned_by",
     "sorted_by",
 )
-"""The settings of a model that name other columns, which have to exist."""
+"""The other model settings that refer to columns, which must therefore exist."""
 
 
 @dataclass(frozen=True, slots=True)
 class Constraint:
-    """A constraint of a contract. `kind` is dbt's type, such as `not_null`, and `columns` are case-folded."""
+    """A constraint in a model's contract. `kind` is dbt's type, such as `not_null`, and `columns` are case-folded."""
 
     kind: str
     columns: set[str]
@@ -113,7 +114,7 @@ class Constraint:
 
 
 class DbtModel:
-    """A model, seed or snapshot that dbt builds, and the connection through which it does so."""
+    """A dbt model, seed, or snapshot, together with the database connection through which dbt builds it."""
 
     def __init__(self, adapter: Any, node: Any, context: dict[str, Any]) -> None:
         self._adapter = adapter
@@ -123,20 +124,20 @@ class DbtModel:
 
     @property
     def kind(self) -> str:
-        """`seed`, `python`, `snapshot`, or `sql` for every other model."""
+        """The kind of node: `seed`, `python`, `snapshot`, or `sql` for any other model."""
         kind = str(self._node.resource_type)
         return kind if kind in ("seed", "snapshot") else str(self._node.language)
 
     @property
     def materialized(self) -> str:
-        """The materialization of the model, or `microbatch` for this strategy of an incremental model."""
+        """The model's dbt materialization, or `microbatch` for an incremental model that uses that strategy."""
         config = self._node.config
         is_batched = self.is_incremental_or_snapshot and config.get("incremental_strategy") == "microbatch"
         return "microbatch" if is_batched else str(config.materialized)
 
     @property
     def dialect(self) -> str:
-        """The type of dbt's adapter, such as `duckdb`."""
+        """The type of the dbt adapter, such as `duckdb`."""
         return str(self._adapter.type())
 
     @property
@@ -149,7 +150,10 @@ class DbtModel:
 
     @contextmanager
     def read_committed_state(self) -> Generator[None]:
-        """Read one state of the tables, after the build. dbt would also roll back a transaction that it left open."""
+        """Open a read-only transaction that sees a consistent state of the tables after the build.
+
+        Any transaction that dbt left open is rolled back first, as dbt itself would do.
+        """
         self.engine.drop_temporaries()
         self._adapter.connections.rollback_if_open()
         with self.engine.open_transaction(writes=False):
@@ -157,7 +161,7 @@ class DbtModel:
 
     @property
     def has_contract(self) -> bool:
-        """Whether dbt enforces the names and types of the columns."""
+        """Whether the model has a contract, so that dbt enforces its column names and types."""
         return bool(self._node.contract.enforced)
 
     def list_constraints(self) -> list[Constraint]:
@@ -183,12 +187,12 @@ class DbtModel:
     @property
     def has_header(self) -> bool:
         """Whether dbt runs a `sql_header` before the query."""
-        # The macro `set_sql_header` stores its text in the same setting.
+        # The `set_sql_header` macro stores its text in the same setting.
         return bool(self._node.config.get("sql_header"))
 
     @property
     def sql(self) -> str:
-        """The query of the model."""
+        """The model's compiled SQL query."""
         return str(self._node.compiled_code)
 
     @sql.setter
@@ -199,28 +203,28 @@ class DbtModel:
 
     @property
     def subquery(self) -> str:
-        """The query in parentheses. It may end with a comment."""
+        """The model's query in parentheses, with a line break at the end in case the query ends with a comment."""
         return f"({self.sql}\n)"
 
     @property
     def reads_itself(self) -> bool:
-        """Whether the query names the model's own table."""
+        """Whether the model's query references the model's own table."""
         return bool(self._own_name_pattern.search(str(getattr(self._node, "compiled_code", ""))))
 
     @property
     def _own_name_pattern(self) -> re.Pattern[str]:
-        # A name without quotes may be a part of a longer one.
+        # Require word boundaries, because an unquoted name may be part of a longer name.
         return re.compile(rf"(?<!\w){re.escape(self.name)}(?!\w)")
 
     @property
     def parents(self) -> list[str]:
-        """The unique ids of the nodes that the model refers to. A seed refers only to macros."""
+        """The unique IDs of the dbt nodes that the model depends on. A seed depends only on macros."""
         return list(getattr(self._node.depends_on, "nodes", ()))
 
     @property
     def key_columns(self) -> set[str]:
-        """The columns by which dbt finds rows again in a table that it keeps, as `folded` gives them."""
-        # Spark's `insert_overwrite` replaces the partitions for which it gets rows.
+        """The case-folded columns by which dbt matches existing rows in an incremental model or snapshot."""
+        # Spark's `insert_overwrite` replaces the partitions for which it receives rows.
         settings = (*_KEY_SETTINGS, "partition_by") if self.dialect == "spark" else _KEY_SETTINGS
         return self._get_columns_in_settings(settings) if self.is_incremental_or_snapshot else set()
 
@@ -230,7 +234,7 @@ class DbtModel:
         }
 
     def _extract_identifiers(self, value: str | list[Any] | dict[str, Any] | None) -> set[str]:
-        """The names in a setting, which is a piece of SQL, or has several of them."""
+        """Return the case-folded identifiers in a model setting, which is a SQL fragment or a list or dict of them."""
         if isinstance(value, dict):
             value = list(value.values())
         if isinstance(value, list):
@@ -248,15 +252,15 @@ class DbtModel:
 
     @property
     def is_incremental_or_snapshot(self) -> bool:
-        """Whether dbt adds to a table that it has built before."""
+        """Whether the model is incremental or a snapshot, so that dbt adds to a table that it built earlier."""
         return self._node.config.materialized in {"incremental", "snapshot"}
 
     def will_add_to_existing_table(self) -> bool:
-        """Whether this run of dbt adds to a table that exists."""
+        """Check whether this dbt run will add rows to an existing table instead of rebuilding it."""
         return self.is_incremental_or_snapshot and self._will_reuse_relation("table")
 
     def will_refresh_materialized_view(self) -> bool:
-        """Whether this run of dbt refreshes a materialized view, and does not read the query of the model."""
+        """Check whether this dbt run will only refresh an existing materialized view, ignoring the model's query."""
         return self._node.config.materialized == "materialized_view" and self._will_reuse_relation(
             "materialized_view"
         )
@@ -269,13 +273,13 @@ class DbtModel:
 
     @property
     def snapshot_meta_columns(self) -> set[str]:
-        """The columns that dbt adds itself to a snapshot, as `folded` gives them."""
+        """The case-folded names of the columns that dbt automatically adds to a snapshot."""
         if self.kind != "snapshot":
             return set()
         return self._extract_identifiers(self._node.config.snapshot_table_column_names)
 
     def list_static_columns(self) -> list[str]:
-        """The columns of a seed's file, or those that the project declares for a Python model."""
+        """Return the columns in a seed's file, or the columns that the project declares for a Python model."""
         if self.kind == "seed":
             names: list[str] = list(self._context["load_agate_table"]().column_names)
             quoted = self._node.config.get("quote_columns") is not False
@@ -283,7 +287,11 @@ class DbtModel:
         return list(self._node.columns)
 
     def get_required_columns(self, names: Iterable[str]) -> set[str]:
-        """Those of a query's columns that the model needs to keep its shape, as `folded` gives them."""
+        """Return the case-folded columns among `names` that must exist in the model, even if they are withheld.
+
+        A column is required if the model has a contract, if a setting refers to it, or if it is in an existing table
+        that dbt adds to.
+        """
         required = self._get_columns_in_settings(_COLUMN_SETTINGS)
         if self.will_add_to_existing_table():
             required |= set(map(self.engine.fold_case, self.engine.get_column_types(self.name)))
@@ -291,7 +299,10 @@ class DbtModel:
         return columns if self.has_contract else columns & required
 
     def find_self_referenced_column(self, withheld: Iterable[str]) -> str:
-        """The first of these columns of its own table that the query computes with; an empty text if there is none."""
+        """Return the first of the `withheld` columns that the model's query needs from the model's own table.
+
+        Return an empty string if the query needs none of them.
+        """
         if not self.reads_itself or not self.will_add_to_existing_table():
             return ""
         sql = self._own_name_pattern.sub("comity_own", self.sql)
@@ -302,19 +313,19 @@ class DbtModel:
         row = "struct(1)" if self.dialect == "spark" else "row(1)"
         for name in withheld:
             others = [quoted for folded, quoted in names.items() if folded != self.engine.fold_case(name)]
-            # In place of a missing column, a subquery takes one of the same name from around it. But nothing can be
-            # compared with a row.
+            # If a column is missing, a subquery falls back to an outer column with the same name. So also try replacing
+            # the column with a row value, which can't be compared with anything.
             with_row = [*others, f"{row} as {self.engine.quote_identifier(name)}"]
             for columns in (others or ["1 as comity_none"], with_row):
                 stand_in = f"with comity_own as (select {', '.join(columns)} from {self.name})"
                 try:
                     self.engine.get_column_types(f"({stand_in} select * from ({sql}\n) comity_rows)")
-                except Exception:  # noqa: BLE001  # each driver has errors of its own
+                except Exception:  # noqa: BLE001  # each driver has its own exceptions
                     return name
         return ""
 
     def run_pre_hooks(self) -> None:
-        """Run what has to run before the query is valid. dbt does not run it again."""
+        """Run the model's pre-hooks now, because its query may depend on them, and keep dbt from running them again."""
         if hooks := self._context["pre_hooks"]:
             for inside in (False, True):
                 self._context["run_hooks"](hooks, inside_transaction=inside)
@@ -325,43 +336,44 @@ class DbtModel:
 
     @property
     def name(self) -> str:
-        """The quoted name of the table or view that the model makes."""
+        """The quoted name of the table or view that the model builds."""
         return str(self._adapter.Relation.create_from(self._adapter.config, self._node))
 
     @property
     def dataset(self) -> DatasetLocation | None:
-        """The name that OpenLineage's dbt integration gives the relation."""
+        """The dataset name that OpenLineage's dbt integration uses for the model's table or view."""
         profile, node = self._adapter.config.credentials, self._node
         if profile.type == "postgres":
             namespace = f"postgres://{profile.host}:{profile.port}"
         elif profile.type == "duckdb":
-            # The options of a path may hold a token.
+            # Drop the path's options, which may contain a token.
             namespace = f"duckdb://{profile.path.partition('?')[0]}"
         else:
             return None
         return build_table_dataset_name(namespace, node.database, node.schema, node.alias)
 
     def get_relation(self) -> Any:
-        """The table or view of the model, or None if the database has none."""
+        """Return dbt's relation for the model's table or view, or `None` if it doesn't exist in the database."""
         return self._adapter.get_relation(self._node.database, self._node.schema, self._node.alias)
 
     @property
     def row_id(self) -> str:
-        """The hidden column that identifies a row."""
+        """The name of the hidden column that identifies a row."""
         return "ctid" if self.dialect == "postgres" else "rowid"
 
     def back_up_and_restrict_table(self, columns_to_clear: Iterable[str], delete_sql: str) -> str:
-        """Copy the table to a new one that only its owner can read. Then take values and rows out of it.
+        """Copy the model's table to a new table that only its owner can read, then remove data from the original.
 
-        Indexes, grants and views of the table stay. A view has no rows of its own, so it is dropped. dbt also drops a
-        view when it builds it anew. Without the driver, a table only gets the new name.
+        The original table keeps its indexes, grants, and dependent views. If the model is a view, it has no rows of its
+        own and is dropped, as dbt also does when it rebuilds a view. If Comity doesn't use the adapter's driver
+        directly, the table is only renamed.
 
         Args:
-            emptied: the columns that lose their values.
-            removal: the statement that deletes rows, or an empty text.
+            columns_to_clear: The columns to set to null.
+            delete_sql: The statement that deletes rows, or an empty string.
 
         Returns:
-            The name of the new table; empty for a view.
+            The name of the new table, or an empty string for a view.
         """
         relation, connections = self.get_relation(), self._adapter.connections
         if not connections.get_thread_connection().transaction_open:
@@ -381,7 +393,7 @@ class DbtModel:
             return str(copy)
         postgres = self.dialect == "postgres"
         if postgres:
-            # dbt leaves this to the driver, which takes the first transaction of a connection for the only one.
+            # dbt leaves `begin` to the driver, which assumes that a connection's first transaction is its only one.
             self._execute_sql("begin")
             self._execute_sql(f"lock table {self.name} in exclusive mode")
         self._execute_sql(f"create table {copy} as select * from {self.name}")
@@ -407,7 +419,7 @@ class DbtModel:
             self.engine.get_not_null_columns(table).intersection(names) if table else set[str]()
         )
         if not_null_columns and self.dialect == "duckdb":
-            # DuckDB does not change a table that has indexes.
+            # DuckDB can't alter a table that has indexes.
             self._adapter.execute_macro("drop_indexes_on_relation", kwargs={"relation": relation})
         for name in not_null_columns:
             self._execute_sql(
@@ -415,12 +427,12 @@ class DbtModel:
             )
 
     def build_dbt_error(self, message: str) -> Exception:
-        """The error with which dbt reports that the model failed."""
+        """Build the exception that makes dbt report the model as failed with `message`."""
         return _get_dbt_error_class()(message)
 
     @contextmanager
     def translate_driver_errors(self) -> Generator[None]:
-        """Turn the errors of a driver into those of dbt, which would take them for faults of its own."""
+        """Convert driver errors in the block to dbt errors, so that dbt doesn't treat them as its own internal faults."""
         try:
             yield
         except _get_dbt_error_class():
@@ -435,39 +447,46 @@ def _get_dbt_error_class() -> type[Exception]:
 
 
 def _add_identifier_suffix(name: str, suffix: str) -> str:
-    """A name with an ending, cut to the length that PostgreSQL allows."""
+    """Append `suffix` to `name`, truncating `name` so that the result fits PostgreSQL's length limit."""
     return name.encode()[: _NAME_BYTES_MAX - len(suffix)].decode(errors="ignore") + suffix
 
 
 class ModelEnforcer(Protocol):
-    """Holds models to their permits while dbt builds them."""
+    """The interface for enforcing permits on models while dbt builds them."""
 
     @property
     def excluded_nodes(self) -> frozenset[str]:
-        """The unique ids of nodes that are not built, and neither is anything below them."""
+        """The unique IDs of the dbt nodes that must not be built. Their descendants aren't built either."""
         ...
 
     def check_parsed_project(
         self, project: str, graph: Mapping[str, Any], macros: Iterable[tuple[str, str]]
     ) -> str:
-        """Why nothing of a parsed project may run; otherwise an empty text. `macros` has each package and file."""
+        """Return the reason why a parsed dbt project must not run, or an empty string if it may run.
+
+        `macros` contains the package name and file path of each macro.
+        """
         ...
 
     def on_before_build(self, model: DbtModel) -> None:
-        """Narrow a model that dbt is about to build, or refuse it."""
+        """Restrict a model that dbt is about to build, or raise an error to reject it."""
         ...
 
     def on_after_build(self, model: DbtModel, *, built: bool = True) -> None:
-        """Check and measure what dbt built, or say why it built nothing."""
+        """Check and hash what dbt built for a model, or raise an error that explains why nothing was built."""
         ...
 
     def explain_error(self, model: DbtModel, error: Exception) -> str:
-        """Why the database rejected the query of a model, if a permit is the reason. Otherwise an empty text."""
+        """Explain how a permit caused the database to reject a model's query, or return an empty string if it didn't."""
         ...
 
 
 def run_dbt(arguments: list[str], enforcer: ModelEnforcer) -> None:
-    """Run dbt's own command line, which ends the process with dbt's exit status. Raises as `require_supported_dbt`."""
+    """Run the dbt CLI with permits enforced. The process exits with dbt's exit status.
+
+    Raises:
+        `ConfigError`: if the installed dbt is not supported.
+    """
     require_supported_dbt()
     install_enforcement_hooks(enforcer)
     cli = import_module("dbt.cli.main").cli
@@ -477,7 +496,10 @@ def run_dbt(arguments: list[str], enforcer: ModelEnforcer) -> None:
 
 
 def run_dbt_in_audit_mode(arguments: list[str], on_built: Callable[[DbtModel], None]) -> None:
-    """Run dbt's own command line, and call `after` for each built model. A dbt that does not fit only runs."""
+    """Run the dbt CLI without enforcing permits, and call `on_built` for each model that it builds.
+
+    If the installed dbt is not supported, it runs without the callback.
+    """
 
     def build_and_report(original: Callable[[], Any], call_arguments: Mapping[str, Any]) -> Any:
         result = original()
@@ -491,7 +513,7 @@ def run_dbt_in_audit_mode(arguments: list[str], on_built: Callable[[DbtModel], N
 
 
 def require_supported_dbt() -> None:
-    """Raise `ConfigError` unless the installed dbt has every name in `NEEDED`, with fitting parameters."""
+    """Raise `ConfigError` unless the installed dbt has every API in `REQUIRED_DBT_APIS`, with matching parameters."""
     for module, uses in REQUIRED_DBT_APIS.items():
         for use in uses:
             name, _, parameters = use.partition("(")
@@ -511,7 +533,7 @@ def require_supported_dbt() -> None:
 
 
 def _find_signature_mismatch(function: Any, used: list[str]) -> str:
-    """How the parameters of a function differ from those that are used; empty if they fit."""
+    """Describe how a function's parameters differ from those in `used`, or return an empty string if they match."""
     parameters = signature(function).parameters
     if missing := [name for name in used if name not in parameters and name != "..."]:
         return f"it has no parameter {missing[0]!r}"
@@ -538,7 +560,7 @@ def _refuse_command(name: str, *_: object, **__: object) -> None:
 
 
 def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
-    """Let a holder see each selection and each model of this process."""
+    """Patch dbt so that `enforcer` sees every node selection, model build, and failed test query in this process."""
     run = import_module("dbt.task.run")
 
     def select_without_excluded_nodes(original: Callable[[], Any], arguments: Mapping[str, Any]) -> set[str]:
@@ -547,7 +569,8 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
         for name in selected:
             config: Any = getattr(selector.manifest.nodes.get(name), "config", None)
             if getattr(config, "on_error", None):
-                # From 1.12 on, dbt can go on below a model that failed. It would read the table of an earlier run.
+                # Since 1.12, dbt can continue downstream of a failed model, and would then read the table from an
+                # earlier run.
                 config.on_error = None
         excluded: set[str] = selector.full_graph.nodes() & enforcer.excluded_nodes
         descendants: set[str] = selector.full_graph.select_children(excluded)
@@ -572,10 +595,10 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
     def build_batches(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         result = original()
         adapter, node = arguments["self"].adapter, arguments["model"]
-        # The batches have closed the connection of this thread.
+        # The batches have closed this thread's connection.
         model = DbtModel(adapter, node, {})
         with adapter.connection_named(node.unique_id, node), model.translate_driver_errors():
-            # Without a batch, there may be no table.
+            # If no batch ran, the table may not exist.
             enforcer.on_after_build(
                 model, built=str(result.status) != "error" and model.get_relation() is not None
             )
@@ -589,7 +612,7 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
             reason = enforcer.explain_error(DbtModel(arguments["self"].adapter, node, {}), exc)
             if not reason:
                 raise
-            # Nobody can test a column that is withheld. The models are as they should be, so the run goes on.
+            # A withheld column can't be tested. The models are built correctly, so the run continues.
             results = import_module("dbt.contracts.results")
             return results.RunResult(
                 node=node,
@@ -614,8 +637,8 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
 
 
 def _require_unchanged_project(enforcer: ModelEnforcer, manifest: Any) -> None:
-    """Raises: DbtRuntimeError: dbt has parsed other files than those that the members have decided on."""
-    # Generic tests are macros, too.
+    """Raise `DbtRuntimeError` if dbt parsed different files from those that the members voted on."""
+    # Exclude generic tests, which are also macros.
     macros = (macro for macro in manifest.macros.values() if not macro.name.startswith("test_"))
     files = {(macro.package_name, macro.original_file_path) for macro in macros}
     project = import_module("dbt.flags").get_flags().PROJECT_DIR
@@ -624,7 +647,7 @@ def _require_unchanged_project(enforcer: ModelEnforcer, manifest: Any) -> None:
 
 
 def _check_latest_view_name(original: Callable[[], Any], arguments: Mapping[str, Any]) -> str:
-    """The name of dbt 1.12's view of a model's latest version. It is refused if it would replace another model."""
+    """Return the name of dbt 1.12's view of a model's latest version, or fail if it would replace another model."""
     name, node = str(original()), arguments["model"]
     for other in arguments["manifest"].nodes.values():
         if not other.is_relational or other.is_ephemeral_model or other.unique_id == node.unique_id:
@@ -640,7 +663,10 @@ def _check_latest_view_name(original: Callable[[], Any], arguments: Mapping[str,
 def _patch_method(
     owner: Any, name: str, wrapper: Callable[[Callable[[], Any], Mapping[str, Any]], Any]
 ) -> None:
-    """Replace a method. The wrapper gets the call of the original, and its arguments by their names."""
+    """Replace the method `name` of `owner` with `wrapper`.
+
+    The wrapper receives a callable that invokes the original method, and the call's arguments keyed by name.
+    """
     original = getattr(owner, name)
     parameters = signature(original)
 

@@ -1,6 +1,7 @@
-"""Finds the columns of a model that would lose a class: in its compiled SQL, and in the older rows of its table.
+"""Finds the columns of a dbt model that would lose a class, in its compiled SQL or in its table's older rows.
 
-The permit rests on a forecast of the sources, which cannot know what a macro, a loop or a `*` stands for.
+The permit is based on a prediction of each column's sources, which can't know what a macro, a loop, or a `*` expands
+to.
 """
 
 from __future__ import annotations
@@ -25,21 +26,22 @@ if TYPE_CHECKING:
 
 
 def withhold_derived_columns(model: DbtModel, permitted: PermittedOutput) -> PermittedOutput:
-    """The plan of a model, which also withholds the columns that turn out to be made from a withheld class.
+    """Return a model's permit, extended to withhold the columns that turn out to derive from a withheld class.
 
     Raises:
-        UnwritableError: a column is made from a class that is not withheld, and its record would not say so.
+        `UnwritableError`: if a column derives from a class that is not withheld, and its record would omit that class.
     """
     if not any(class_keys.read for class_keys in permitted.classed) or model.kind in ("seed", "python"):
         return permitted
-    # This refusal comes before the hooks of the model.
+    # Check this first, so that a refusal comes before the model's hooks run.
     require_full_rebuild(model, permitted)
     if not model.has_header:
         model.run_pre_hooks()
         return propagate_withheld_classes(
             trace_query_sources(model.engine, model.sql), permitted, model.engine, _format_class_remedy
         )
-    # The query may need its header, which dbt runs only together with it. So the database cannot be asked.
+    # The query may depend on its `sql_header`, which dbt runs only together with the query, so the database can't be
+    # consulted.
     sources = trace_column_sources(model.sql, model.dialect)
     if not sources.complete:
         text = (
@@ -61,10 +63,11 @@ def _format_class_remedy(data_class: str) -> str:
 def require_classified_older_rows(
     model: DbtModel, permitted: PermittedOutput, withheld_upstream: Collection[str]
 ) -> None:
-    """Raise `UnwritableError` if only older rows fill a column that is withheld upstream and has no class here.
+    """Raise `UnwritableError` if only older rows fill a column that is withheld upstream and unclassified here.
 
-    `lacking` has the columns that this run has withheld from the model's ancestors. A permit that lists columns passes.
-    A column keeps the classes of the version before, but the table may be older than its records.
+    `withheld_upstream` contains the columns that this run has withheld from the model's ancestors. A permit that has a
+    column allowlist always passes. A column normally keeps the classes of the previous version, but the table may
+    predate its records.
     """
     if not withheld_upstream or permitted.columns or not model.will_add_to_existing_table():
         return
@@ -86,7 +89,7 @@ def require_classified_older_rows(
 
 
 def _does_query_fill_column(model: DbtModel, name: str) -> bool:
-    """Whether today's query has values for a column, as from another input."""
+    """Check whether the model's current query returns any values for a column, for example from another input."""
     if model.kind == "python" or model.has_header:
         return False
     model.run_pre_hooks()

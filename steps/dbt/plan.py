@@ -1,4 +1,4 @@
-"""The plan that a process of dbt is started with, and the lines that it writes about what it built."""
+"""Defines the plan file that a dbt process starts with, and the results file in which it reports what it built."""
 
 from __future__ import annotations
 
@@ -17,17 +17,20 @@ from comity.protocol.errors import ConfigError
 
 @dataclass(frozen=True, slots=True)
 class DbtPlan:
-    """The permits of one run of dbt. Models in neither collection are refused.
+    """The permits for one dbt run. A model that is in neither `models` nor `left_out` is refused.
 
     Attributes:
-        models: the models, seeds and snapshots that may be built, by dbt's unique ids.
-        left_out: the unique ids of models that are not built. Everything that reads them is not built either.
-        results: the path of the file to which the process appends a line for each governed model.
-        values: the keys and lists that obligations need. A plan with them is removed when it is read.
-        without_digest: the unique ids of models whose `comity.Table` has `digest=False`.
-        sources: the code that the intent names, by dbt's unique ids.
-        in_audit_mode: whether dbt builds as it would alone. Only the columns of `models` are noted then.
-        stopped: by unique id, the exports whose listed columns are all personal. They have no permit, and fail the run.
+        models: The permit for each model, seed, and snapshot that may be built, keyed by dbt's unique ID.
+        left_out: The unique IDs of the models that aren't built. Nothing that reads them is built either.
+        results: The path of the file to which the process appends one line for each governed model.
+        values: The pseudonym keys and filter lists that obligations need. A plan file that has them is deleted when it
+            is read.
+        without_digest: The unique IDs of the models whose `comity.Table` has `digest=False`.
+        sources: The source files that the intent lists, keyed by dbt's unique ID.
+        in_audit_mode: Whether dbt builds as it would without Comity. In that case, only the columns of `models` are
+            reported.
+        stopped: The exports whose allowlisted columns are all personal, keyed by unique ID. They have no permit, and
+            they fail the run.
     """
 
     models: dict[str, PermittedOutput]
@@ -42,20 +45,21 @@ class DbtPlan:
 
 @dataclass(frozen=True, slots=True)
 class ModelResult:
-    """A governed model that was built, or refused because of its permit.
+    """The result for a governed dbt model that was built, or that was refused because of its permit.
 
-    The fields from `digest` to `bound_by` are those of `storage.port.MeasuredVersion`.
+    The fields from `digest` to `bound_by` are the same as in `MeasuredVersion`.
 
     Attributes:
-        model: dbt's unique id.
-        columns: the permitted columns of the relation.
-        columns_withheld: the columns that the model would have without its permit.
-        rows_withheld: the rows that the obligations of the permit removed.
-        set_aside: the new name of an older table that had more than the permit allows. Its permitted part was kept.
-        dataset: the place of the relation.
-        keeps_rows: whether dbt has added to a table that existed.
-        warnings: sentences for the log of the run.
-        returned: for an export, the columns of its query before the permit was applied.
+        model: dbt's unique ID for the model.
+        columns: The relation's permitted columns.
+        columns_withheld: The additional columns that the model would have had without its permit.
+        rows_withheld: The number of rows that the permit's obligations removed.
+        set_aside: The new name of an older table that contained more than the permit allows. Its permitted part was
+            kept.
+        dataset: The relation's location.
+        keeps_rows: Whether dbt added to an existing table.
+        warnings: Messages for the run's log.
+        returned: For an export, the columns of its query before the permit was applied.
     """
 
     model: str
@@ -76,7 +80,7 @@ class ModelResult:
 
 
 def open_private(path: str, flags: int) -> int:
-    """Open a file that only its owner can read."""
+    """Open a file, creating it with permissions for its owner only. Use this as the `opener` argument of `open`."""
     return os.open(path, flags, 0o600)
 
 
@@ -86,7 +90,11 @@ def write_plan(path: Path, plan: DbtPlan) -> None:
 
 
 def read_plan(path: Path) -> DbtPlan:
-    """Read a plan, or raise `ConfigError`. A file with keys or lists is removed."""
+    """Read a dbt plan file, and delete the file if it contains pseudonym keys or filter lists.
+
+    Raises:
+        `ConfigError`: if the file can't be read or parsed.
+    """
     try:
         plan = msgspec.json.decode(path.read_bytes(), type=DbtPlan)
         if plan.values is not None:
@@ -97,7 +105,7 @@ def read_plan(path: Path) -> DbtPlan:
 
 
 class ModelResultsFile:
-    """The lines that processes of dbt have written about what they built. Each line is read once."""
+    """The JSON Lines file in which dbt processes report the models that they built. Each line is read only once."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -105,12 +113,16 @@ class ModelResultsFile:
         self._built: dict[str, ModelResult] = {}
 
     def append(self, built: ModelResult) -> None:
-        """Append a whole line at once."""
+        """Append one model's result as a complete line, in a single write."""
         with open(self.path, "ab", buffering=0, opener=open_private) as file:
             file.write(msgspec.json.encode(built) + b"\n")
 
     def read_latest(self) -> dict[str, ModelResult]:
-        """The results by dbt's unique ids. A model's last line counts. An unreadable file raises `ConfigError`."""
+        """Read any new lines, and return the latest result for each model, keyed by dbt's unique ID.
+
+        Raises:
+            `ConfigError`: if the file can't be read or parsed.
+        """
         try:
             with self.path.open("rb") as file:
                 file.seek(self._offset)

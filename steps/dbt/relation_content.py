@@ -1,4 +1,7 @@
-"""Hashes a table or view that dbt built: as a Python asset would load it if it is small, or else in its engine."""
+"""Hashes a table or view that dbt built.
+
+A small relation is loaded and hashed as a Python asset would load it. A larger relation is hashed in its database.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +15,17 @@ from comity.steps.tables.formats import UnhashableError
 
 ROWS_MAX: Final = 1_000_000
 BYTES_MAX: Final = 256 * 1_048_576
-"""Most rows, and about the most bytes, that are loaded for the digest that every IO manager's reader can compare."""
+"""The maximum number of rows, and the approximate maximum number of bytes, to load in order to compute a digest that
+the reader of any IO manager can compare.
+"""
 CELL_BYTES: Final = 8
-"""The size of a fraction or a time. Other cells count by the length of their text."""
+"""The assumed size of a fractional number or a timestamp. Other cells are sized by the length of their text."""
 
 
 def measure_relation(
     engine: Engine, name: str, *, should_hash: bool, can_load: bool = True
 ) -> MeasuredVersion:
-    """The digest, the number of rows and the columns of a relation. Call it in a transaction."""
+    """Return the digest, row count, and columns of a table or view. Call this function inside a transaction."""
     if should_hash and can_load and _is_small_enough_to_load(engine, name):
         from comity.steps.storage.content_digest import compute_content_digest
 

@@ -1,6 +1,7 @@
-"""Narrows a dbt model's query to its permit, or refuses the model, seed or adapter. Nothing withheld is ever built.
+"""Restricts a dbt model's query to its permit, or rejects the model, so that withheld data is never built.
 
-`engines/restricting.py` writes the SQL. This module knows which models dbt can build from it.
+`steps/engines/restricting.py` generates the SQL. This module determines which models, seeds, and adapters dbt can build
+from that SQL.
 """
 
 from __future__ import annotations
@@ -33,17 +34,17 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class ModelWithholding:
-    """The columns and the number of rows that a permit kept from a model."""
+    """The columns and the number of rows that a permit withheld from a dbt model."""
 
     columns: set[str] = field(default_factory=set[str])
     rows: int = 0
 
 
 def restrict_model_query(model: DbtModel, permitted: PermittedOutput) -> ModelWithholding:
-    """Change the query of a model so that it has only permitted columns, rows and values.
+    """Rewrite a model's query to return only permitted columns, rows, and values, and return what was withheld.
 
     Raises:
-        UnwritableError: the model cannot be narrowed, or nothing of it is permitted.
+        `UnwritableError`: if the model can't be restricted, or the permit allows none of its data.
     """
     if model.kind in ("seed", "python"):
         _require_unrestricted_model(model, permitted)
@@ -88,19 +89,23 @@ def restrict_model_query(model: DbtModel, permitted: PermittedOutput) -> ModelWi
 
 
 def needs_python_functions(permitted: PermittedOutput) -> bool:
-    """Whether a permit needs functions of Python, which no view can keep: for values, or for the ids of persons."""
+    """Check whether applying a permit requires Python functions, which a database view can't contain.
+
+    Python functions are needed for obligations about values, and for counting distinct people.
+    """
     return has_value_obligations(permitted) or has_person_count_obligation(permitted)
 
 
 def _build_view_safe_query(
     model: DbtModel, permitted: PermittedOutput, placeholders: Collection[str]
 ) -> tuple[str, int]:
-    """A permitted query that a view can keep, and the number of rows that it leaves out."""
+    """Return a restricted query that can be stored in a view, and the number of rows that it removes."""
     restricted_query = restrict_query(model.engine, model.subquery, permitted, for_view=True)
     if model.has_contract or model.dialect != "duckdb":
-        # A contract keeps its own types. In PostgreSQL an enum is no part of a table, and takes no text.
+        # Skip the casts. A contract fixes its own types, and a PostgreSQL enum isn't part of a table and doesn't accept
+        # text.
         restricted_query = replace(restricted_query, casts={})
-    # A query that depends on its own table gives other rows once the model is built. So the rows are counted now.
+    # Count the rows now, because a query that reads its own table returns different rows once the model is built.
     return restricted_query.build_select(placeholders), restricted_query.count_removed_rows(
         restricted_query.rows
     )
@@ -109,7 +114,10 @@ def _build_view_safe_query(
 def _build_temp_table_query(
     model: DbtModel, permitted: PermittedOutput, placeholders: Collection[str]
 ) -> tuple[str, int]:
-    """As `_build_view_safe_query`, from a temporary table. So dbt's statements and hooks meet no key and no original value."""
+    """Write a model's restricted rows to a temporary table, and return a query on it and the number of removed rows.
+
+    Using a temporary table means that dbt's statements and hooks never see a key or an original value.
+    """
     engine, exists = model.engine, getattr(model.get_relation(), "type", "") == "table"
     try:
         restricted_query = restrict_query(
@@ -118,7 +126,7 @@ def _build_temp_table_query(
         table = engine.create_temp_table(restricted_query.build_select(placeholders))
         engine.temporaries.remove(table)
     finally:
-        # After an error, the engine may take no statement. The rollback then drops the tables.
+        # After an error, the database may reject every statement. The rollback then drops the tables instead.
         with suppress(Exception):
             engine.drop_temporaries()
         if isinstance(engine, DuckDBEngine):
@@ -128,7 +136,7 @@ def _build_temp_table_query(
 
 
 def require_adapter_support(model: DbtModel, permitted: PermittedOutput) -> None:
-    """Check that a permit can be applied with the adapter of a model. Raises: UnwritableError: it cannot."""
+    """Raise `UnwritableError` if the permit can't be enforced with the model's dbt adapter."""
     if model.has_direct_driver:
         return
     if needs_python_functions(permitted):
@@ -154,9 +162,10 @@ def _format_value_obligation_codes(permitted: PermittedOutput) -> str:
 
 
 def require_full_rebuild(model: DbtModel, permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` if the permit changes values or counts persons, unless dbt builds the table anew.
+    """Raise `UnwritableError` if the permit changes values or counts people, and dbt won't fully rebuild the table.
 
-    Nobody can tell whether older rows meet today's permit. The query may use neither its own table nor a `sql_header`.
+    There is no way to tell whether older rows comply with the current permit. The model's query must also not use its
+    own table or a `sql_header`.
     """
     if not needs_python_functions(permitted):
         return
@@ -186,7 +195,7 @@ def require_full_rebuild(model: DbtModel, permitted: PermittedOutput) -> None:
 
 
 def _require_unrestricted_model(model: DbtModel, permitted: PermittedOutput) -> None:
-    """Refuse a seed or Python model, unless its columns are known and all allowed, and the permit has no obligation."""
+    """Reject a seed or Python model unless its columns are known and all allowed, and its permit has no obligations."""
     names = model.list_static_columns()
     validate_export_columns(names, permitted)
     may_be_unrestricted = names and not permitted.obligations

@@ -1,6 +1,6 @@
-"""Hold a table to its permit, whichever program has made it and whichever store keeps it.
+"""Enforces a permit on a table, regardless of which program produced the table or where it is stored.
 
-`restriction.restricted` applies a permit, `checking.require_within_permit` checks a result, and `column_names` says
-which columns a permit means. `obligations` reads what a permit asks for, and `nested_fields` has the rule for
-fields within columns.
+`restriction.restrict_table` applies a permit, `require_within_permit` checks a written table, and
+`steps/enforcement/column_names.py` determines which columns a permit refers to. `steps/enforcement/obligations.py`
+parses a permit's requirements, and `steps/enforcement/nested_fields.py` contains the rule for fields inside columns.
 """

@@ -1,6 +1,7 @@
-"""Whether chance explains that two columns share values. Counts, years, flags and common words overlap all the time.
+"""Decides whether the values that two columns share could be a coincidence instead of a copy.
 
-All values have the spelling of `column_values.normalize_to_strings`. Spec: docs/spec/lineage.md section 6.1.
+Counts, years, flags, and common words overlap all the time. All values must already be normalized by
+`column_values.normalize_to_strings`. See section 6.1 of docs/spec/lineage.md.
 """
 
 from __future__ import annotations
@@ -14,21 +15,24 @@ from itertools import pairwise
 from typing import Final
 
 MANY_VALUES: Final = 32
-"""Shared numbers, dates or short codes that count as many. The largest value in each of some groups gives fewer."""
+"""The number of shared numbers, dates, or short codes that counts as many. A per-group maximum typically shares fewer.
+"""
 SEVERAL_VALUES: Final = 10
-"""The same, if they are at least a tenth of the input's values."""
+"""A lower threshold than `MANY_VALUES`, which applies if the shared values are at least a tenth of the input's values.
+"""
 CHANCE_MAX: Final = 1e-6
-"""The likelihood of an overlap below which it counts as evidence."""
+"""An overlap counts as evidence of a copy if its probability of arising by chance is at most this."""
 DENSITY_MAX: Final = 0.5
-"""Values lie sparsely if the input has at most this share of their neighbours."""
+"""Values are sparse if the input contains at most this fraction of their neighboring values."""
 WORD_CHARS_MIN: Final = 20
-"""Characters of shared words that count as evidence, however many rows have each."""
+"""The total length of shared words that counts as evidence of a copy, however common the words are in the input."""
 IDENTIFIER_CHARS: Final = 8
-"""Characters from which on one rare text is evidence. A whole number needs more digits, because counts get so large."""
+"""The length from which one rare string is evidence of a copy. Integers need more digits, as counts get this large."""
 ORDER_BITS: Final = 16
-"""The least information in a sequence that is evidence: one bit for each change, and some for each value."""
+"""The minimum information for a row order to be evidence of a copy: one bit per change of value, plus a few per value.
+"""
 GAP_MAX: Final = 0.25
-"""The mean distance of filtered rows in their input, as a share of that which chance would give."""
+"""The maximum mean gap between filtered rows in their input, as a fraction of the gap expected by chance."""
 
 _NUMBER: Final = re.compile(r"-?[0-9]{1,24}(\.[0-9]{1,24})?")
 _DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}([ t][0-9]{2}:[0-9]{2}.*)?")
@@ -36,7 +40,7 @@ _NUMBER_LIKE: Final = re.compile(
     r"-?[0-9.]+e[+-]?[0-9]{1,3}|[0-9]{4}-?[hqw][0-9]{1,2}|[0-9]{1,4}([./-])[0-9]{1,2}\1[0-9]{2}( .*)?"
     r"|[0-9]{1,2}([./-])[0-9]{1,2}\3[0-9]{4}( .*)?|[(\[].*, .*[)\]]|([\W_]*[0-9]){0,6}[\W_]*|[0-9]{4}-[0-9]{4}"
 )
-"""Other spellings of numbers, dates, periods and ranges."""
+"""Matches other formats of numbers, dates, periods, and ranges."""
 _COMMON_WORD: Final = re.compile(
     r".{0,3}|\W*(none|null|na|unknown|missing|other|undefined|unspecified|not \w+|no \w+|true|false|male|female|high"
     r"|medium|total|hidden|redacted|anonymous|deleted|active|inactive|pending"
@@ -46,15 +50,18 @@ _COMMON_WORD: Final = re.compile(
     r"|small|large|long|short|early|late|first|last|light|heavy|good|fair|poor|best|cold|warm|open|closed|cash|card|pass|fail"
     r"|child|young|adult|junior|middle|senior|minor|major)\W*"
 )
-"""Short codes, and words that code writes by itself. Many are also the names of people."""
+"""Matches short codes and words that code commonly generates. Many of these words are also people's names."""
 _ROUND_STEP_MULTIPLE: Final = 27 * 10**18
-"""Its divisors are the steps of round numbers, and of days in seconds."""
+"""A number whose divisors include the steps between round numbers, and the length of a day in seconds."""
 _WEEK_S: Final = 604_800
 _YEARS: Final = range(1800, 2200)
 
 
 def is_identifier(value: str, *, is_rare: bool) -> bool:
-    """Whether one value can be traced to its input: an address, a UUID, or a long number or code that few rows have."""
+    """Check whether a single value is distinctive enough to be traced to its input.
+
+    That applies to an email address, and to a UUID, long number, or code that few rows contain.
+    """
     if "@" in value[1:-1]:
         return True
     if not is_rare:
@@ -69,12 +76,13 @@ def _is_distinctive_word(value: str) -> bool:
 
 
 def are_distinctive_strings(shared: Mapping[str, bool]) -> bool:
-    """Whether shared texts are evidence of a copy: an identifier, enough characters of words, or many short codes.
+    """Check whether the strings that two columns share are evidence of a copy.
 
-    Numbers, dates, texts of up to three characters and common words such as "unknown" do not count as words.
+    The evidence can be an identifier, words of sufficient total length, or many short codes. Numbers, dates, strings of
+    up to three characters, and common words such as "unknown" don't count as words.
 
     Args:
-        shared: each value, with whether it is rare in the input. Rare words need fewer characters.
+        shared: each shared value, mapped to whether it is rare in the input. Rare words need fewer characters.
     """
     if any(is_identifier(value, is_rare=is_rare) for value, is_rare in shared.items()):
         return True
@@ -87,7 +95,7 @@ def are_distinctive_strings(shared: Mapping[str, bool]) -> bool:
 
 
 def may_be_labels(shared: Sequence[str], share_of_rows: float) -> bool:
-    """Whether shared values are a few single words that only a small share of the input's rows has."""
+    """Check whether shared values could be hard-coded labels: a few single words that few input rows contain."""
     if len(shared) >= SEVERAL_VALUES:
         return False
     if share_of_rows > 1 / SEVERAL_VALUES:
@@ -96,7 +104,7 @@ def may_be_labels(shared: Sequence[str], share_of_rows: float) -> bool:
 
 
 def has_irregular_order(values: Sequence[str]) -> bool:
-    """Whether many distinct values go up and down, so that neither sorting nor counting gives their order."""
+    """Check whether there are many distinct values in an order that neither sorting nor counting would produce."""
     if len(values) < MANY_VALUES:
         return False
     keys = [(float(value), "") if _NUMBER.fullmatch(value) else (0.0, value) for value in values]
@@ -107,10 +115,13 @@ def has_irregular_order(values: Sequence[str]) -> bool:
 def are_sparse_in_input(
     shared: Sequence[str], distinct_count: int, share_in_input: Callable[[list[str]], float]
 ) -> bool:
-    """Whether many shared numbers or dates lie sparsely among the `distinct` values of the input.
+    """Check whether many shared numbers or dates are too sparse in the input to be shared by chance.
 
-    An input that also has most of their neighbours would share any such value by chance. `share_in_input` gives the
-    share of a list of values that the input has.
+    An input that also contains most of the neighboring values would share any such value by chance.
+
+    Args:
+        distinct_count: the number of distinct values in the input.
+        share_in_input: returns the fraction of a list of values that the input contains.
     """
     needed = min(MANY_VALUES, max(SEVERAL_VALUES, distinct_count // SEVERAL_VALUES))
     for pattern, list_neighbors in ((_NUMBER, _list_neighboring_numbers), (_DATE, _list_neighboring_dates)):
@@ -129,7 +140,10 @@ def are_sparse_in_input(
 
 
 def _list_neighboring_numbers(values: Sequence[str]) -> list[str]:
-    """The numbers one step above and below each value. Salaries in whole thousands have a step of 1,000."""
+    """Return the numbers one step above and below each value, inferring the step from the values.
+
+    For example, salaries in whole thousands have a step of 1,000.
+    """
     decimal_places = max(len(value.partition(".")[2]) for value in values)
     integers = (int(Decimal(value).scaleb(decimal_places)) for value in values)
     step = Decimal(math.gcd(_ROUND_STEP_MULTIPLE, *integers)).scaleb(-decimal_places)
@@ -137,7 +151,10 @@ def _list_neighboring_numbers(values: Sequence[str]) -> list[str]:
 
 
 def _list_neighboring_dates(values: Sequence[str]) -> list[str]:
-    """The moments one step before and after each value; none if the values stand for months, or are no dates."""
+    """Return the dates or times one step before and after each value, inferring the step from the values.
+
+    Return an empty list if the values represent months or aren't valid dates.
+    """
     try:
         moments = [datetime.fromisoformat(value[:19]).replace(tzinfo=None) for value in values]
         if all(1 in (moment.day, (moment + timedelta(days=1)).day) for moment in moments):
@@ -155,11 +172,11 @@ def _list_neighboring_dates(values: Sequence[str]) -> list[str]:
 
 
 def is_distinctive_order(first_values: Sequence[str], changes: int, distinct_count: int) -> bool:
-    """Whether no code would put these values into the same order as the input, unless it took them from there.
+    """Check whether a sequence of values is too distinctive to match an input's order without being copied.
 
     Args:
-        first: the first of the `distinct` values, in the order of the rows.
-        changes: the number of rows with another value than the row before.
+        first_values: the first distinct values, in row order.
+        changes: the number of rows whose value differs from that of the previous row.
     """
     if changes < distinct_count and _are_consecutive(first_values):
         return False
@@ -167,7 +184,7 @@ def is_distinctive_order(first_values: Sequence[str], changes: int, distinct_cou
 
 
 def _are_consecutive(values: Sequence[str]) -> bool:
-    """Whether values follow each other as row numbers, years, days or months do."""
+    """Check whether values are consecutive, like row numbers, years, days, or months."""
     if all(map(_DATE.fullmatch, values)):
         following = _list_neighboring_dates(values)[:-2:2]
         return following in ([], list(values[1:]))

@@ -1,6 +1,6 @@
-"""Checks a written table against its permit: columns, masked values, row filters and group sizes.
+"""Checks a written table against its permit: its columns, masked values, row filters, and group sizes.
 
-Anybody may have written the table. Only a look at rows imports pandas and pyarrow.
+Any program may have written the table. pandas and pyarrow are imported only when rows have to be inspected.
 """
 
 from __future__ import annotations
@@ -47,23 +47,27 @@ if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
 
 RowOrigin: TypeAlias = Literal["restricted", "added_to", "older", "written"]
-"""The origin of a result's rows. It decides about obligations that the result cannot show.
+"""Where a table's rows came from, which determines how to treat obligations that the table itself can't prove.
 
-- `restricted`: Comity has applied the permit to all rows. Conditions are not tested again.
-- `added_to`: Comity has applied it in a database, where hooks and earlier runs add rows. All that shows is tested.
-- `older`: a store has kept rows of earlier runs. The result has to show every condition and every group.
-- `written`: the work has written them. It has to show every group, and only Comity may change values.
+- `restricted`: Comity applied the permit to all rows. Row filters aren't tested again.
+- `added_to`: Comity applied the permit in a database where hooks and earlier runs add rows. Everything that the table
+  can prove is tested.
+- `older`: the store retained rows from earlier runs. The table must prove every row filter and every group size.
+- `written`: the step wrote the rows itself. The table must prove every group size, and only Comity may change values.
 """
 
 
 @dataclass
 class TableToCheck:
-    """A table that is to get a record. A store that has to be looked at in another way overrides the methods.
+    """A table to check against its permit before it is recorded.
+
+    A store that needs to be inspected differently overrides the methods.
 
     Attributes:
-        parts: gives all rows of some columns, in one or more tables. Without it, nobody has seen the rows.
-        withheld: as in `find_allowed_columns`.
-        what: the result in a sentence.
+        read_batches: returns all rows of the given columns, in one or more Arrow tables. `None` if the rows can't be
+            inspected.
+        withheld: the columns that Comity removed before the store received the table.
+        description: a phrase that identifies the table in error messages.
     """
 
     names: Sequence[str]
@@ -74,16 +78,16 @@ class TableToCheck:
     what: str = "The written data"
 
     def get_allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
-        """The columns that a permit allows by their names, each with its name in the record."""
+        """Return the columns that a permit allows by name, each mapped to its name in the record."""
         return find_allowed_columns(self.names, permitted, self.fold_name, self.withheld)
 
     def find_nested_columns(self, names: Iterable[str]) -> Iterable[str]:
-        """The columns among `names` that have named fields. Empty if the store does not report its types."""
+        """Return the columns in `names` that have nested fields, or nothing if the store doesn't report types."""
         del names
         return ()
 
     def require_columns_absent(self, names: Sequence[str]) -> None:
-        """Check that the result has no data in these of its columns. A version may not even have their names."""
+        """Raise `UnwritableError` if the table has any of these columns. Even an empty column isn't allowed."""
         if quoted_names := ", ".join(map(repr, sorted(names)[:ERROR_COLUMNS_MAX])):
             raise build_unwritable_error(
                 "staged_column_not_permitted",
@@ -91,7 +95,7 @@ class TableToCheck:
             )
 
     def satisfies_obligation(self, column_obligation: ColumnObligation, values: PermitValues) -> bool:
-        """Whether all rows meet a condition, or have the form of a replacement."""
+        """Check whether all rows pass a row filter, or have the format that a value replacement produces."""
         from comity.steps.enforcement.masking import satisfies_obligation
 
         return all(
@@ -100,7 +104,7 @@ class TableToCheck:
         )
 
     def count_rows_below_minimum(self, obligation: CountObligation) -> int:
-        """The number of rows in small groups, or with low counts."""
+        """Count the rows that are in a group below the minimum size, or whose count is below the minimum."""
         from comity.steps.enforcement.masking import add_person_id_columns
         from comity.steps.enforcement.restriction import count_groups
 
@@ -111,7 +115,10 @@ class TableToCheck:
         return sum(report.rows for report in count_groups(parts, [obligation]).withheld)
 
     def scan_for_pii(self, permitted: PermittedOutput) -> ContactFindings:
-        """The addresses and numbers in an export's kept text. Nothing is found in rows that nobody has seen."""
+        """Search an export's allowlisted text for email addresses and phone, bank account, or card numbers.
+
+        Nothing is found if the rows can't be inspected.
+        """
         if not get_columns_to_scan(self.names, permitted):
             return {}
         search = ExportPiiScanner(self.names, permitted)
@@ -124,18 +131,20 @@ class TableToCheck:
 
 
 def wrap_arrow_table(table: Table, rows: RowOrigin = "restricted") -> TableToCheck:
-    """A table in memory, as a result."""
+    """Wrap an in-memory Arrow table as a `TableToCheck`, so that it can be checked against a permit."""
     return TableToCheck(table.column_names, lambda names: [table.select(names)], rows)
 
 
 def require_within_permit(result: TableToCheck, permitted: PermittedOutput) -> list[str]:
-    """Check a result against its permit. Returns the names of its columns for the record.
+    """Check a written table against its permit, and return its column names for the record.
+
+    Rows that the step wrote itself (`written`) never pass a value replacement or a row filter. An export also needs an
+    allowlist, and its allowlisted text must contain no email addresses or phone, bank account, or card numbers.
 
     Raises:
-        UnwritableError: it has a column that is not allowed, an unmasked value, a row that fails a condition, or a
-            group or count below its minimum. Or nobody can tell: nested fields may hide data, or an obligation needs
-            rows or columns that cannot be seen. Rows `written` by the work never pass a replacement or a condition.
-            An export also needs its list, and kept text without addresses and numbers.
+        `UnwritableError`: if the table has a disallowed column, an unmasked value, a row that fails a filter, or a
+            group or count below its minimum. Also if the table can't be verified, because nested fields may hide data
+            or an obligation needs rows or columns that can't be inspected.
     """
     allowed = result.get_allowed_columns(permitted)
     disallowed = [name for name in result.names if name not in allowed]
@@ -159,7 +168,7 @@ def require_within_permit(result: TableToCheck, permitted: PermittedOutput) -> l
 
 
 def find_permit_violation(result: TableToCheck, permitted: PermittedOutput) -> CodedReason | None:
-    """The cause for which `require_within_permit` refuses a result; None if it passes."""
+    """Return the cause for which `require_within_permit` rejects a table, or `None` if the table passes."""
     try:
         require_within_permit(result, permitted)
     except UnwritableError as exc:
@@ -168,7 +177,10 @@ def find_permit_violation(result: TableToCheck, permitted: PermittedOutput) -> C
 
 
 def _require_checkable_without_rows(result: TableToCheck, permitted: PermittedOutput) -> None:
-    """Refuse unseen rows if the permit has obligations, or if it restricts and the columns are unknown, too."""
+    """Reject a table whose rows can't be inspected, unless the permit can be verified without them.
+
+    It can't be verified if the permit has obligations, or if it restricts the output and the columns are unknown.
+    """
     if permitted.obligations:
         obligations_text = "; ".join(obligation.describe() for obligation in permitted.obligations)
         raise build_unwritable_error(
@@ -190,10 +202,10 @@ def _require_checkable_without_rows(result: TableToCheck, permitted: PermittedOu
 def _require_changes_applied(
     result: TableToCheck, allowed: Mapping[str, str], permitted: PermittedOutput
 ) -> None:
-    """Check that replaced columns have the form of their replacement, and that the rows meet the permit's conditions.
+    """Check that replaced columns have the expected format, and that the rows pass the permit's row filters.
 
-    A condition is not tested if Comity has filtered all rows, or if its column is withheld or replaced. In the second
-    case, a result with `older` rows is refused, because Comity has not filtered these rows under this permit.
+    A filter isn't tested if Comity has already filtered all rows, or if its column is withheld or replaced. In the
+    second case, a table with `older` rows is rejected, because Comity didn't filter those rows under this permit.
     """
     values = (permitted.values or PermitValues()).for_output(permitted.asset)
     replaced = find_replaced_columns(allowed, permitted)
@@ -211,7 +223,8 @@ def _require_changes_applied(
     if result.rows == "restricted":
         return
     if result.rows == "older":
-        # The records of the inputs say which list their replaced values have met. That holds only for the new rows.
+        # The inputs' records state which filter lists were applied before their values were replaced. That applies only
+        # to the new rows.
         ever_replaced = {
             *map(fold_case, replaced),
             *(earlier.column for earlier in values.list_replaced_columns()),
@@ -245,11 +258,11 @@ def _require_changes_applied(
 def _require_minimum_group_sizes(
     result: TableToCheck, allowed: Mapping[str, str], permitted: PermittedOutput
 ) -> None:
-    """Check that the columns of a result show no group that is too small, and no count that is too low.
+    """Check that no group in a table is too small and no count is too low, as far as its columns show.
 
-    Groups by a withheld column were counted before that column was removed. So were persons whose ids the permit
-    withholds or replaces. The result then only shows that each group has enough rows. Older rows of a store were not
-    counted, so a result with `older` rows needs all columns of the groups, and the real ids.
+    Groups that are defined by a withheld column were counted before the column was removed, and so were people whose
+    IDs the permit withholds or replaces. The table can then only show that each group has enough rows. Rows retained
+    from earlier runs weren't counted, so a table with `older` rows needs every grouping column and the real IDs.
     """
     unchanged = allowed.keys() - find_replaced_columns(allowed, permitted)
     for obligation in resolve_count_obligations(result.names, permitted):

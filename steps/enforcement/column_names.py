@@ -1,12 +1,11 @@
-"""Matches a permit's column names to a table's, by letter case and join endings, and refuses a missing column.
+"""Matches the column names in a permit to those of a table, and rejects a table that lacks a required column.
 
-Every engine and every check asks here.
+Every engine and every check uses this module, which follows two rules:
 
-A name that lets data through means one column: the column that has exactly this name. A database may give a name
-back in other letter case. Its column counts only if there is no doubt.
-
-A name that hides data means every column that has it, in any letter case: a class, a replacement, a condition,
-a group or a count. Classes and replacements also look at the endings that joins add, as in `email_x`.
+- A name that allows data matches only the column with exactly that name. A database may return a name in a different
+  case, and such a column counts only if the match is unambiguous.
+- A name that hides data (in a class, replacement, row filter, group, or count) matches every column with that name,
+  case-insensitively. Classes and replacements also consider the suffixes that joins add, as in `email_x`.
 """
 
 from __future__ import annotations
@@ -36,14 +35,14 @@ from comity.steps.enforcement.obligations import (
 from comity.steps.tables.formats import build_unwritable_error
 
 FoldName: TypeAlias = Callable[[str], str]
-"""Gives the form in which a store compares names."""
+"""A function that normalizes a column name in the way that a store does when it compares names."""
 
 preserve_case: FoldName = str
 fold_case: FoldName = str.casefold
 
 
 def match_known_names(names: Sequence[str], known: Sequence[str], fold_name: FoldName) -> list[str]:
-    """The names of a table's columns, each spelled as the known name that it stands for, if there is exactly one."""
+    """Return a table's column names, respelling each one that unambiguously matches a name in `known`."""
     unknown, missing = set(names).difference(known), set(known).difference(names)
     unknown_counts, missing_counts = Counter(map(fold_name, unknown)), Counter(map(fold_name, missing))
     unambiguous = {
@@ -61,10 +60,12 @@ def find_allowed_columns(
     fold_name: FoldName = preserve_case,
     withheld: Sequence[str] = (),
 ) -> dict[str, str]:
-    """The columns that a permit allows, each with its name in the record. A record names no column without a name.
+    """Return the table's columns that a permit allows, each mapped to its name in the record.
+
+    A column with an empty name is never included.
 
     Args:
-        withheld: columns that Comity has taken out of the table before its store got it.
+        withheld: the columns that Comity removed before the store received the table.
     """
     recorded = match_known_names(names, [*permitted.columns, *withheld], fold_name)
     allowed = set(permitted.filter_allowed_columns(filter(None, recorded)))
@@ -72,9 +73,9 @@ def find_allowed_columns(
 
 
 def resolve_count_obligations(names: Sequence[str], permitted: PermittedOutput) -> list[CountObligation]:
-    """The obligations about groups and counts, with a table's own names for their columns.
+    """Return a permit's group size and count obligations, rewritten to use the table's own column names.
 
-    An obligation is repeated for each column that matches in any letter case. A name that the table lacks stays.
+    An obligation is repeated for each column that matches case-insensitively. A name that the table lacks is unchanged.
     """
     obligations: list[CountObligation] = []
     for obligation in parse_count_obligations(permitted.obligations):
@@ -91,7 +92,7 @@ def resolve_count_obligations(names: Sequence[str], permitted: PermittedOutput) 
 
 
 def require_count_columns(names: Collection[str], obligations: Iterable[CountObligation]) -> None:
-    """Raise `UnwritableError` if a table lacks a column by which an obligation groups or counts, withheld or not."""
+    """Raise `UnwritableError` if a table lacks a column that an obligation groups or counts by, even a withheld one."""
     for obligation in obligations:
         column = next((name for name in obligation.columns if name not in names), None)
         if column is None:
@@ -106,12 +107,12 @@ def require_count_columns(names: Collection[str], obligations: Iterable[CountObl
 
 
 def find_matching_columns(names: Iterable[str], column: str) -> list[str]:
-    """The columns that an obligation for a column covers."""
+    """Return the names that match `column` case-insensitively, and that an obligation on it therefore covers."""
     return [name for name in names if fold_case(name) == fold_case(column)]
 
 
 def resolve_column_obligations(names: Collection[str], permitted: PermittedOutput) -> list[ColumnObligation]:
-    """The conditions and then the replacements of those columns that a table has, with the table's names for them."""
+    """Return the row filters and then the value replacements that apply to a table, using its own column names."""
     column_obligations = parse_column_obligations(permitted.obligations, names)
     return [
         replace(column_obligation, column=name)
@@ -121,7 +122,7 @@ def resolve_column_obligations(names: Collection[str], permitted: PermittedOutpu
 
 
 def find_replaced_columns(names: Collection[str], permitted: PermittedOutput) -> set[str]:
-    """The columns whose values a permit replaces."""
+    """Return the columns in `names` whose values the permit replaces."""
     return {
         column_obligation.column
         for column_obligation in resolve_column_obligations(names, permitted)
@@ -130,7 +131,7 @@ def find_replaced_columns(names: Collection[str], permitted: PermittedOutput) ->
 
 
 def find_filter_columns(names: Collection[str], permitted: PermittedOutput) -> list[str]:
-    """The columns by which a permit leaves out rows."""
+    """Return the columns in `names` that the permit uses to filter out rows."""
     obligations = (obligation for obligation in permitted.obligations if obligation.code not in REPLACEMENTS)
     filter_columns = (
         column
@@ -143,7 +144,11 @@ def find_filter_columns(names: Collection[str], permitted: PermittedOutput) -> l
 def require_class_filter_columns(
     names: Collection[str], permitted: PermittedOutput, table_description: str, remedy: str
 ) -> None:
-    """Check that each condition for a class has a column. Raises: UnwritableError: `obligation_column_missing`."""
+    """Check that the table has a column for each row filter that refers to a class.
+
+    Raises:
+        `UnwritableError`: with the cause `obligation_column_missing`.
+    """
     for obligation in permitted.obligations:
         is_class_condition = obligation.code in ROW_FILTERS and CLASS_KEYS in obligation.parameters
         if is_class_condition and not resolve_obligation_columns(obligation.parameters, names):
@@ -159,15 +164,15 @@ def require_class_filter_columns(
 def plan_column_obligations(
     names: Collection[str], permitted: PermittedOutput, needed: Collection[str]
 ) -> list[ColumnObligation]:
-    """The changes to make in a table: all conditions, and the replacements of the columns that are needed.
+    """Return the obligations to apply to a table: all row filters, and the replacements for `needed` columns.
 
-    A condition always needs its column. If the permit lists no columns, a value could get through under another name.
-    So the table must then have each replaced column, unless Comity knows a copy of it. The table must not have the
-    unknown copy that a join makes: a real value beside a pseudonym undoes the pseudonym.
-    A class follows its copies, so a replacement for a class needs no column.
+    A row filter always requires its column. If the permit has no allowlist, a value could get through under another
+    name, so the table must have each replaced column unless Comity knows of a copy of it. The table also must not have
+    an untracked copy from a join, because a real value next to its pseudonym defeats the pseudonym. A class follows
+    copies of its column, so a replacement for a class requires no particular column.
 
     Raises:
-        UnwritableError: `obligation_column_missing`, `obligation_column_invalid`.
+        `UnwritableError`: with the cause `obligation_column_missing` or `obligation_column_invalid`.
     """
     require_class_filter_columns(
         names, permitted, "the table", "Include such a column in the returned table."
@@ -207,7 +212,7 @@ def _require_obligation_column(
 def _require_no_joined_copy(
     column_obligation: ColumnObligation, names: Collection[str], replaced: Collection[str]
 ) -> None:
-    """Check that no column such as `email_x` would keep the values that are replaced in `email`."""
+    """Check that no join duplicate, such as `email_x`, would expose the values that are replaced in `email`."""
     for name in names:
         if name not in replaced and fold_case(column_obligation.column) in list_pre_join_names(
             fold_case(name)

@@ -1,9 +1,8 @@
-"""Find the values of classed input columns in the columns of an output, whatever their names.
+"""Detects values from classified input columns in an output's columns, regardless of the column names.
 
-Classed columns are hashed when they are loaded. The other columns of the inputs only matter if they could explain a
-match, so they are kept as they were, and hashed then. Importing this module imports pandas and pyarrow.
-
-Spec: docs/spec/lineage.md section 6.1.
+Classified columns are hashed as they are loaded. Other input columns matter only if they could explain a match, so they
+are retained as they are and hashed on demand. Importing this module imports pandas and pyarrow. See section 6.1 of
+docs/spec/lineage.md.
 """
 
 from __future__ import annotations
@@ -36,32 +35,35 @@ from comity.steps.tables.contact_values import (
 from comity.steps.tables.formats import build_unwritable_error
 
 FULL_COPY_SHARE: Final = 0.9
-"""The share of a column's distinct values that a copy has from its source. Code may fill gaps with other values."""
+"""The fraction of a column's distinct values that must come from a source for a full copy. Code may fill in gaps."""
 KNOWN_COPY_SHARE: Final = 0.5
-"""The same share for a column that was a copy before. In a small table, one filled gap is a large share."""
+"""The lower fraction for a column that was a copy before. In a small table, one filled gap is a large fraction."""
 DISTINCT_FREQUENCIES_MIN: Final = 4
-"""Different numbers of rows per value that two columns must share. Evenly spread values share theirs by chance."""
+"""How many different value frequencies two columns must share. Evenly distributed values share theirs by chance."""
 PARTIAL_COPY_SHARE: Final = 0.3
-"""The share of its distinct values, or of those of the source, from which on a column holds some of its words."""
+"""The fraction of a column's distinct values, or of the source's, from which shared words count as a partial copy."""
 RARE_SHARE_MAX: Final = 0.05
-"""A value that more than this share of the rows has, and more than two rows, is no single person's."""
+"""A value that occurs in more than this fraction of rows, and in more than two rows, doesn't identify one person."""
 SAMPLE_VALUES: Final = 1_000
-"""Values by which a column of numbers is ruled out, and shared values that are tested for chance."""
+"""The sample size for ruling out a numeric column, and for testing whether shared values are a coincidence."""
 RETAINED_CELLS_MAX: Final = 20_000_000
-"""Cells without a class that are kept of earlier loads. A step may read its partitions one by one to save memory."""
+"""The limit on unclassified cells retained from earlier loads. A step may read partitions one by one to save memory."""
 RETAINED_HASHES_MAX: Final = 10_000
-"""Distinct values that are remembered of a column beyond that, beside those that its table has in a classed column."""
+"""The number of distinct hashes retained per column once `RETAINED_CELLS_MAX` is exceeded.
+
+Values that also occur in a classified column of the same table are retained in addition.
+"""
 
 
 @dataclass(eq=False)
 class InputColumn:
-    """A column of an input, with all of its partitions that were loaded."""
+    """One column of a step's input, across all partitions that were loaded."""
 
     asset: str
     name: str
     is_classified: bool = False
     partition_hashes: list[Any] = field(default_factory=list[Any])
-    """The hashes of the rows of each partition."""
+    """One array of row hashes for each partition that has been hashed."""
     unhashed: deque[LazyColumn] = field(default_factory=deque[LazyColumn])
     _counts: tuple[Any, Any] | None = None
 
@@ -77,7 +79,7 @@ class InputColumn:
         self._counts = None
 
     def _get_hash_counts(self) -> tuple[Any, Any]:
-        """The distinct hashes in ascending order, and the number of rows of each."""
+        """Return the column's distinct hashes in ascending order, and the number of rows with each hash."""
         while self.unhashed:
             self.hash_next_partition()
         self._counts = self._counts or np.unique(_concat_hashes(self.partition_hashes), return_counts=True)
@@ -88,7 +90,7 @@ class InputColumn:
         return len(self._get_hash_counts()[0])
 
     def contains_hashes(self, hashes: Any) -> Any:
-        """A mask of the hashes that the column has. It is ten times as fast if they ascend."""
+        """Return a boolean mask of which `hashes` occur in the column. Sorted input is ten times faster."""
         own_hashes, _ = self._get_hash_counts()
         if not len(own_hashes):
             return np.zeros(len(hashes), bool)
@@ -105,7 +107,7 @@ class InputColumn:
         )
 
     def has_rows_in_any_order(self, rows: Any) -> bool:
-        """Whether the column has each value exactly as often as some rows do, which chance would not explain."""
+        """Check whether `rows` is a permutation of the column, with frequencies too varied to match by chance."""
         own_hashes, counts = self._get_hash_counts()
         if len(rows) != self.row_count or len(own_hashes) < chance_matches.SEVERAL_VALUES:
             return False
@@ -114,7 +116,7 @@ class InputColumn:
         )
 
     def is_classified_copy_of(self, source: InputColumn) -> bool:
-        """Whether this is a classed copy of a source. An earlier step may have made it."""
+        """Check whether this column is classified and is an exact copy of `source`, perhaps from an earlier step."""
         return self.is_classified and source.has_rows_in_order(_concat_hashes(self.partition_hashes))
 
     @property
@@ -122,12 +124,12 @@ class InputColumn:
         return int(self._get_hash_counts()[1].sum())
 
     def get_row_shares(self, hashes: Any) -> Any:
-        """The share of the rows that has each of some of the column's hashes."""
+        """Return the fraction of the column's rows that have each of the given hashes, which must occur in the column."""
         own_hashes, counts = self._get_hash_counts()
         return counts[own_hashes.searchsorted(hashes)] / self.row_count
 
     def has_dense_subsequence(self, rows: Any) -> bool:
-        """Whether the column has some rows in their order, and closer together than chance would put them."""
+        """Check whether `rows` occur in the column in the same order, and closer together than chance would explain."""
         if not self.contains_hashes(rows).all():
             return False
         own_hashes, indexes = _concat_hashes(self.partition_hashes).tobytes(), [0]
@@ -139,7 +141,11 @@ class InputColumn:
         return bool(gaps.mean() <= chance_matches.GAP_MAX)
 
     def may_contain_any(self, texts: Any) -> bool:
-        """Whether the column may have one of a few values. A search in a long column costs less than hashes."""
+        """Check whether the column may contain any of a few values.
+
+        A long unhashed column is searched directly, which is cheaper than hashing it. Other columns always return
+        `True`.
+        """
         if self.partition_hashes or sum(column.rows for column in self.unhashed) <= RETAINED_HASHES_MAX:
             return True
         return any(
@@ -160,7 +166,7 @@ class LoadedColumns:
     def add_table(
         self, asset: str, columns: Iterable[LazyColumn], is_classified: Callable[[str], bool]
     ) -> None:
-        """Remember one loaded table. Classed columns are hashed now, and the others only when they are needed."""
+        """Add the columns of a loaded table, hashing classified columns immediately and the others on demand."""
         self._enforce_memory_limit()
         classified_hashes: list[Any] = []
         for column in columns:
@@ -176,7 +182,7 @@ class LoadedColumns:
                 self._retained_cells += column.rows
 
     def _enforce_memory_limit(self) -> None:
-        """Bound the memory: reduce the oldest columns without a class to hashes, as `RETAINED_HASHES_MAX` describes."""
+        """Limit memory use by reducing the oldest unclassified columns to the hashes that `RETAINED_HASHES_MAX` allows."""
         while self._retained_cells > RETAINED_CELLS_MAX:
             loaded, column, classified_hashes = self._retained.popleft()
             self._retained_cells -= column.rows
@@ -195,7 +201,10 @@ class LoadedColumns:
 
 @dataclass(frozen=True, slots=True)
 class CopyMatch:
-    """A column of an output that has `all` or `some` of its values from a source, or of which nobody can tell."""
+    """An output column that was copied, or may have been copied, from an input column.
+
+    `extent` says whether `all` or `some` of the values come from the source, or whether the match is `doubtful`.
+    """
 
     column: str
     source: InputColumn
@@ -203,7 +212,10 @@ class CopyMatch:
 
 
 class OutputColumn:
-    """The values of an output's column, or of one of its fields. A batch without a classed value is only counted."""
+    """The values of one output column, or of one of its nested fields, collected for comparison with inputs.
+
+    A batch that contains no value from a classified column is only counted.
+    """
 
     def __init__(self, name: str, sources: Sequence[InputColumn]) -> None:
         self.name, self.sources = name, sources
@@ -213,7 +225,11 @@ class OutputColumn:
         self._sources_in_free_text: list[InputColumn] = []
 
     def add_batch(self, cells: Any) -> None:
-        """Keep a batch that shares values with a source (many, if numbers or times). Note addresses within texts."""
+        """Add a batch of the column's values, retaining it only if it shares values with a source column.
+
+        A batch of numbers or times must share many values. Also record the sources whose email addresses appear inside
+        longer strings.
+        """
         if is_number_or_time(cells):
             sample = np.unique(hash_strings(normalize_to_strings(sample_non_null(cells, SAMPLE_VALUES))))
             if self._is_in_any_source(sample).sum() <= PARTIAL_COPY_SHARE * len(sample):
@@ -242,8 +258,8 @@ class OutputColumn:
 
     @cached_property
     def _first_row_indexes(self) -> Any:
-        """The row in which each distinct value is first, by ascending hash. Masks and places refer to it."""
-        # `np.unique` would sort stably, which takes three times as long.
+        """The index of the first row with each distinct value, ordered by hash. Masks and indexes refer to this order."""
+        # `np.unique` would use a stable sort, which takes three times as long.
         order = self.row_hashes.argsort()
         if not len(order):
             return order
@@ -264,7 +280,7 @@ class OutputColumn:
         return float(mask.sum()) / (len(mask) + self._unmatched_count)
 
     def _sample_shared_values(self, source: InputColumn, mask: Any) -> dict[str, bool]:
-        """Some of the values that the source has, each with whether it is rare there."""
+        """Return a sample of the values shared with `source`, each mapped to whether it is rare in the source."""
         indexes = _sample_indexes(mask)
         return dict(
             zip(
@@ -277,14 +293,15 @@ class OutputColumn:
     def iter_matches(
         self, others: Sequence[InputColumn], known_sources: Sequence[InputColumn]
     ) -> Iterator[CopyMatch]:
-        """Yield the sources of the column's values, unless chance or `others` explain the shared values.
+        """Yield a match for each source that this column copies, unless chance or `others` explain the overlap.
 
-        A whole copy has `FULL_COPY_SHARE` distinct values from its source. Partial copies are searched for only if no source
-        has enough for a whole copy. A source with less still counts as `some` if a text contains one of its addresses.
+        A full copy gets at least `FULL_COPY_SHARE` of its distinct values from its source. Partial copies are searched
+        for only if no source reaches that threshold. A source below the threshold still matches as `some` if a string
+        contains one of its email addresses.
 
         Args:
-            others: the input columns from which it would get no new class. They may explain shared values.
-            earlier: the sources that it has copied before. The share `KNOWN_COPY_SHARE` is enough for these.
+            others: the input columns that wouldn't give this column a new class. They may explain shared values.
+            known_sources: the sources that this column has copied before, for which `KNOWN_COPY_SHARE` is enough.
         """
         masks = ((source, source.contains_hashes(self.distinct_hashes)) for source in self.sources)
         shared = {source: mask for source, mask in masks if mask.any()}
@@ -314,7 +331,10 @@ class OutputColumn:
     def _find_partial_matches(
         self, shared: dict[InputColumn, Any], others: Sequence[InputColumn]
     ) -> list[CopyMatch]:
-        """The sources of a part of the values. If together they give nearly all values, each counts as `all`."""
+        """Return a match for each source that supplies part of this column's values.
+
+        If the sources together supply nearly all of the values, each match has the extent `all`.
+        """
         parts = {
             source: mask for source, mask in shared.items() if self._is_partial_copy(source, mask, others)
         }
@@ -325,7 +345,10 @@ class OutputColumn:
         return [CopyMatch(self.name, source, "all" if is_made_of_parts else "some") for source in parts]
 
     def _is_still_copy(self, mask: Any, others: Sequence[InputColumn]) -> bool:
-        """Whether an earlier copy is still a copy. Other columns may have a few of its values by chance."""
+        """Check whether a column that used to copy a source still does.
+
+        Other input columns may contain a few of the shared values by chance.
+        """
         if self._compute_share(mask) < KNOWN_COPY_SHARE:
             return False
         if mask.sum() < chance_matches.SEVERAL_VALUES:
@@ -335,18 +358,20 @@ class OutputColumn:
     def _classify_copy(
         self, source: InputColumn, mask: Any, others: Sequence[InputColumn]
     ) -> Literal["all", "doubtful", ""]:
-        """Judge a column that has nearly all of its values in common with a source. Empty means that it is no copy.
+        """Classify a column that shares nearly all of its values with a source as `all`, `doubtful`, or "" (no copy).
 
-        The evidence is the values themselves, or else their order or frequency. It does not count if `others` explain
-        it as well. Many unexplained values without such evidence are `doubtful`. `mask` marks the shared values.
-        Values are evidence if they are distinctive texts, or many sparse numbers or dates. They are only `doubtful` if
-        they may be the code's own labels, or if they are contact data that `others` also have.
+        The evidence for a copy is the values themselves, or else their order or frequencies. Evidence doesn't count if
+        the columns in `others` explain it equally well. Many unexplained values without such evidence are `doubtful`.
+        `mask` selects the shared values.
+
+        Values are evidence if they are distinctive strings, or many sparse numbers or dates. They are only `doubtful`
+        if they may be hard-coded labels, or if they are contact data that `others` also contain.
         """
         sample = self._sample_shared_values(source, mask)
         if self._has_distinctive_values(source, sample):
             if self._find_unexplained_values(mask, others).any():
                 return "doubtful" if self._may_be_labels(source, mask) else "all"
-            # The other column may only lack its class.
+            # The other column may contain the same contact data and simply be missing its class.
             return "doubtful" if any(map(classify_contact_value, sample)) else ""
         for is_copy_of in (self._is_ordered_copy, self._is_filtered_copy, self._is_reordered_copy):
             if is_copy_of(source):
@@ -360,9 +385,9 @@ class OutputColumn:
         return "doubtful" if self._find_unexplained_values(mask, others).any() else ""
 
     def _may_be_labels(self, source: InputColumn, mask: Any) -> bool:
-        """Whether shared words may be the code's own labels, which only happen to be names in the source.
+        """Check whether shared words may be hard-coded labels that happen to match names in the source.
 
-        In a copy, the names of a few people would have to fill as many rows as the whole source has.
+        For the column to be a copy, the names of a few people would have to fill as many rows as the entire source has.
         """
         if len(self.row_hashes) < source.row_count:
             return False
@@ -372,7 +397,7 @@ class OutputColumn:
         )
 
     def _is_filtered_copy(self, source: InputColumn) -> bool:
-        """Whether the column begins with rows of a source, as a filter leaves them or a join repeats them."""
+        """Check whether the column starts with a source's rows in order, as a filter or a join would produce them."""
         first = np.flatnonzero(self._first_row_indexes < SAMPLE_VALUES)
         in_row_order = self._get_distinct_values(first[self._first_row_indexes[first].argsort()])
         if not chance_matches.has_irregular_order(in_row_order.to_pylist()):
@@ -381,7 +406,7 @@ class OutputColumn:
         return source.has_dense_subsequence(rows[_flag_value_changes(rows)])
 
     def _has_distinctive_values(self, source: InputColumn, sample: dict[str, bool]) -> bool:
-        """Whether the shared values are evidence of a copy by themselves, in any order."""
+        """Check whether the shared values are evidence of a copy on their own, regardless of their order."""
         if chance_matches.are_distinctive_strings(sample):
             return True
         return chance_matches.are_sparse_in_input(
@@ -404,10 +429,11 @@ class OutputColumn:
         )
 
     def _is_partial_copy(self, source: InputColumn, mask: Any, others: Sequence[InputColumn]) -> bool:
-        """Whether the values that the column shares with a source (`mask`) are a partial copy, and not chance.
+        """Check whether the values shared with a source (`mask`) are a partial copy and not a coincidence.
 
-        Contact data among mostly other texts count even if `others` have them. Otherwise only values that `others` lack
-        count: one identifier that is not all digits, or a `PARTIAL_COPY_SHARE` of distinctive texts that are not just labels.
+        Contact data among mostly other strings counts even if `others` contain it too. Otherwise, only values that
+        `others` lack count. These must include an identifier that isn't all digits, or be at least `PARTIAL_COPY_SHARE`
+        of the values and be distinctive strings that aren't just labels.
         """
         sample = self._sample_shared_values(source, mask)
         if not chance_matches.are_distinctive_strings(sample):
@@ -415,7 +441,7 @@ class OutputColumn:
         if any(map(classify_contact_value, sample)) and not find_majority_contact_kind(
             self._get_distinct_values(slice(SAMPLE_VALUES))
         ):
-            # An address among remarks is a leak, also if an input had it there already.
+            # An email address in a free-text column is a leak, even if an input already had it there.
             return True
         unexplained = self._find_unexplained_values(mask, others)
         sample = self._sample_shared_values(source, unexplained)
@@ -424,7 +450,7 @@ class OutputColumn:
             return True
         if self._may_be_labels(source, unexplained):
             return False
-        # Other people have the same names, and other numbers are equal, now and then.
+        # Require a large overlap, because different people occasionally share a name or a number.
         is_large = unexplained.sum() >= PARTIAL_COPY_SHARE * min(
             len(unexplained) + self._unmatched_count, max(chance_matches.MANY_VALUES, source.distinct_count)
         )
@@ -441,7 +467,7 @@ class OutputColumn:
 
 
 def _find_source_of_column_name(name: str, sources: Iterable[InputColumn]) -> InputColumn | None:
-    """The source whose address, telephone number or IBAN a column has as its name, as after a pivot."""
+    """Return the source that contains a column's name as an email address, phone number, or IBAN, as after a pivot."""
     for source in sources:
         text = name.removeprefix(f"{source.name}_").strip().lower()
         contacts = [word for word in (text, *text.split("'")) if classify_contact_value(word)]
@@ -457,14 +483,15 @@ def find_copied_columns(
     get_sources: Callable[[str], Sequence[InputColumn]],
     get_known_sources: Callable[[str], Sequence[InputColumn]] = lambda _: (),
 ) -> list[CopyMatch]:
-    """Compare the columns of an output with the loaded ones.
+    """Compare an output's columns with the loaded input columns, and return the copies that are found.
 
     Args:
-        sources_of: gives the columns that a name may copy.
-        earlier_of: gives those of them that it has copied before. They need less evidence, and none in an empty table.
+        get_sources: returns the input columns that the output column with a given name may copy.
+        get_known_sources: returns the input columns that it has copied before. These need less evidence, and none if
+            the table is empty.
 
     Raises:
-        UnwritableError: the name of a column is an e-mail address, a telephone number or an IBAN of a classed column.
+        `UnwritableError`: if a column's name is an email address, phone number, or IBAN from a classified column.
     """
     compared: dict[tuple[str, int], OutputColumn] = {}
     is_empty = True
@@ -497,7 +524,10 @@ def _flag_value_changes(rows: Any) -> Any:
 
 
 def _sample_indexes(mask: Any) -> Any:
-    """The first places that a mask marks. They are a fair sample, because hashes do not keep the order of values."""
+    """Return the first `SAMPLE_VALUES` indexes at which a mask is true.
+
+    They are a fair sample, because the values are ordered by hash.
+    """
     return np.flatnonzero(mask)[:SAMPLE_VALUES]
 
 

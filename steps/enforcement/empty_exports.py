@@ -1,4 +1,4 @@
-"""Accepts an export that has neither rows nor columns, as `pd.DataFrame(records)` returns for no records.
+"""Handles an export that has neither rows nor columns, such as the result of `pd.DataFrame([])`.
 
 Importing this module imports pandas and pyarrow.
 """
@@ -16,13 +16,13 @@ from comity.steps.tables.table_inspection import find_column_names
 
 
 def restrict_empty_export(value: Any, permitted: PermittedOutput) -> RestrictedTable | None:
-    """Return an empty table in place of an export without rows and columns, and None for any other value.
+    """Return an empty restricted table for an export with no rows or columns, or `None` for any other value.
 
-    Comity's stores get the allowlisted columns, because CSV and DuckDB need at least one. A project's IO manager gets
-    no columns, as it would without Comity.
+    Comity's stores get the allowlisted columns, because CSV and DuckDB need at least one. A project's own IO manager
+    gets no columns, as it would without Comity.
 
     Raises:
-        UnwritableError: the export has no allowlist.
+        `UnwritableError`: if the export has no allowlist.
     """
     kind = value.__class__
     if permitted.export is None or get_table_kind_for_class(kind) is None:

@@ -1,7 +1,7 @@
-"""Stops an export that has no list, a kept column that is personal, or kept text with addresses or numbers.
+"""Blocks an export that has no allowlist, allowlists a personal column, or contains contact data.
 
-Every store and engine words these errors here. They name columns and counts, and never a value.
-Importing this module imports no table library.
+Contact data means email addresses, phone numbers, IBANs, and card numbers. Every store and engine builds these errors
+here. They report column names and counts, but never a value. Importing this module imports no table library.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
 
 ContactFindings: TypeAlias = Mapping[str, Mapping[ContactKind, int]]
-"""By column: the number of distinct values of each kind."""
+"""The number of distinct values of each kind of contact data, keyed by column."""
 REPORTED_COLUMNS_MAX: Final = 60
-"""Most columns that one of these errors names: those of a usual table. The review shows all."""
+"""The most columns that an export error lists, which is enough for a typical table. The review shows all of them."""
 
 
 def get_asset_path(permitted: PermittedOutput) -> str:
@@ -33,7 +33,10 @@ def get_asset_path(permitted: PermittedOutput) -> str:
 
 
 def looks_like_email(name: str) -> bool:
-    """Whether the name of a column may be an address, as in a pivot table. No message or note has such a name."""
+    """Check whether a column name may be an email address, as in a pivot table.
+
+    Such names are never included in messages or saved for review.
+    """
     return "." in name.partition("@")[2]
 
 
@@ -58,7 +61,7 @@ def format_column_names(names: Sequence[str]) -> str:
 
 
 def find_undecided_columns(withheld: Sequence[str], permitted: PermittedOutput) -> list[str]:
-    """The columns that were withheld only because nobody has listed them."""
+    """Return the columns that were withheld only because the export's policy entry doesn't mention them."""
     export = permitted.export
     if export is None or not export.has_allowlist:
         return []
@@ -67,7 +70,7 @@ def find_undecided_columns(withheld: Sequence[str], permitted: PermittedOutput) 
 
 
 def require_allowlist(permitted: PermittedOutput, names: Sequence[str] = ()) -> None:
-    """Raise `UnwritableError` if an export stores nothing until somebody has listed its columns."""
+    """Raise `UnwritableError` if the output is, or appears to be, an export whose columns aren't allowlisted yet."""
     export = permitted.export
     if export is None:
         return
@@ -102,7 +105,7 @@ def require_allowlist(permitted: PermittedOutput, names: Sequence[str] = ()) -> 
 
 
 def validate_export_columns(names: Sequence[str], permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` as `require_allowlist`, or if a table has a kept column that is personal."""
+    """Raise `UnwritableError` if an export has no allowlist, or if the table has an allowlisted personal column."""
     require_allowlist(permitted, names)
     _require_no_pii_in_column_names(names, permitted)
     origins = permitted.export.personal if permitted.export is not None else {}
@@ -128,11 +131,11 @@ def build_personal_data_error(
     *,
     always_searched: Sequence[str] = (),
 ) -> UnwritableError:
-    """Build the error for kept personal columns.
+    """Build the error for an export whose allowlist includes columns with personal data.
 
     Args:
-        reasons: a phrase for each column.
-        always_searched: the columns for which `plain` would not help.
+        reasons: a phrase for each column that explains why it is personal.
+        always_searched: the columns for which the `plain` setting wouldn't help.
     """
     from comity.protocol.serialization.toml_values import quote_toml_string
 
@@ -163,7 +166,10 @@ def build_personal_data_error(
 
 
 def get_columns_to_scan(names: Iterable[str], permitted: PermittedOutput) -> list[str]:
-    """The columns of an export whose values are searched. A mask or a pseudonym leaves nothing to find."""
+    """Return the columns of an export to search for contact data.
+
+    Masked and pseudonymized columns are skipped, because nothing is left to find in them.
+    """
     export = permitted.export
     if export is None or not export.is_scanned_for_pii:
         return []
@@ -179,7 +185,7 @@ def get_harmless_values(permitted: PermittedOutput) -> list[str]:
 
 
 def require_no_pii(findings: ContactFindings, permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` if the search has found a value. That makes its column personal."""
+    """Raise `UnwritableError` if the search found contact data, which makes the affected columns personal."""
     if not findings:
         return
 
@@ -203,7 +209,7 @@ def require_no_pii(findings: ContactFindings, permitted: PermittedOutput) -> Non
 
 
 def _require_no_pii_in_column_names(names: Sequence[str], permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` if an export with `keep = ["*"]` has addresses or numbers as the names of columns."""
+    """Raise `UnwritableError` if an export with `keep = ["*"]` has contact data in its column names."""
     if permitted.export is None or permitted.export.kind != "any":
         return
     from comity.steps.tables.arrow import pa
@@ -220,7 +226,7 @@ def _require_no_pii_in_column_names(names: Sequence[str], permitted: PermittedOu
 
 
 class ExportPiiScanner:
-    """The search of some columns of an export, batch by batch."""
+    """A batch-by-batch search of an export's columns for contact data, such as email addresses."""
 
     def __init__(self, names: Iterable[str], permitted: PermittedOutput) -> None:
         from comity.steps.tables.contact_values import PiiScanner
@@ -230,7 +236,7 @@ class ExportPiiScanner:
 
     def add_batch(self, table: Table) -> None:
         for name in self.names:
-            # The parts of a store may differ in their columns.
+            # Batches from the same store may have different columns.
             if name in table.column_names:
                 self._searches[name].add(table.column(name))
 

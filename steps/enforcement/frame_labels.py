@@ -1,4 +1,4 @@
-"""Refuses a flattened data frame whose unnamed index or column labels could contain data that its permit withholds."""
+"""Rejects a flattened DataFrame whose unnamed index or column labels could contain withheld data."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.frame_layout import FrameLayout, build_index_error
 
 _STATISTIC: Final = re.compile(r"count|unique|top|freq|mean|std|min|max|\d{1,3}(\.\d)?%")
-"""The row labels of `describe()`."""
+"""Matches the row labels that `describe()` produces."""
 
 
 def require_permitted_labels(table: Any, layout: FrameLayout | None, permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` unless the permit can be applied to a pandas or Arrow table by its column names."""
+    """Raise `UnwritableError` unless the permit can be applied to a pandas or Arrow table by column name."""
     if layout is None or layout.is_stored or not has_output_constraints(permitted):
         return
     for name in layout.unnamed:
@@ -38,7 +38,10 @@ def require_permitted_labels(table: Any, layout: FrameLayout | None, permitted: 
 
 
 def _has_only_summary_labels(table: Any, name: str, permitted: PermittedOutput) -> bool:
-    """Check whether a column lists only statistics or the table's own column names, as in `describe()` or `corr()`."""
+    """Check whether a column contains only statistic names or unrestricted column names of the same table.
+
+    The row labels of `describe()` and `corr()` are examples.
+    """
     cells = table[name]
     is_arrow = hasattr(cells, "to_pylist")
     labels = set(map(str, cells.to_pylist() if is_arrow else cells))

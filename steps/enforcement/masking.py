@@ -1,9 +1,8 @@
-"""Pseudonymizes, masks and coarsens values, and filters rows by a list or a flag. No error shows a value.
+"""Pseudonymizes, masks, and generalizes values, and filters rows by a filter list or a flag column.
 
-Each function works on the distinct values of a column, so a database can do the same by a join. Importing this module
-imports pandas and pyarrow.
-
-Spec: docs/spec/policy.md section 6.6.
+No error message contains a data value. Each function works on a column's distinct values, so that a database can apply
+the same transformation with a join. Importing this module imports pandas and pyarrow. See section 6.6 of
+docs/spec/policy.md.
 """
 
 from __future__ import annotations
@@ -58,21 +57,25 @@ _PSEUDONYM: Final = re.compile(r"p_[0-9a-f]{32}")
 _DATE: Final = re.compile(r"([0-9]{4})(?:-(0[1-9]|1[0-2])(?:-[0-3][0-9](?:[T ].*)?)?)?")
 _ZONED_TIMESTAMP: Final = re.compile(r"[0-9-]{10}[T ][0-9:.]+[+-][0-9:]+")
 _CANONICAL: Final = "^([!-*,/-~-]*|[!-~]*[!-*,/:-df-~][!-~]*)$"
-"""ASCII without spaces that cannot be a float: it has neither `.` nor `+`, or a character that no float has."""
+"""Matches ASCII without spaces that can't be a float, because it has neither `.` nor `+`, or has a non-float character.
+"""
 _FALSE_FLAG_VALUES: Final = frozenset({"", "0", "f", "false", "n", "no"})
 _YEARS: Final = range(1, 10_000)
 _HASH_BATCH: Final = 8_192
-"""Texts that are hashed at a time. So many stay in the cache of the processor."""
+"""The number of strings to hash at a time, chosen so that they stay in the CPU cache."""
 _SHA256_BLOCK_BYTES: Final = 64
-"""Bytes of a block of SHA-256."""
+"""The block size of SHA-256."""
 
 
 class BatchMasker:
-    """Changes the batches of one table. `withheld` has the rows that were left out of all batches so far.
+    """A callable that applies a permit's row filters and value replacements to each batch of a table.
+
+    `withheld` reports the rows that have been removed from all batches so far.
 
     Args:
-        groups: their columns are replaced even if the permit withholds them, because rows are counted by them. A batch
-            also gets the columns of `add_person_id_columns`, from its original values.
+        groups: the group size obligations. Their columns are replaced even if the permit withholds them, because rows
+            are counted by those columns. Each batch also gets the columns from `add_person_id_columns`, computed from
+            its original values.
     """
 
     def __init__(
@@ -100,7 +103,7 @@ class BatchMasker:
 
     @redact_errors
     def __call__(self, table: Table) -> Table:
-        """Filter the rows of a batch, then replace its values. Conditions must see the original values."""
+        """Filter a batch's rows and then replace its values, so that the filters see the original values."""
         for obligation, row_filter in self._row_filters.items():
             rows_before = table.num_rows
             table = table.filter(
@@ -121,7 +124,10 @@ class BatchMasker:
 
 @redact_errors
 def add_person_id_columns(table: Table, obligations: Iterable[CountObligation]) -> Table:
-    """The table with a further column for each of `map_person_id_columns`. Its equal values are one person."""
+    """Return the table with an extra column of normalized IDs for each column by which obligations count people.
+
+    Equal values in an added column identify the same person.
+    """
     for name, person_column in map_person_id_columns(obligations).items():
         ids = decode_dictionary(table.column(name))
         if not pa.types.is_integer(ids.type):
@@ -133,13 +139,20 @@ def add_person_id_columns(table: Table, obligations: Iterable[CountObligation]) 
 
 
 def normalize_person_ids(distinct: Any, column: str) -> Any:
-    """The plain spelling of each id, as lists compare it. A missing or empty id is no person. Raises as `collect_canonical_ids`."""
+    """Normalize person IDs in the way that filter lists compare them, turning missing or empty IDs into null.
+
+    Raises:
+        `UnwritableError`: if a value isn't a valid ID.
+    """
     texts = _canonicalize_values(distinct, ColumnObligation(MIN_GROUP_ROWS, column))
     return pa.array([normalize_spelling((text or b"").decode()) or None for text in texts], pa.string())
 
 
 def _replace_column(table: Table, name: str, column: Any) -> Table:
-    """The table with other values in a column. If their type is another, pandas must not bring back the old one."""
+    """Return the table with one column's values replaced.
+
+    If the type changes, the column's pandas metadata is removed, so that pandas doesn't restore the old type.
+    """
     metadata = table.schema.pandas_metadata
     if metadata is not None and column.type != table.column(name).type:
         columns = [field for field in metadata.get("columns", ()) if field.get("field_name") != name]
@@ -149,7 +162,7 @@ def _replace_column(table: Table, name: str, column: Any) -> Table:
 
 
 def _map_distinct_values(column: Any, obligation: ColumnObligation, function: Callable[[Any], Any]) -> Any:
-    """Call `function` once with the distinct values of a column, null included. Return its result for each row."""
+    """Call `function` once on a column's distinct values, including null, and return the result for each row."""
     column = decode_dictionary(column)
     if pa.types.is_null(column.type) or pa.types.is_string_view(column.type):
         column = column.cast(pa.string())
@@ -163,7 +176,10 @@ def _map_distinct_values(column: Any, obligation: ColumnObligation, function: Ca
 
 
 def _retype_empty_column(column: Any, obligation: ColumnObligation) -> Any:
-    """Treat an empty float column as text if a change needs that. pandas uses floats when it has no value to go by."""
+    """Cast an empty float column to strings if the obligation can't be applied to floats.
+
+    pandas defaults to floats when a column has no values from which to infer a type.
+    """
     if len(column) or not pa.types.is_float64(column.type):
         return column
     try:
@@ -182,10 +198,12 @@ def _apply_replacement(column: Any, obligation: ColumnObligation, values: Permit
 
 
 def get_mask_value(kind: Any, obligation: ColumnObligation) -> Any:
-    """The value that every row gets, in the type of its column: the rule's value (`amount`), or null if it gives none.
+    """Return the constant that masks every row of a column: the rule's value (`amount`), or null if it has none.
+
+    A string column accepts any value, a numeric column an integer that fits, and any other column only null.
 
     Raises:
-        UnwritableError: `obligation_column_invalid`. Texts take any value, numbers an integer that fits, others null.
+        `UnwritableError`: with the cause `obligation_column_invalid`, if the column's type can't store the value.
     """
     if not obligation.option:
         return pa.scalar(None, kind)
@@ -207,18 +225,22 @@ def get_mask_value(kind: Any, obligation: ColumnObligation) -> Any:
 
 
 def replace_values(distinct: Any, obligation: ColumnObligation, values: PermitValues) -> Any:
-    """Each value's pseudonym, its `first` characters, its year or month (`to`), or its number rounded down to a step.
+    """Pseudonymize or generalize an array of distinct values as an obligation requires.
+
+    Generalizing keeps a value's first characters (`first`), reduces it to a year or month (`to`), or rounds it down to
+    a multiple of a step.
 
     Raises:
-        UnwritableError: the type or a value does not fit the change. For pseudonyms also: the key is missing, an agent
-            has chosen the values, or the column has pseudonyms of another key that have to be made again.
+        `UnwritableError`: if the obligation can't be applied to the type or to a value. For pseudonyms, also if the key
+            is missing, an agent chose the values, or the column has pseudonyms from another key that must be
+            regenerated.
     """
     was_coarsened = any(
         (prior.code, prior.column) == (COARSER, fold_case(obligation.column))
         for prior in values.list_replaced_columns()
     )
     if was_coarsened and obligation.option == "first" and pa.types.is_integer(distinct.type):
-        # A file without types gives the beginnings of texts back as numbers.
+        # In an untyped file format, truncated strings of digits are read back as numbers.
         distinct = distinct.cast(pa.string())
     kind = distinct.type
     require_compatible_type(kind, obligation)
@@ -242,9 +264,10 @@ def replace_values(distinct: Any, obligation: ColumnObligation, values: PermitVa
 
 
 def _pseudonymize(texts: list[bytes | None], obligation: ColumnObligation, values: PermitValues) -> Any:
-    """The pseudonym of each text. Those of the same key stay. New ones need the key, and texts that no agent chose.
+    """Return the pseudonym of each string, leaving pseudonyms that already use the required key unchanged.
 
-    Pseudonyms of another key are hashed again, unless `can_reuse_pseudonyms` refuses them. An empty text becomes null.
+    Creating a pseudonym requires the key, and a value that no agent chose. Pseudonyms from another key are hashed
+    again, unless `can_reuse_pseudonyms` rejects them. An empty string becomes null.
     """
     reused = None
     if values.earlier:
@@ -268,19 +291,20 @@ def _set_none_where(texts: Sequence[bytes | None], mask: Any) -> list[bytes | No
 
 
 def can_reuse_pseudonyms(obligation: ColumnObligation, values: PermitValues) -> bool:
-    """Whether the existing pseudonyms of a column meet an obligation. Otherwise they are replaced like any value.
+    """Check whether a column's existing pseudonyms satisfy an obligation, or must be replaced like other values.
 
-    They stay if the records show only the key that the obligation asks for. If the records show no pseudonyms, they
-    stay only if an agent has chosen the values.
+    They are reused if the records show only the key that the obligation requires. If the records show no pseudonyms,
+    they are reused only if an agent chose the values.
 
     Raises:
-        UnwritableError: `pseudonyms_differ`, for pseudonyms of another key, if an agent has chosen the values. Also
-            if they are the member's own, and their key is outdated, has to be the shared key, or is uncertain.
+        `UnwritableError`: with the cause `pseudonyms_differ`, if the pseudonyms use another key and an agent chose the
+            values. Also if they are this member's own and their key is outdated, uncertain, or should be the shared
+            key.
     """
     pseudonyms = find_column_pseudonyms(values.list_replaced_columns(), obligation.column)
     of_other_keys = [prior for prior in pseudonyms if not (prior.stays and prior.kind == obligation.value)]
     if not of_other_keys:
-        # An agent knows the values that it has written.
+        # An agent already knows the values that it wrote.
         return bool(pseudonyms or values.find_agent_written_input())
     for prior in of_other_keys:
         needs_shared_key = prior.stays and obligation.value == SHARED
@@ -307,7 +331,10 @@ def _require_not_chosen_by_agent(obligation: ColumnObligation, values: PermitVal
 
 
 def build_agent_values_error(obligation: ColumnObligation, reason: str) -> UnwritableError:
-    """The error for values that an agent has chosen. The agent could match the result to the values it knows."""
+    """Build the error for pseudonymizing or list-filtering values that an AI agent chose.
+
+    The agent could otherwise match the results to the values that it knows.
+    """
     revealed = "who is behind a pseudonym" if obligation.code == PSEUDONYM else "who is on the list"
     return build_invalid_column_error(
         obligation, f"{reason}. Applying the rule to such values could reveal {revealed}."
@@ -323,7 +350,7 @@ def is_pseudonym(text: bytes) -> bool:
 
 
 def has_pseudonyms(column: Any) -> bool:
-    """Whether a column has a text in the form of a pseudonym."""
+    """Check whether a column contains any string in the format of a pseudonym."""
     column = decode_dictionary(column)
     if not _is_text(column.type):
         return False
@@ -334,7 +361,11 @@ def has_pseudonyms(column: Any) -> bool:
 
 @redact_errors
 def collect_canonical_ids(column: Any, obligation: ColumnObligation) -> set[bytes]:
-    """The canonical texts of a column, without the missing value. A value that is no id raises `UnwritableError`."""
+    """Return the set of a column's IDs as canonical byte strings, excluding missing values.
+
+    Raises:
+        `UnwritableError`: if a value isn't a valid ID.
+    """
     texts: set[bytes] = set()
 
     def collect_texts(distinct: Any) -> Any:
@@ -346,12 +377,13 @@ def collect_canonical_ids(column: Any, obligation: ColumnObligation) -> set[byte
 
 
 def require_compatible_type(kind: Any, obligation: ColumnObligation) -> None:
-    """Raise `UnwritableError` unless a column of this type can get a pseudonym (`key`) or a coarser value.
+    """Raise `UnwritableError` unless a column of this type can be pseudonymized or generalized as required.
 
-    Texts and nulls always can. Dates can get a pseudonym, year or month; numbers a pseudonym, year or rounding.
+    Strings and nulls always can. Dates can be pseudonymized or reduced to a year or month. Numbers can be
+    pseudonymized, treated as years, or rounded.
     """
     is_day = pa.types.is_date(kind) or pa.types.is_timestamp(kind)
-    # pandas keeps whole numbers as floats if one is missing, and dates as timestamps.
+    # pandas stores integers as floats if any value is missing, and stores dates as timestamps.
     fits = {
         "key": is_day or _is_number(kind),
         "to": is_day or (obligation.value == "year" and _is_number(kind)),
@@ -373,18 +405,24 @@ def _is_number(kind: Any) -> bool:
 
 
 def _canonicalize_values(distinct: Any, obligation: ColumnObligation) -> list[bytes | None]:
-    """The text of each value, as an index of subjects has it. A missing value gives `None` or the empty text."""
+    """Return each value's canonical byte string, as used in the index of data subjects.
+
+    A missing value becomes `None` or an empty string.
+    """
     if pa.types.is_integer(distinct.type):
         distinct = distinct.cast(pa.string())
     if _is_text(distinct.type) and pc.all(pc.match_substring_regex(distinct, _CANONICAL)).as_py():
-        # Most identifiers are canonical already.
+        # Fast path, because most identifiers are already canonical.
         texts: list[bytes | None] = distinct.cast(pa.large_binary()).to_numpy(zero_copy_only=False).tolist()
         return texts
     return [_canonicalize_value(value, obligation).encode() for value in distinct.to_pylist()]
 
 
 def _canonicalize_value(value: object, obligation: ColumnObligation) -> str:
-    """The canonical text of a value. Midnight without a zone counts as a date, because pandas keeps dates so."""
+    """Return the canonical string for an ID value.
+
+    A naive timestamp at midnight counts as a date, because that is how pandas stores dates.
+    """
     if isinstance(value, datetime):
         value = value.date() if value.tzinfo is None and value.time() == time() else value
     text = value.isoformat() if type(value) is date else canonicalize_subject(value)
@@ -396,7 +434,10 @@ def _canonicalize_value(value: object, obligation: ColumnObligation) -> str:
 
 
 def _compute_hmacs(texts: Iterable[bytes | None], key: bytes, size: int) -> bytes:
-    """The beginning of the HMAC-SHA256 of each text. The two blocks of the key are hashed once, for all texts."""
+    """Return the first `size` bytes of each string's HMAC-SHA256, concatenated.
+
+    For speed, the two padded key blocks are hashed only once.
+    """
     new_inner, new_outer = (
         hashlib.sha256(bytes(byte ^ pad for byte in key.ljust(_SHA256_BLOCK_BYTES, b"\0"))).copy
         for pad in (0x36, 0x5C)
@@ -420,7 +461,7 @@ def _compute_pseudonyms(texts: Sequence[bytes | None], key: bytes) -> Any:
 
 
 def _truncate_date(value: object, obligation: ColumnObligation) -> int | str | None:
-    """The year of a date as a number, or its month as a text. A time with a zone counts in UTC."""
+    """Reduce a date to its year (an integer) or its month (a `YYYY-MM` string), converting zoned times to UTC."""
     if isinstance(value, str) and _ZONED_TIMESTAMP.fullmatch(value.strip()):
         with contextlib.suppress(ValueError):
             value = datetime.fromisoformat(value.strip())
@@ -441,7 +482,7 @@ def _truncate_date(value: object, obligation: ColumnObligation) -> int | str | N
 
 
 def _round_down(value: Any, obligation: ColumnObligation) -> object:
-    """A number, rounded down to a multiple of the step. A text stays a text."""
+    """Round a number down to a multiple of the obligation's step. A numeric string is returned as a string."""
     step = int(obligation.value)
     if not isinstance(value, str):
         if value is None or not math.isfinite(value):
@@ -459,16 +500,18 @@ def _round_down(value: Any, obligation: ColumnObligation) -> object:
 
 
 def build_row_filter(obligation: ColumnObligation, values: PermitValues) -> Callable[[Any], Any]:
-    """A function that says for each value of an array whether a row with it stays.
+    """Build a function that maps an array of a column's values to a mask of the rows to keep.
 
-    Under a list, a row with a missing or empty id never stays. A list that excludes rows also matches the plain
-    spelling of an id. Pseudonyms stay without a look-up if the list was applied to their real values.
-    Under a flag, only rows with a missing, empty, zero, false or "no" value stay.
+    With a filter list, a row whose ID is missing or empty is never kept. A list that excludes rows also matches the
+    normalized spelling of an ID. Pseudonyms are kept without a lookup if the list was already applied to their real
+    values.
+
+    With a flag column, only rows whose value is missing, empty, zero, false, or "no" are kept.
 
     Raises:
-        UnwritableError: `obligation_unmet` without the list, or `obligation_column_invalid` if the values were masked
-            or coarsened, so that the list cannot match them. The returned function refuses a look-up if an agent has
-            chosen the values, if only one of list and column has pseudonyms, or if their keys differ.
+        `UnwritableError`: with the cause `obligation_unmet` if the list is unavailable, or `obligation_column_invalid`
+            if the values were masked or generalized so that the list can't match them. The lookup is also refused if an
+            agent chose the values, if only one of the list and the column has pseudonyms, or if their keys differ.
     """
     if obligation.code == WITHOUT_FLAGGED:
         return lambda distinct: pa.array(list(map(_is_false_flag, distinct.to_pylist())), pa.bool_())
@@ -520,7 +563,7 @@ def build_row_filter(obligation: ColumnObligation, values: PermitValues) -> Call
 def _require_comparable_with_list(
     obligation: ColumnObligation, value_list: FilterListValues, values: PermitValues
 ) -> None:
-    """Refuse a masked or coarsened column, unless the list is empty or has excluded its rows beforehand."""
+    """Reject a masked or generalized column, unless the filter list is empty or already excluded its rows upstream."""
     name = fold_case(obligation.column)
     replacements = values.list_replaced_columns()
     if not value_list.hashes:
@@ -542,10 +585,12 @@ def _require_comparable_with_list(
 def _was_filter_list_applied(
     obligation: ColumnObligation, value_list: FilterListValues, values: PermitValues
 ) -> bool:
-    """Whether this version of a list was applied before a column got its pseudonyms. If not, they are looked up.
+    """Check whether this version of a filter list was applied before a column was pseudonymized.
+
+    If it wasn't, the caller has to look the pseudonyms up in the list.
 
     Raises:
-        UnwritableError: it was not applied, and the list has real values, or pseudonyms of another key.
+        `UnwritableError`: if the list wasn't applied, and it contains real values or pseudonyms from another key.
     """
     list_key = format_list_filter(obligation.code, obligation.value)
     pseudonyms = find_column_pseudonyms(values.list_replaced_columns(), obligation.column)
@@ -603,12 +648,13 @@ def _is_false_flag(value: object) -> bool:
 
 @redact_errors
 def satisfies_obligation(column: Any, obligation: ColumnObligation, values: PermitValues) -> bool:
-    """Whether a column already meets an obligation.
+    """Check whether a column already satisfies an obligation.
 
-    A condition must keep every row. For a replacement, only the form of the values is checked, not a pseudonym's key.
+    A row filter is satisfied if it would keep every row. For a replacement, only the format of the values is checked,
+    not the key of a pseudonym.
 
     Raises:
-        UnwritableError: the condition cannot be tested.
+        `UnwritableError`: if the row filter can't be tested.
     """
 
     def is_replaced(distinct: Any) -> Any:
@@ -634,6 +680,6 @@ def satisfies_obligation(column: Any, obligation: ColumnObligation, values: Perm
         try:
             satisfied = _map_distinct_values(column, obligation, is_replaced)
         except UnwritableError:
-            # The result of a replacement can always be replaced again, so these values are not such a result.
+            # The result of a replacement can always be replaced again, so these values can't be such a result.
             return False
     return pc.all(satisfied).as_py() is not False

@@ -1,6 +1,6 @@
-"""Refuses nested columns under a restricting permit, and allows the flattened and added columns of dlt and Sling.
+"""Rejects nested columns under a restricting permit, and matches the columns that dlt and Sling flatten or add.
 
-The rule of nested fields, for every store: a permit names only columns, and a field might have to be withheld.
+The same rule applies to every store: a permit lists only columns, so it can't withhold a single nested field.
 """
 
 from __future__ import annotations
@@ -15,23 +15,26 @@ from comity.steps.enforcement.obligations import has_class_replacement
 from comity.steps.tables.formats import build_unwritable_error
 
 NESTED_SEPARATOR: Final = "__"
-"""Loaders such as dlt join the names of nested fields with it, in the names of columns and of child tables."""
+"""The separator with which loaders such as dlt join nested field names in column names and child table names."""
 _LOADER_COLUMN: Final = re.compile(
     r"_dlt_((load_|parent_|root_)?id|list_idx|valid_(from|to))|_sling_((loaded|deleted|synced)_at|row_num|exec_id)",
     re.IGNORECASE,
 )
-"""The columns in which dlt and Sling keep their own ids and times. No policy has to list them."""
+"""Matches the columns in which dlt and Sling store their own IDs and timestamps. A policy doesn't have to list them."""
 _DLT_FIELD_SUFFIX: Final = re.compile(r"(__value)?(__v_[a-z]+)?$", re.IGNORECASE)
-"""The endings by which dlt names the items of a list, and the values of a field that have another type."""
+"""Matches the suffixes that dlt adds for the items of a list and for a field's values of a different type."""
 
 
 def find_unrestrictable_columns(nested_columns: Iterable[str], permitted: PermittedOutput) -> list[str]:
-    """The columns with named fields that a permit cannot allow: all, if it withholds columns or replaces a class."""
+    """Return the nested columns that a permit can't allow, because it can't restrict their individual fields.
+
+    That is all of them if the permit withholds any column or replaces the values of a class, and none otherwise.
+    """
     return [] if permitted.all_columns and not has_class_replacement(permitted) else list(nested_columns)
 
 
 def require_no_unrestrictable_columns(nested_columns: Iterable[str], permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` if one of the permitted columns with named fields is `unrestrictable`."""
+    """Raise `UnwritableError` if an allowed column has nested fields that the permit may need to restrict."""
     if refused := find_unrestrictable_columns(nested_columns, permitted):
         name = refused[0]
         problem = (
@@ -46,16 +49,17 @@ def require_no_unrestrictable_columns(nested_columns: Iterable[str], permitted: 
 def find_allowed_flattened_columns(
     names: Iterable[str], path: str, permitted: PermittedOutput, fold_name: FoldName
 ) -> dict[str, str]:
-    """The columns that a permit allows in a table that a loader has flattened, each with its name in the record.
+    """Return the columns that a permit allows in a table flattened by a loader, mapped to their recorded names.
 
-    `path` is the field that a child table holds; empty for the main table. If the permit lists no columns, it has to
-    allow every part of a column's path. The loader's own columns need not be listed, and may get an empty name.
+    `path` is the nested field that a child table contains, or empty for the main table. If the permit has no allowlist,
+    it must allow every part of a column's path. The loader's own columns don't have to be listed, and may be mapped to
+    an empty name.
     """
     full_names = {column: NESTED_SEPARATOR.join(filter(None, (path, column))) for column in names}
     allowed = find_allowed_columns(list(full_names.values()), permitted, fold_name)
     ended_names, recorded = set(map(fold_case, permitted.ended)), dict[str, str]()
     for column, name in full_names.items():
-        # A name counts at any depth: `user__email` is in `comments__user__email__v_text`.
+        # A name matches at any depth. For example, `user__email` matches `comments__user__email__v_text`.
         fields = name.split(NESTED_SEPARATOR)
         paths = [
             NESTED_SEPARATOR.join(fields[i:j]) for i in range(len(fields)) for j in range(len(fields), i, -1)
@@ -71,7 +75,7 @@ def find_allowed_flattened_columns(
         elif is_loader_column:
             recorded[column] = ""
         elif NESTED_SEPARATOR in name:
-            # If the permit withholds no column, a listed column also covers the fields within it.
+            # If the permit withholds no column, a listed column also covers the fields inside it.
             outer = paths[: len(fields)] if permitted.all_columns else [_DLT_FIELD_SUFFIX.sub("", name)]
             if listed := find_allowed_columns(outer, permitted, fold_name):
                 recorded[column] = next(iter(listed.values()))

@@ -1,4 +1,4 @@
-"""Parses a permit's obligations, such as `min_group_rows` and `min_count`, and refuses those that a step cannot meet.
+"""Parses a permit's obligations, such as `min_group_rows`, and rejects those that a step can't satisfy.
 
 Importing this module imports no table library.
 """
@@ -28,28 +28,30 @@ if TYPE_CHECKING:
 
 NOT_ENFORCEABLE: Final = "restriction_not_enforceable"
 ERROR_COLUMNS_MAX: Final = 8
-"""Most columns that an error names."""
+"""The maximum number of columns that an error message lists."""
 
 PASSES_MAX: Final = 64
-"""Most passes over the groups. Removing a group of one column can make a group of another column too small."""
+"""The maximum number of passes over the groups. Removing a group in one column can make a group in another too small.
+"""
 
 MIN_GROUP_ROWS: Final = "min_group_rows"
-"""Obligation: every group of rows with equal `column` or `columns` has at least `rows` rows, or so many persons."""
+"""The obligation that every group with equal values in `column` or `columns` has at least `rows` rows or people."""
 MIN_COUNT: Final = "min_count"
-"""Obligation: every row has a number of at least `least` in `column`, for example the number of persons it is about."""
+"""The obligation that every row has a value of at least `least` in `column`, such as the number of people it covers."""
 _MINIMUM_PARAMETERS: Final = {MIN_GROUP_ROWS: "rows", MIN_COUNT: "least"}
-"""The parameter of each obligation that is a number."""
+"""The name of the parameter that contains each obligation's minimum."""
 _PERSON_COLUMN_PREFIX: Final = f"comity_{secrets.token_hex(8)}"
-"""Begins the names of the columns that tell persons apart while they are counted. No table has such a name."""
+"""The prefix of the temporary columns that identify people during counting. It is random, so no table uses it."""
 
 
 @dataclass(frozen=True, slots=True)
 class RestrictedTable:
-    """The table that may be written, and the columns and rows that were removed from it.
+    """The part of a table that may be written, with the columns and rows that were removed from it.
 
     Attributes:
-        withheld: each row is counted once, for the first obligation that removes it.
-        value: the table in the class of the given value, if that was asked for. If nothing was to do, it is that value.
+        withheld: the removed rows. Each row is counted once, under the first obligation that removes it.
+        value: if requested, the table as the same type of object as the original value. It is the original value itself
+            if nothing had to change.
     """
 
     table: Table
@@ -64,11 +66,11 @@ class RestrictedTable:
 
 @dataclass(frozen=True, order=True, slots=True)
 class CountObligation:
-    """An obligation about groups or counts, `min_group_rows` or `min_count`, with valid parameters.
+    """A validated `min_group_rows` or `min_count` obligation.
 
     Attributes:
-        distinct: the column that names the person of each row; empty if rows are counted.
-        further: the columns that form the groups together with `column`.
+        person_column: the column that identifies the person in each row, or an empty string if rows are counted.
+        extra_columns: the columns that define the groups together with `column`.
     """
 
     code: str
@@ -86,46 +88,55 @@ class CountObligation:
         return replace(self, column=first, extra_columns=tuple(extra_columns))
 
     def project_onto_columns(self, names: Collection[str]) -> CountObligation | None:
-        """The obligation that follows for a table with only some columns: its groups are unions of the real groups."""
+        """Return the weaker obligation that can be checked on a table that has only the columns in `names`.
+
+        Its groups are unions of the real groups. Return `None` if none of the grouping columns is present.
+        """
         present_columns = [name for name in self.group_columns if name in names]
         return self.with_group_columns(present_columns) if present_columns else None
 
     @property
     def columns(self) -> list[str]:
-        """The columns that it reads."""
+        """The columns that the obligation reads."""
         return [*self.group_columns, self.person_column] if self.person_column else [*self.group_columns]
 
 
 def map_person_id_columns(obligations: Iterable[CountObligation]) -> dict[str, str]:
-    """The columns that name persons, each with the name under which its ids are counted, in one spelling each."""
+    """Map each column by which obligations count people to the temporary column for its normalized IDs."""
     names = sorted({obligation.person_column for obligation in obligations if obligation.person_column})
     return {name: f"{_PERSON_COLUMN_PREFIX}_{number}" for number, name in enumerate(names)}
 
 
 def is_withholding_data(permitted: PermittedOutput) -> bool:
-    """Whether a permit withholds anything that was asked for."""
+    """Check whether a permit withholds any of the data that the step requested to write."""
     if is_uninspected_export(permitted):
         return False
     return permitted.mode != "execute" or bool(permitted.obligations) or not permitted.all_columns
 
 
 def is_uninspected_export(permitted: PermittedOutput) -> bool:
-    """Whether an export is made only from closed exports, and Comity does not look at what it sends."""
+    """Check whether an output is an export that derives only from closed exports, and that Comity doesn't inspect."""
     return permitted.export is not None and permitted.export.is_unseen
 
 
 def needs_restricting_engine(permitted: PermittedOutput) -> bool:
-    """Whether only an engine that can restrict serves a permit. A table may have only listed columns by itself."""
+    """Check whether a permit can only be enforced by a database engine that supports restricting tables.
+
+    An export's allowlist alone doesn't require one, because the table may already have only the listed columns.
+    """
     return bool(permitted.obligations) if permitted.has_allowlist else is_withholding_data(permitted)
 
 
 def has_value_obligations(permitted: PermittedOutput) -> bool:
-    """Whether a permit replaces values, or has a condition. Nobody can tell from a table that these were met."""
+    """Check whether a permit replaces values or filters rows by value.
+
+    A finished table can't prove that such obligations were satisfied.
+    """
     return any(obligation.code in VALUE_OBLIGATIONS for obligation in permitted.obligations)
 
 
 def has_class_replacement(permitted: PermittedOutput) -> bool:
-    """Whether a permit replaces all columns of a class, whichever a table has."""
+    """Check whether a permit replaces the values of every column that has a certain class."""
     return any(
         obligation.code in REPLACEMENTS and CLASS_KEYS in obligation.parameters
         for obligation in permitted.obligations
@@ -133,30 +144,34 @@ def has_class_replacement(permitted: PermittedOutput) -> bool:
 
 
 def has_person_count_obligation(permitted: PermittedOutput) -> bool:
-    """Whether a permit has an obligation about groups that counts persons."""
+    """Check whether a permit has a group size obligation that counts distinct people instead of rows."""
     return any("distinct" in obligation.parameters for obligation in permitted.obligations)
 
 
 def has_output_constraints(permitted: PermittedOutput) -> bool:
-    """Whether a table can have more than a permit allows: the permit withholds something, or lists the columns."""
+    """Check whether a table could violate a permit.
+
+    That is the case if the permit withholds data, lists the allowed columns, or requires a search for contact data.
+    """
     return is_withholding_data(permitted) or bool(permitted.columns) or needs_pii_scan(permitted)
 
 
 def needs_pii_scan(permitted: PermittedOutput) -> bool:
-    """Whether the kept text of an output is searched for addresses and numbers."""
+    """Check whether an output's text must be searched for email addresses and phone, bank account, or card numbers."""
     return permitted.export is not None and permitted.export.is_scanned_for_pii
 
 
 def is_column_allowed(permitted: PermittedOutput, column: str) -> bool:
-    """Whether a permit allows the column that an obligation names, in any letter case."""
+    """Check whether a permit allows a column, comparing names case-insensitively."""
     listed = (name for name in permitted.columns if name.casefold() == column.casefold())
     return bool(permitted.filter_allowed_columns([column, *listed]))
 
 
 def find_unverifiable_count_obligations(permitted: PermittedOutput) -> list[CountObligation]:
-    """The obligations about groups and counts that no result can show, each with the column that is the reason.
+    """Return the group size and count obligations that can't be verified from the written table.
 
-    The permit withholds that column, or replaces the persons in it.
+    Each is narrowed to the column that is the reason: the permit withholds that column or replaces the person IDs in
+    it.
     """
     obligations = permitted.obligations if has_person_count_obligation(permitted) else ()
     persons = map_person_id_columns(parse_count_obligations(obligations))
@@ -175,14 +190,17 @@ def find_unverifiable_count_obligations(permitted: PermittedOutput) -> list[Coun
 
 
 def with_obligations_satisfied(permitted: PermittedOutput) -> PermittedOutput:
-    """The permit for a table that meets its obligations already. It still counts as one that withholds something."""
+    """Return a copy of a permit without its obligations, for a table that already satisfies them.
+
+    The copy still counts as withholding data.
+    """
     return replace(permitted, mode="restrict", obligations=[]) if permitted.obligations else permitted
 
 
 def require_direct_write_verifiable(permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` if a table that the work writes by itself could not show that it meets a permit.
+    """Raise `UnwritableError` if Comity couldn't verify the permit on a table that the step writes directly.
 
-    That is so if the permit replaces values, has a condition on rows, or groups or counts by a withheld column.
+    That is the case if the permit replaces values, filters rows, or groups or counts by a withheld column.
     """
     if has_value_obligations(permitted):
         reason = (
@@ -201,7 +219,11 @@ def require_direct_write_verifiable(permitted: PermittedOutput) -> None:
 
 
 def require_uniform_partitions(permitted: Sequence[PermittedOutput]) -> None:
-    """Raise `UnwritableError` if several partitions of one table differ in mode or columns, or have any obligation."""
+    """Check that the permits for several partitions of one table can be applied in a single write.
+
+    Raises:
+        `UnwritableError`: if the partitions differ in outcome or columns, or if any of them has an obligation.
+    """
     restrictions = {
         (output.mode, tuple(output.columns), output.all_columns, output.withheld_keys) for output in permitted
     }
@@ -216,10 +238,12 @@ def require_uniform_partitions(permitted: Sequence[PermittedOutput]) -> None:
 def parse_column_obligations(
     obligations: Iterable[CodedReason], names: Collection[str] = ()
 ) -> list[ColumnObligation]:
-    """The conditions and replacements among the obligations of a permit. A class is looked up only among `names`.
+    """Parse the row filters and value replacements among a permit's obligations.
+
+    An obligation that refers to a class is resolved only against the columns in `names`.
 
     Raises:
-        UnwritableError: `obligation_invalid`.
+        `UnwritableError`: with the cause `obligation_invalid`.
     """
     try:
         return build_column_obligations(
@@ -230,14 +254,18 @@ def parse_column_obligations(
 
 
 def validate_obligations(obligations: Iterable[CodedReason]) -> None:
-    """Raise `UnwritableError` if an obligation is unknown to this release, or has invalid parameters."""
+    """Raise `UnwritableError` if an obligation is unsupported by this release or has invalid parameters."""
     obligation_list = list(obligations)
     parse_count_obligations(obligation_list)
     parse_column_obligations(obligation_list)
 
 
 def parse_count_obligations(obligations: Iterable[CodedReason]) -> list[CountObligation]:
-    """A permit's obligations about groups and counts, reduced to the `strictest`. Raises as `validate_obligations`."""
+    """Parse a permit's group size and count obligations, keeping only the strictest for each set of columns.
+
+    Raises:
+        `UnwritableError`: if an obligation is unsupported or has invalid parameters.
+    """
     return select_strictest_obligations(
         _parse_count_obligation(obligation)
         for obligation in obligations
@@ -246,7 +274,7 @@ def parse_count_obligations(obligations: Iterable[CodedReason]) -> list[CountObl
 
 
 def select_strictest_obligations(obligations: Iterable[CountObligation]) -> list[CountObligation]:
-    """The obligation with the largest number, among those for the same columns."""
+    """Return only the obligation with the highest minimum among those of the same kind on the same columns."""
     largest = {
         (obligation.code, obligation.group_columns, obligation.person_column): obligation
         for obligation in sorted(obligations)
@@ -292,7 +320,7 @@ def _parse_count_obligation(obligation: CodedReason) -> CountObligation:
 
 
 def build_too_many_passes_error() -> UnwritableError:
-    """The error for groups that still lose rows after `PASSES_MAX` passes."""
+    """Build the error for group size obligations that still remove rows after `PASSES_MAX` passes."""
     return build_unwritable_error(
         "obligation_unmet",
         "The permit's obligations were still removing rows after the maximum number of passes.",
@@ -300,7 +328,7 @@ def build_too_many_passes_error() -> UnwritableError:
 
 
 def build_non_numeric_column_error(column: str) -> UnwritableError:
-    """The error for a column of counts with other values."""
+    """Build the error for a count column that contains non-numeric values."""
     return build_unwritable_error(
         "obligation_column_invalid",
         f"Column {column!r} contains non-numeric values, so the permit's minimum group size cannot be"
@@ -309,6 +337,6 @@ def build_non_numeric_column_error(column: str) -> UnwritableError:
 
 
 def build_invalid_column_error(change: ColumnObligation, reason: str) -> UnwritableError:
-    """The error for a column that cannot be changed."""
+    """Build the error for a column to which an obligation can't be applied."""
     problem = f"The permit requires {change.code} on column {change.column!r}, but {as_sentence(reason)}"
     return build_unwritable_error("obligation_column_invalid", problem, column=change.column)

@@ -1,6 +1,6 @@
-"""Gives a restricted table its original class, index and types of pandas, polars or Arrow, for a project's store.
+"""Restores a restricted table's original pandas, Polars, or Arrow class, index, and column types.
 
-Importing this module imports pandas and pyarrow.
+This lets a project's own store receive the type that it expects. Importing this module imports pandas and pyarrow.
 """
 
 from __future__ import annotations
@@ -34,16 +34,19 @@ from comity.steps.tables.pandas_types import convert_to_pandas
 from comity.steps.tables.table_inspection import is_columnar_dict
 
 _ROW_NUMBER_COLUMN: Final = "comity_row_number"
-"""A column that tells which rows of a data frame stay. No store gets it."""
+"""A temporary column that tracks which rows of a DataFrame are kept. It is never passed to a store."""
 
 
 def can_restrict_type(kind: type, permitted: PermittedOutput) -> bool:
-    """Whether values of a class are tables that can be restricted and stay in their class."""
+    """Check whether `kind` is a table class that Comity can restrict and return as the same class."""
     return get_table_kind_for_class(kind) is not None and not explain_unrestrictable_type(kind, permitted)
 
 
 def explain_unrestrictable_type(kind: type, permitted: PermittedOutput) -> str:
-    """Why a table of this class cannot be restricted and stay in its class; empty if it can, or is no table."""
+    """Explain why a table of class `kind` can't be restricted and returned as the same class.
+
+    Return an empty string if it can be, or if the class isn't a table.
+    """
     table_kind = get_table_kind_for_class(kind)
     if table_kind == RELATION and permitted.obligations:
         return (
@@ -67,10 +70,11 @@ def explain_unrestrictable_type(kind: type, permitted: PermittedOutput) -> str:
 def drop_columns_from_dicts(
     value: Any, permitted: PermittedOutput, names: Sequence[str], disallowed: Sequence[str]
 ) -> object:
-    """A list of dicts, or a dict of lists, without the columns `beyond`, which the policy does not list.
+    """Return a list of dicts, or a dict of lists, without the `disallowed` columns that the policy doesn't list.
 
     Raises:
-        UnwritableError: it is another value, no column would be left, or the permit restricts or has obligations.
+        `UnwritableError`: if the value has another type, no column would remain, or the permit restricts the output or
+            has obligations.
     """
     kind, unlisted = value.__class__, frozenset(disallowed)
     if len(disallowed) < len(names) and not is_withholding_data(permitted):
@@ -78,7 +82,7 @@ def drop_columns_from_dicts(
             return {name: cells for name, cells in value.items() if name not in unlisted}
         if kind is list and all(type(row) is dict for row in value):
             return [{name: cell for name, cell in row.items() if str(name) not in unlisted} for row in value]
-    # The keys of a dict may be values.
+    # If no key is allowed, don't show the keys, because they may be data values.
     names_text = (
         f" ({', '.join(map(repr, disallowed[:ERROR_COLUMNS_MAX]))})" if len(disallowed) < len(names) else ""
     )
@@ -95,10 +99,14 @@ def drop_columns_from_dicts(
 
 
 def load_for_restriction(value: Any, permitted: PermittedOutput) -> tuple[Any, PermittedOutput]:
-    """Load a value into memory for restriction. Returns it with the permit to apply to it.
+    """Load a value into memory for restriction, and return it with the permit to apply to it.
 
-    A relation gives only its columns. A frame of pandas gets a column of row numbers, which that permit allows.
-    A frame raises `UnwritableError` for invalid names, no permitted column, or index data that cannot become columns.
+    For a DuckDB relation, only the columns are loaded. A pandas DataFrame gets a row number column, which the returned
+    permit allows.
+
+    Raises:
+        `UnwritableError`: if a DataFrame has invalid column names, no permitted column, or index data that can't be
+            converted to columns.
     """
     if is_duckdb_relation(value):
         return value.limit(0), permitted
@@ -123,7 +131,12 @@ def load_for_restriction(value: Any, permitted: PermittedOutput) -> tuple[Any, P
 
 
 def restore_original_type(value: Any, loaded_value: Any, table: Table, permitted: PermittedOutput) -> Any:
-    """The permitted part of a value, from the result of `load_for_restriction` and the table that is left of it."""
+    """Return the permitted part of `value`, in the same class as `value`.
+
+    Args:
+        loaded_value: the result of `load_for_restriction`.
+        table: the Arrow table that remains after restricting `loaded_value`.
+    """
     if is_duckdb_relation(value):
         return arrange_columns(value, {name: name for name in table.column_names})
     if isinstance(value, pd.DataFrame):
@@ -139,7 +152,7 @@ def restore_original_type(value: Any, loaded_value: Any, table: Table, permitted
         return table.to_reader() if is_batch_reader(value) else table
     restricted: Any = convert_to_kind(table, POLARS)
     polars: Any = importlib.import_module("polars")
-    # The type of an Enum lists values, also those of rows that are left out.
+    # An Enum's type lists its values, including those of rows that were removed.
     kinds = {name: loaded_value.schema[name] for name in unchanged}
     if _may_withhold_rows(permitted):
         kinds = {name: kind for name, kind in kinds.items() if kind != polars.Enum}
@@ -152,7 +165,10 @@ def _may_withhold_rows(permitted: PermittedOutput) -> bool:
 
 
 def _build_permitted_frame(frame: Any, table: Table, permitted: PermittedOutput) -> Any:
-    """The rows and columns of a frame that the restricted `table` kept. Replaced values come from `table`."""
+    """Return the rows and columns of a DataFrame that remain in the restricted `table`.
+
+    Replaced values are taken from `table`.
+    """
     names = [name for name in table.column_names if name != _ROW_NUMBER_COLUMN]
     restricted = frame[names].take(table.column(_ROW_NUMBER_COLUMN).to_numpy()).reset_index(drop=True)
     replaced = find_replaced_columns(list(frame.columns), permitted)
@@ -162,7 +178,7 @@ def _build_permitted_frame(frame: Any, table: Table, permitted: PermittedOutput)
         if name in replaced:
             restricted[name] = _build_replaced_series(table, name, restricted[name])
         elif isinstance(kind, pd.CategoricalDtype):
-            # Unused categories could reveal the values of withheld rows, or of a hidden column with the same type.
+            # Unused categories could reveal the values of withheld rows, or of a hidden column with the same dtype.
             shares_type = (isinstance(other, type(kind)) and other == kind for other in hidden_dtypes)
             if _may_withhold_rows(permitted) or any(shares_type):
                 restricted[name] = restricted[name].cat.remove_unused_categories()
@@ -173,7 +189,7 @@ def _build_permitted_frame(frame: Any, table: Table, permitted: PermittedOutput)
 
 
 def _build_replaced_series(table: Table, name: str, original: Any) -> Any:
-    """A replaced column. It keeps a type that only pandas has, if its values are still of that type."""
+    """Return a replaced column as a pandas Series, keeping its extension dtype if the value type is unchanged."""
     series = convert_to_pandas(table.select([name]).replace_schema_metadata(None))[name]
     has_pandas_type = pd.api.types.is_extension_array_dtype(original) and not isinstance(
         original.dtype, pd.CategoricalDtype
@@ -188,17 +204,18 @@ def _build_replaced_series(table: Table, name: str, original: Any) -> Any:
 
 
 def _convert_to_same_class(table: Any, value: object) -> Any:
-    """A table in the class of another one, which may be a subclass of the project.
+    """Convert `table` to the class of `value`, which may be a subclass defined by the project.
 
     Raises:
-        UnwritableError: the class cannot be made from a table, or keeps attributes, which may hold withheld values.
+        `UnwritableError`: if the class can't be constructed from a table, or has attributes that may contain withheld
+            values.
     """
     kind: Any = type(value)
     if type(table) is kind:
         return table
     has_metadata = any(getattr(value, name, None) is not None for name in getattr(kind, "_metadata", ()))
     if not has_metadata:
-        # The constructor is the project's own code.
+        # The constructor is the project's own code, so it may raise anything.
         with contextlib.suppress(Exception):
             rebuilt: object = kind(table)
             lost_attributes = {name for name in vars(value) if name[0] != "_"}.difference(vars(rebuilt))
@@ -214,7 +231,11 @@ def _convert_to_same_class(table: Any, value: object) -> Any:
 
 @redact_errors
 def arrange_columns(value: Any, sources: Mapping[str, str | None]) -> Any:
-    """A table with the keys of `sources` as columns. Each takes the old column that it names, or nulls for None."""
+    """Return a table whose columns are the keys of `sources`, in that order.
+
+    Each column is copied from the existing column that its value specifies, or is filled with nulls if its value is
+    `None`.
+    """
     if is_duckdb_relation(value):
         return value.project(
             ", ".join(

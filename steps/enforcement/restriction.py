@@ -1,8 +1,8 @@
-"""Applies a permit to a table in memory: drops withheld columns, small groups, low counts and unused categories.
+"""Applies a permit to an in-memory table: drops withheld columns, small groups, and rows with low counts.
 
-No byte of what is left carries withheld data: schema metadata does not, and neither do the unused values of a
-dictionary. A large table is restricted batch by batch. Obligations about groups need the size of each group before the
-first row is written. So the columns that they refer to are read before the table is. Importing this module imports
+Schema metadata and unused dictionary values (categories) are removed too, so that no byte of the result contains
+withheld data. A large table is restricted batch by batch. Obligations on group sizes need the size of every group
+before the first row is written, so their columns are read in a separate, earlier pass. Importing this module imports
 pandas and pyarrow.
 """
 
@@ -71,26 +71,31 @@ from comity.steps.tables.parquet_types import (
 from comity.steps.tables.table_inspection import find_column_names
 
 GROUP_MERGE_THRESHOLD: Final = 1_048_576
-"""Groups of single batches that are held at least, before they are added up."""
+"""The number of per-batch group counts that may accumulate in memory before they are merged into totals."""
 REPORTED_VALUES_MAX: Final = 10_000
-"""Most values that the report of one obligation names. The report stays in the node's own store."""
+"""The maximum number of withheld values listed in the report for one obligation. The report is saved only in the node's
+own store.
+"""
 
 
 def restrict_table(
     value: object, permitted: PermittedOutput, *, preserve_type: bool = False
 ) -> RestrictedTable:
-    """Apply a permit to a table of pandas, polars, Arrow or DuckDB, in batches, or in a Parquet file.
+    """Apply a permit to a pandas, polars, Arrow, or DuckDB table, a stream of batches, or a Parquet file.
 
-    The result is a table of Arrow. A large one comes in batches, if its value can give batches.
-    Row filters see the original values. Then values are replaced, low counts and small groups are removed, and last the
-    withheld columns are dropped. So groups are formed by the replaced values.
+    The result is an Arrow table. A large table is returned in batches if `value` can be read in batches.
+
+    Row filters run first, on the original values. Next, values are replaced (for example, masked), and rows with low
+    counts or in small groups are removed, which means that groups are formed from the replaced values. The withheld
+    columns are dropped last.
 
     Args:
-        keeps_class: give `RestrictedTable.value` the Python class of `value`. Plain rows then count as a table, too.
+        preserve_type: whether the result's `value` must have the same Python type as the input. If true, plain Python
+            rows are also accepted as a table.
 
     Raises:
-        UnwritableError: the value is not a table, an obligation is unknown or cannot be met, no permitted column is
-            left, a column nests fields that the permit cannot name, or the result cannot keep its class.
+        `UnwritableError`: if the value is not a table, an obligation is unknown or can't be met, no permitted column
+            remains, a column has nested fields that the permit can't refer to, or the type can't be preserved.
     """
     if (blank := restrict_empty_export(value, permitted)) is not None:
         return blank
@@ -103,7 +108,7 @@ def restrict_table(
         return _restrict_whole_table(value, permitted)
     first, rest = read_first_batches(source.read(None))
     if rest is None:
-        # The table is below `LARGE_TABLE_BYTES`, so `first` has all rows. Do not run a query a second time.
+        # The table is smaller than `LARGE_TABLE_BYTES`, so `first` contains every row. Avoid running a query twice.
         reads_once = is_lazy_frame(value) or not source.is_rereadable
         return _restrict_whole_table(pa.concat_tables(first) if reads_once and first else value, permitted)
     validate_export_columns(first[0].column_names, permitted)
@@ -115,13 +120,13 @@ def restrict_table(
     has_new_layout = layout is not None and not layout.is_stored
     has_ordered_column = any(map(_is_ordered_dictionary, first[0].schema))
     if has_ordered_column or has_new_layout or (columns_to_count and not source.is_rereadable):
-        # Ordered categories and index labels are only known from all rows, and a reader gives its rows once.
+        # Ordered categories and index labels depend on all rows, and a reader can be consumed only once.
         return _restrict_whole_table(pa.concat_tables(chain(first, rest)), permitted)
     if not columns_to_count:
         return _restrict_in_batches(map(masker, chain(first, rest)), permitted, GroupSizeFilter([]))
     require_count_columns(first[0].column_names, obligations)
     del first, rest
-    # The result reports the rows that filters, then group minimums, remove. Only this first pass counts for the report.
+    # The report lists the rows removed by filters, then by minimum group sizes. It is based on this first pass only.
     groups = count_groups(map(masker, source.read(columns_to_count)), obligations)
     groups.withheld[:0] = masker.withheld
     return _restrict_in_batches(map(masker, source.read(None)), permitted, groups)
@@ -129,7 +134,11 @@ def restrict_table(
 
 @redact_errors
 def _restrict_whole_table(value: object, permitted: PermittedOutput) -> RestrictedTable:
-    """Filter rows, replace values, remove low counts and small groups, then drop the withheld columns they may use."""
+    """Apply a permit to a table that is loaded into memory all at once.
+
+    Rows are filtered, values are replaced, and low counts and small groups are removed. The withheld columns are
+    dropped last, because the earlier stages may need them.
+    """
     dropped = list[str]()
     if isinstance(value, pd.DataFrame):
         value, layout = flatten_frame(value)
@@ -141,7 +150,7 @@ def _restrict_whole_table(value: object, permitted: PermittedOutput) -> Restrict
     validate_export_columns(names, permitted)
     require_permitted_labels(value, layout, permitted)
     if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
-        # Drop withheld columns first. If Arrow cannot write such a column, that is no reason to refuse.
+        # Drop withheld columns first, so that a withheld column that Arrow can't convert doesn't cause a refusal.
         frame: Any = value
         changes = resolve_column_obligations(names, permitted)
         needed_columns = {change.column for change in changes if change.code in ROW_FILTERS}
@@ -169,7 +178,10 @@ def _restrict_whole_table(value: object, permitted: PermittedOutput) -> Restrict
 
 @redact_errors
 def _restrict_preserving_type(value: object, permitted: PermittedOutput) -> RestrictedTable:
-    """Restrict a value and keep its Python class. Without obligations and withheld columns, it is returned as it is."""
+    """Apply a permit to a value, and return the result in the value's original Python type.
+
+    If the permit has no obligations and withholds no columns, the result contains the value unchanged.
+    """
     names = (find_column_names(value) if permitted.columns or permitted.has_allowlist else None) or []
     forbidden_columns = sorted(
         set(names).difference(permitted.filter_allowed_columns(names)), key=names.index
@@ -199,10 +211,10 @@ def _is_ordered_dictionary(column: Any) -> bool:
 def _restrict_in_batches(
     tables: Iterable[Table], permitted: PermittedOutput, groups: GroupSizeFilter
 ) -> RestrictedTable:
-    """Restrict batches while the caller reads them. `groups` was counted in an earlier read.
+    """Restrict a table's batches lazily, using the group sizes in `groups`, which come from an earlier pass.
 
-    The source may have changed since, so the kept rows are counted again. A small group raises after the last batch,
-    and so does a value that an export's kept text must not have.
+    The source may have changed since that pass, so the remaining rows are counted again. After the last batch, the
+    iterator raises an error if a group is too small or if the PII scan of an export's text columns found a match.
     """
     rest = iter(tables)
     head = next(rest)
@@ -240,11 +252,14 @@ def _restrict_in_batches(
 def _select_permitted_columns(
     table: Table, permitted: PermittedOutput, *, dropped: Sequence[str] = ()
 ) -> tuple[Table, list[str]]:
-    """The permitted columns of a table, without unused values, and the names of the others.
+    """Return a table with only its permitted columns, and the names of the removed columns.
 
-    Raises `UnwritableError` if no column is permitted, or if a column could hide data that the permit withholds. Such a
-    column has nested fields, an extension type, a nested dictionary, or JSON with a withheld or replaced name as a key.
-    `dropped` has the columns that were withheld before.
+    Unused dictionary values are removed too. `dropped` lists the withheld columns that the caller has already removed.
+
+    Raises:
+        `UnwritableError`: if no column is permitted, or if a column could hide withheld data. That applies to a column
+            with nested fields, an extension type, a nested dictionary, or JSON that uses the name of a withheld or
+            replaced column as a key.
     """
     removed: list[str] = []
     if permitted.columns or not permitted.all_columns:
@@ -267,7 +282,7 @@ def _select_permitted_columns(
 
 
 def strip_unscanned_values(table: Table) -> Table:
-    """Remove unused categories and free-form metadata, because the PII search reads only the values in rows."""
+    """Remove unused categories and free-form metadata, because the PII scan reads only the values in rows."""
     for position, field in enumerate(table.schema):
         if pa.types.is_dictionary(field.type):
             table = table.set_column(position, field, _compact_dictionary(table.column(position)))
@@ -281,7 +296,10 @@ def _compact_leaf(array: Any, _: int) -> Any:
 
 
 def count_groups(tables: Iterable[Table], obligations: Sequence[CountObligation]) -> GroupSizeFilter:
-    """The groups of a table that has the columns of the obligations, and those of `add_person_id_columns`."""
+    """Count the group sizes across all batches, and return a filter for the rows that `obligations` allow.
+
+    Each batch must have the obligations' columns and the person ID columns added by `add_person_id_columns`.
+    """
     groups = GroupSizeFilter(obligations)
     for table in tables:
         groups.add_batch(table)
@@ -290,7 +308,9 @@ def count_groups(tables: Iterable[Table], obligations: Sequence[CountObligation]
 
 
 class GroupSizeFilter:
-    """The rows of each group of a table, and the groups that may stay. A large table comes in several batches.
+    """A row filter that enforces minimum counts and minimum group sizes on a table that may arrive in batches.
+
+    Call `add_batch` for every batch, then `select_allowed_groups`, and then `filter_rows`.
 
     Attributes:
         withheld: a report of the rows that each obligation removes.
@@ -303,14 +323,14 @@ class GroupSizeFilter:
         self._counts: list[Table] = []
         self._merge_threshold = GROUP_MERGE_THRESHOLD
         self._person_columns = list(map_person_id_columns(obligations).values())
-        # By column, the values whose rows stay. A column of which all rows stay is missing.
+        # For each column, the values whose rows are kept. A column has no entry if all rows are kept.
         self._allowed_values: dict[str, Any] = {}
-        # By several columns, the combinations of these values whose rows stay.
+        # For each multi-column grouping, the combinations of allowed values whose rows are kept.
         self._combinations: dict[tuple[str, ...], Any] = {}
 
     @redact_errors
     def add_batch(self, table: Table) -> None:
-        """Count the rows of a batch."""
+        """Add a batch's rows to the running group counts, except rows that fail a minimum count obligation."""
         for obligation in self._list_obligations_by_code(MIN_COUNT):
             low, low_numbers = _find_low_counts(table, obligation)
             if low.any():
@@ -336,10 +356,10 @@ class GroupSizeFilter:
 
     @redact_errors
     def select_allowed_groups(self) -> None:
-        """Decide which groups may stay, when all rows are counted.
+        """Decide which groups are large enough to keep, after all batches have been counted.
 
-        A group needs its minimum of rows or persons, also after other small groups are gone. Rows that lack a grouping
-        value never stay.
+        A group must still have its minimum number of rows or people after other small groups are removed. Rows with a
+        null in a grouping column are never kept.
         """
         self.withheld = list(self._low_count_reports.values())
         if not self._counts:
@@ -370,7 +390,7 @@ class GroupSizeFilter:
 
     @redact_errors
     def filter_rows(self, table: Table) -> Table:
-        """The rows of a batch that may stay."""
+        """Return a batch without the rows that have a low count or belong to a small group."""
         for obligation in self._list_obligations_by_code(MIN_COUNT):
             low, _ = _find_low_counts(table, obligation)
             table = table.filter(pa.array(~low)) if low.any() else table
@@ -381,7 +401,7 @@ class GroupSizeFilter:
         return table
 
     def _build_combination_keys(self, table: Table, columns: Sequence[str]) -> Any:
-        """A text for each row's values in some columns, from their places among the values that stay."""
+        """Return a string key for each row, made of the indexes of its `columns` values among the allowed values."""
         indexes = (
             pc.index_in(_to_groupable_values(table.column(name)), self._allowed_values[name])
             for name in columns
@@ -389,7 +409,7 @@ class GroupSizeFilter:
         return pc.binary_join_element_wise(*(index.cast(pa.string()) for index in indexes), " ")
 
     def drop_person_columns(self, table: Table) -> Table:
-        """A batch without the columns of `add_person_id_columns`."""
+        """Return a batch without the temporary person ID columns that `add_person_id_columns` added."""
         return table.drop_columns(self._person_columns) if self._person_columns else table
 
     @property
@@ -407,7 +427,7 @@ class GroupSizeFilter:
 
 
 def _sum_counts_by_group(table: Table) -> Table:
-    """The rows of each group: the last column of the table is added up by all others."""
+    """Group a table by all columns except the last, and sum the last column, which contains row counts."""
     *keys, rows = table.column_names
     try:
         sums = table.group_by(keys).aggregate([(rows, "sum")])
@@ -419,7 +439,10 @@ def _sum_counts_by_group(table: Table) -> Table:
 
 
 def _find_low_counts(table: Table, obligation: CountObligation) -> tuple[Any, list[str]]:
-    """A mask of the rows whose number is too low, and these numbers. A missing number is no proof that it is enough."""
+    """Return a mask of the rows whose count column is below the obligation's minimum, and those counts as strings.
+
+    A null count is treated as too low, because it doesn't prove that the minimum is met.
+    """
     numbers = cast_to_floats(table.column(obligation.column), obligation.column)
     low = ~(numbers >= obligation.minimum)
     return low, sorted({_format_value(value) for value in numbers[low].tolist()})[:REPORTED_VALUES_MAX]
@@ -428,11 +451,13 @@ def _find_low_counts(table: Table, obligation: CountObligation) -> tuple[Any, li
 def _suppress_small_groups(
     table: Table, obligations: Sequence[CountObligation], keep_mask: Any, rows: Any
 ) -> list[WithheldData]:
-    """Clear the rows of small groups in a mask, and report them.
+    """Set `keep_mask` to false for the rows of small groups, and return a report of the removed rows.
 
-    A group needs `least` rows or, with `distinct`, persons. A row that lacks a grouping value is always removed.
-    A removal may make another group too small, so passes repeat. If `PASSES_MAX` do not suffice, the table is refused.
-    `rows` says how many rows each row of the table stands for.
+    Each obligation sets a minimum number of rows per group, or of people if it has a `distinct` column. A row with a
+    null grouping value is always removed. Removing one group can make another too small, so the check repeats, and the
+    table is refused if `PASSES_MAX` passes are not enough.
+
+    `table` is pre-aggregated, and `rows` contains the number of original rows that each of its rows represents.
     """
     minimums = [obligation for obligation in obligations if obligation.code == MIN_GROUP_ROWS]
     groups = {
@@ -449,7 +474,7 @@ def _suppress_small_groups(
             countable = keep_mask & (codes >= 0)
             if obligation.person_column:
                 countable &= persons[obligation.person_column] >= 0
-                # Each pair of a group and a person becomes one number, so that a person counts once in a group.
+                # Encode each (group, person) pair as one number, so that a person is counted once per group.
                 pairs = pc.unique(
                     pa.array(codes[countable] * len(keep_mask) + persons[obligation.person_column][countable])
                 ).to_numpy()
@@ -473,7 +498,7 @@ def _suppress_small_groups(
 
 
 def cast_to_floats(column: Any, name: str) -> Any:
-    """A column's numbers; NaN for a missing one. Cells of CSV are texts."""
+    """Convert a column to a NumPy float array with NaN for nulls. Strings, such as CSV cells, are parsed."""
     try:
         return (
             decode_dictionary(column)
@@ -486,7 +511,10 @@ def cast_to_floats(column: Any, name: str) -> Any:
 
 
 def _encode_groups(table: Table, columns: Sequence[str]) -> tuple[Any, list[str]]:
-    """The groups by some columns: the index of each row's group, -1 if a value is missing, and the groups' values."""
+    """Group a table by `columns`, and return each row's group index and each group's label.
+
+    The index is -1 for a row that has a null in any of the columns.
+    """
     codes, values = _encode_values(table.column(columns[-1]))
     texts = [_format_value(value) for value in values.to_pylist()]
     if len(columns) == 1:
@@ -500,7 +528,7 @@ def _encode_groups(table: Table, columns: Sequence[str]) -> tuple[Any, list[str]
 
 
 def _encode_values(column: Any) -> tuple[Any, Any]:
-    """The index of each row's value, -1 for none, and the values in an array."""
+    """Dictionary-encode a column, and return each row's index (-1 for null) and the array of distinct values."""
     array = _to_groupable_values(column).combine_chunks()
     if pa.types.is_null(array.type):
         return array.is_null().to_numpy(zero_copy_only=False).astype("int64") * -1, pa.nulls(0)
@@ -514,7 +542,7 @@ def _encode_values(column: Any) -> tuple[Any, Any]:
 
 
 def _to_groupable_values(column: Any) -> Any:
-    """The values by which rows are grouped. A row without a value is in no group."""
+    """Convert a column to values that Arrow can group by. A null marks a row that belongs to no group."""
     column = decode_dictionary(column)
     if is_plain_extension_type(column.type):
         # Arrow cannot group by extension types.
@@ -523,7 +551,7 @@ def _to_groupable_values(column: Any) -> Any:
             parts = [pc.binary_join_element_wise(*(end.cast(pa.string()) for end in parts), " to ")]
         return pa.chunked_array(parts)
     if pa.types.is_floating(column.type):
-        # NaN counts as a missing value: it equals nothing, so it forms no group.
+        # Treat NaN as null: it isn't equal to anything, so it can't form a group.
         column = pc.if_else(pc.is_nan(column), None, column)
     return column
 
@@ -534,20 +562,24 @@ def _list_group_labels(codes: Any, values: list[str]) -> list[str]:
 
 
 def _format_value(value: object) -> str:
-    """A value for people: a whole number has no fraction, although missing values made it a float."""
+    """Format a value for a report. A whole number has no decimal point, even if nulls turned it into a float."""
     if isinstance(value, float) and math.isnan(value):
         return "null"
     return str(int(value)) if isinstance(value, float) and value.is_integer() else str(value)
 
 
 def _drop_unused_dictionary_values(table: Table) -> Table:
-    """Drop unused dictionary values, which may be withheld. Refuse unknown extensions and nested dictionaries."""
+    """Remove unused values from a table's dictionary columns, because those values may be withheld data.
+
+    Raises:
+        `UnwritableError`: if a column has an unknown extension type or a nested dictionary.
+    """
     for position, field in enumerate(table.schema):
         if _contains_type(
             field.type,
             lambda kind: isinstance(kind, pa.BaseExtensionType) and not is_plain_extension_type(kind),
         ):
-            # An extension type may keep data besides its values. Neither its parameters nor its storage can be reduced.
+            # An extension type can store data outside its values, and its parameters and storage can't be stripped.
             raise build_unwritable_error(
                 "column_not_restrictable",
                 f"Column {field.name!r} has an extension type, which may contain withheld values. Cast it to"
@@ -570,7 +602,7 @@ def _drop_unused_dictionary_values(table: Table) -> Table:
 
 
 def _compact_dictionary(column: Any) -> Any:
-    """A dictionary column with the same values, order and flags, without the unused ones."""
+    """Remove the unused values from a dictionary column, preserving its row values, category order, and flags."""
     array = unify_categories(column)
     used = np.unique(array.indices.drop_null().to_numpy(zero_copy_only=False))
     position = np.zeros(len(array.dictionary) + 1, dtype="int64")
@@ -585,7 +617,10 @@ def _compact_dictionary(column: Any) -> Any:
 
 
 def iter_nested_columns(schema: Any) -> Iterator[str]:
-    """Yield the columns with named fields. DuckDB's JSON comes as a text with a mark."""
+    """Yield the names of the columns that contain named fields, such as structs and JSON.
+
+    DuckDB's JSON columns arrive as strings, so they are recognized by a marker in the schema metadata.
+    """
     marked = {
         name for name, marks in read_type_markers(schema.metadata).items() if {"JSON", "VARIANT"} & set(marks)
     }
@@ -597,7 +632,10 @@ def _iter_columns_with_fields(table: Table, withheld: Sequence[str]) -> Iterator
 
 
 def _iter_columns_with_json_keys(table: Table, withheld: Sequence[str]) -> Iterator[str]:
-    """Yield the text columns whose JSON has a value under a withheld name. pandas loads a JSON column as text."""
+    """Yield the string columns that contain JSON with a non-null value under one of the `withheld` names.
+
+    This check is needed because pandas loads a JSON column as plain strings.
+    """
     if not withheld:
         return
     field = rf'(?is)^\s*[\[{{].*"({"|".join(map(re.escape, withheld))})"\s*:\s*[^n\s]'
@@ -609,7 +647,10 @@ def _iter_columns_with_json_keys(table: Table, withheld: Sequence[str]) -> Itera
 
 
 def _has_fields(kind: Any) -> bool:
-    """Whether a type has named fields. Maps count too: Arrow nests a structure in them, and keys may name anything."""
+    """Check whether an Arrow type has named fields, as structs, unions, and JSON do.
+
+    When applied to nested types, this also catches maps, which Arrow stores as structs and whose keys can be any name.
+    """
     is_json = getattr(kind, "extension_name", "") == "arrow.json"
     return is_json or isinstance(kind, (pa.StructType, pa.UnionType))
 

@@ -1,13 +1,20 @@
-"""Tables that stay in an engine, such as a warehouse or Spark. Comity restricts, checks and hashes them there.
+"""Restricts, checks, and hashes tables inside their database engine, such as a warehouse or Spark.
 
-- `table`: the public `Table` and `Query`.
-- `port`: the questions to an engine. `adapters/` answers them, and `connections` finds the adapter for a connection.
-- `restricting`: the permitted part of a query. It is the only code that restricts in SQL.
-- `query_parsing`, `lost_classes`: whether SQL only reads, and the classes that follow through it.
-- `contents`: the digest of a table, and its check against a permit. `reading`: its verified rows, in memory.
-- `contact_search`, `column_shapes`: contact data in the rows, and the shapes of columns for a review.
-- `publishing`: Comity writes a query's table. `step_written_tables`: a step writes its table, and Comity only checks.
-- `postgresql_statistics`: removes withheld values from PostgreSQL's samples, after either.
+- `steps/engines/table.py`: the public `Table` and `Query` classes.
+- `steps/engines/engine_base.py`: the engine interface. The modules in `adapters/` implement it, and
+  `steps/engines/connections.py` selects the adapter for a connection.
+- `steps/engines/restricting.py`: builds the permitted part of a query. It is the only code that applies a permit in
+  SQL.
+- `steps/engines/query_parsing.py`, `steps/engines/lost_classes.py`: check that SQL is read-only, and trace classes
+  through it.
+- `steps/engines/contents.py`: hashes a table and checks it against a permit.
+- `steps/engines/reading.py`: loads a table's verified rows into memory.
+- `steps/engines/contact_search.py`, `steps/engines/column_shapes.py`: scan rows for PII, and profile columns for a
+  policy review.
+- `steps/engines/publishing.py`: writes a query's result to its table.
+- `steps/engines/step_written_tables.py`: checks a table that a step writes directly.
+- `steps/engines/postgresql_statistics.py`: removes withheld values from PostgreSQL's statistics after either kind of
+  write.
 
 Spec: docs/spec/table.md section 6.
 """

@@ -1,4 +1,4 @@
-"""Takes the shapes of the columns in an engine from their first rows. The query runs once, and may stop early."""
+"""Profiles the columns of a query in a database engine from its first rows. The query runs once and may stop early."""
 
 from __future__ import annotations
 
@@ -15,15 +15,19 @@ _FAMILIES_READ_AS_TEXT: Final[dict[TypeFamily, ShapeType]] = {
     "zoned": "time",
     "nested": "nested",
 }
-"""These families travel as texts. Drivers fail on some of their values, such as an infinite date."""
+"""The type families that are fetched as strings, because drivers fail on some of their values, such as an infinite
+date.
+"""
 _NUMERIC_FAMILIES: Final[dict[TypeFamily, ShapeType]] = {"whole": "whole", "fraction": "fraction"}
 
 
 def profile_query_columns(engine: Engine, rows: str, names: Sequence[str]) -> list[ColumnShape]:
-    """The shapes of some columns, named as the engine spells them.
+    """Sample the first rows of a table or query, and return a profile of each column in `names`.
+
+    The names must be spelled as the engine spells them.
 
     Raises:
-        EngineFailedError: the query fails. The error shows no value.
+        `EngineFailedError`: if the query fails. The error message contains no data value.
     """
     if not names:
         return []

@@ -1,4 +1,4 @@
-"""Opens the connection or resource of a `comity.Table`, chooses its adapter, and selects a partition's rows in SQL."""
+"""Opens the connection of a `comity.Table`, chooses its adapter, and builds the SQL that selects a partition's rows."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ from comity.steps.engines.table import ASSET_NAME_PLACEHOLDER, Table, TableName
 from comity.steps.tables.formats import build_unwritable_error
 
 PartitionFilter: TypeAlias = Mapping[str, str | tuple[datetime, datetime]]
-"""The rows of one partition: by column, its key or its window of time. Without an entry, these are all rows."""
+"""A filter for the rows of one partition, which maps each column to a key or a time window. An empty filter selects all
+rows.
+"""
 
 _CONNECTION_ATTRIBUTES: Final = (
     "spark_session",
@@ -33,27 +35,30 @@ _CONNECTION_ATTRIBUTES: Final = (
     "connect",
     "connection",
 )
-"""The attributes by which resources lead to their connection."""
+"""The attributes through which resources expose their connection."""
 _UNWRAP_STEPS_MAX: Final = 12
-"""Most steps from a resource to its connection. An object that returns itself ends here."""
+"""The maximum number of steps from a resource to its connection. The limit stops an object that keeps returning itself.
+"""
 _SAFE_ERROR_PHRASES: Final = re.compile(
     r"refused|timed? ?out|authentication failed|does not exist|no such file|permission denied|could not set lock"
     r"|different configuration|too many|host name|certificate|environment variable|missing required config",
     re.IGNORECASE,
 )
-"""The only words of a failed connection that a message repeats. The others may quote a password."""
+"""The only phrases from a connection error that a message may repeat. The rest of the error may contain a password."""
 _MISCONFIGURED: Final = re.compile(
     r"^(Type|Name|Key|Attribute|Import|ModuleNotFound|Programming)Error|authentication failed|does not exist"
     r"|permission denied|certificate|environment variable|missing required config"
 )
-"""The classes and `_REASONS` of a connection that no retry opens."""
+"""Matches the exception classes and `_SAFE_ERROR_PHRASES` of connection failures that a retry can't fix."""
 _PERIOD_FORMATS: Final = {"%Y-%m-%d": 1, "%Y-%m": 31, "%Y": 366}
-"""The forms of the keys of a day, a month and a year, each with the days that reach into the next period."""
+"""The formats of daily, monthly, and yearly partition keys, each with a number of days that reaches into the next
+period.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ConnectedTable:
-    """A table, which may not exist yet, with an open connection to its engine, and the log of its step."""
+    """A table that may not exist yet, with an open connection to its engine and the step's logger."""
 
     engine: Engine
     name: TableName
@@ -72,13 +77,13 @@ class ConnectedTable:
         return self.engine.quote_table_name(self.name)
 
     def get_dataset(self) -> DatasetLocation | None:
-        """The place of the table; None if it does not exist."""
+        """Return the table's OpenLineage dataset name, or `None` if the table doesn't exist."""
         with self.engine.open_read_transaction(f"Cannot inspect {self}"):
             name = self.engine.find_table(self.name)
             return self.engine.get_dataset(name) if name is not None else None
 
     def has_partition_rows(self, partition_filter: PartitionFilter) -> bool:
-        """Whether the table is known to have rows of one partition."""
+        """Check whether the table is known to contain rows of a partition. An empty filter returns `False`."""
         with self.engine.open_read_transaction(f"Cannot read {self}"):
             if not partition_filter or self.engine.find_table(self.name) is None:
                 return False
@@ -87,7 +92,7 @@ class ConnectedTable:
     def find_matching_assets(
         self, names: Collection[TableName], tables: Mapping[str, Table]
     ) -> dict[str, TableName]:
-        """The assets whose tables have one of these whole names in this engine, each with that name."""
+        """Return the assets in `tables` whose table has one of the fully qualified `names`, each mapped to that name."""
         engine, table_names = self.engine, {name[-1].casefold() for name in names}
         declared_names = {
             asset: table.split_name(engine.resolve_unquoted_name, asset) for asset, table in tables.items()
@@ -101,7 +106,10 @@ class ConnectedTable:
         return {asset: name for asset, name in full_names.items() if name is not None and name in names}
 
     def build_partition_subquery(self, partition_filter: PartitionFilter, within: str = "") -> str:
-        """The rows of one partition, in the table or in other rows with its columns."""
+        """Return a SQL table expression for the rows of one partition.
+
+        The rows come from this table, or from `within`, which is a table expression with the same columns.
+        """
         rows = within or self.sql
         return (
             f"(select * from {rows} comity_rows where {self.build_partition_condition(partition_filter, rows)})"
@@ -110,7 +118,7 @@ class ConnectedTable:
         )
 
     def build_other_rows_subquery(self, partition_filters: Iterable[PartitionFilter], rows: str) -> str:
-        """Those of some rows that belong to none of these partitions."""
+        """Return a SQL subquery for the rows in `rows` that belong to none of the given partitions."""
         inside = " or ".join(
             f"({self.build_partition_condition(partition_filter, rows)})"
             for partition_filter in partition_filters
@@ -118,10 +126,12 @@ class ConnectedTable:
         return f"(select * from {rows} comity_rows where case when {inside} then 0 else 1 end = 1)"
 
     def build_partition_condition(self, partition_filter: PartitionFilter, rows: str) -> str:
-        """The condition that a row is of one partition. A local time counts in the zone of the partitions.
+        """Return the SQL condition that selects the rows of one partition.
+
+        Timestamps without a time zone are interpreted in the time zone of the partitions.
 
         Raises:
-            UnwritableError: the rows lack the column.
+            `UnwritableError`: if `rows` doesn't have the partition column.
         """
         engine, types, conditions = self.engine, self.engine.get_column_types(rows), list[str]()
         for declared, key in partition_filter.items():
@@ -152,7 +162,7 @@ class ConnectedTable:
 
 
 def parse_partition_period(key: str) -> str | tuple[datetime, datetime]:
-    """The window of time, in UTC, that the key of a day, a month or a year means. Any other key stays a text."""
+    """Convert a daily, monthly, or yearly partition key to its UTC time window. Return any other key unchanged."""
     for date_format, days in _PERIOD_FORMATS.items():
         with suppress(ValueError, OverflowError):
             start = datetime.strptime(key, date_format).replace(tzinfo=UTC)
@@ -163,11 +173,11 @@ def parse_partition_period(key: str) -> str | tuple[datetime, datetime]:
 
 @contextmanager
 def open_table(table: Table, asset: str) -> Generator[ConnectedTable]:
-    """Connect to the engine of an asset's table.
+    """Connect to the engine of an asset's table, and yield the table with its open connection.
 
     Raises:
-        ConfigError: the table's connection leads to no engine.
-        EngineFailedError: the engine cannot be reached.
+        `ConfigError`: if the table's connection doesn't resolve to a supported engine.
+        `EngineFailedError`: if the engine can't be reached.
     """
     with connect_engine(
         table.connection, str(table).replace(ASSET_NAME_PLACEHOLDER, split_asset_name(asset)[-1])
@@ -177,7 +187,10 @@ def open_table(table: Table, asset: str) -> Generator[ConnectedTable]:
 
 @contextmanager
 def connect_engine(connection: object, what: str) -> Generator[Engine]:
-    """The engine behind a connection, a resource or a function. Raises as `opened`."""
+    """Resolve a connection, a resource, or a connection factory to an engine, and yield the engine.
+
+    Raises the same errors as `open_table`.
+    """
     stack, engine, reasons = ExitStack(), None, ""
     try:
         try:
@@ -196,10 +209,12 @@ def connect_engine(connection: object, what: str) -> Generator[Engine]:
             )
         yield engine
     finally:
-        # A traceback may keep the engine, and DuckDB locks its file for as long as a connection lives.
+        # Drop the connection, because a traceback may keep the engine alive, and DuckDB locks its file for as long as a
+        # connection exists.
         if engine is not None:
             engine.connection = None
-        # The transaction has ended. Some resources close their connection only if they are told of no error.
+        # The transaction is over. Close without passing on any exception, because some resources close their connection
+        # only if there was no error.
         with suppress(Exception):
             stack.close()
 
@@ -236,7 +251,7 @@ def _resolve_engine(source: Any, what: str, stack: ExitStack) -> Engine:
 
 @cache
 def list_engine_classes() -> list[type[Engine]]:
-    """The adapters. The one that takes any connection comes last."""
+    """Return all engine adapter classes, with the fallback adapter that accepts any connection last."""
     names = (f"{adapters.__name__}.{module.name}" for module in pkgutil.iter_modules(adapters.__path__))
     engines: list[type[Engine]] = [importlib.import_module(name).ENGINE for name in names]
     return sorted(engines, key=lambda engine: not engine.drivers)

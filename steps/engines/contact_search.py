@@ -1,4 +1,7 @@
-"""Searches the rows in an engine for contact and account data. One scan picks candidates, which Python checks."""
+"""Scans rows in a database engine for PII, such as contact details and account numbers.
+
+A single SQL scan selects candidate values, which are then verified in Python.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +15,15 @@ from comity.steps.tables.contact_patterns import ANY_CANDIDATE_PATTERN
 def scan_rows_for_pii(
     engine: Engine, rows: str, names: Sequence[str], harmless: Collection[str] = ()
 ) -> dict[str, dict[ContactKind, int]] | None:
-    """The findings of `PiiScanner` for each column that has some; None if the adapter cannot search.
+    """Scan columns for PII with `PiiScanner`, and return the findings for each column that has any.
+
+    Return `None` if the engine's adapter doesn't support scanning.
 
     Args:
-        names: columns of the rows, as the engine spells them.
+        names: The columns to scan, spelled as the engine spells them.
 
     Raises:
-        EngineFailedError: the query fails. The error shows no value.
+        `EngineFailedError`: if the query fails. The error message contains no data value.
     """
     if not engine.can_search:
         return None
@@ -43,7 +48,10 @@ def scan_rows_for_pii(
 
 
 def _build_candidate_query(engine: Engine, rows: str, texts: Sequence[str]) -> str:
-    """A query with a column for each text. Cells that are no candidates are null, and stay in the engine."""
+    """Build a query that selects the values of the expressions in `texts` that may contain PII.
+
+    The query has one column for each expression. Other values are returned as null, so they never leave the engine.
+    """
     conditions = [engine.build_regex_match_sql(text, ANY_CANDIDATE_PATTERN) for text in texts]
     if len(texts) > 1:
         texts = [

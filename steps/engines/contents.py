@@ -1,4 +1,4 @@
-"""Hashes a table in its engine, with dlt's child tables; checks it against a permit, and lists its subjects.
+"""Hashes a table and its dlt child tables in their engine, checks them against a permit, and lists their subjects.
 
 Spec: docs/spec/table.md section 6.
 """
@@ -37,18 +37,21 @@ if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
 
 _DLT_PARENT_COLUMN: Final = "_dlt_parent_id"
-"""The column by which dlt ties the rows of a child table to their parents."""
+"""The column by which dlt links the rows of a child table to their parent rows."""
 
 
 class EngineRows(TableToCheck):
-    """Rows in an engine, as a result. A column without values only keeps the shape of its table."""
+    """A table or query in a database engine, wrapped so that it can be checked against a permit.
+
+    A column that contains only nulls is treated as a placeholder that preserves the table's schema.
+    """
 
     def __init__(self, engine: Engine, rows: str, origin: RowOrigin, what: str = "The table") -> None:
         self.engine, self.source, self.types = engine, rows, engine.get_column_types(rows)
         super().__init__(list(self.types), self._iter_distinct_values, origin, engine.fold_case, what=what)
 
     def list_non_empty_columns(self, names: Sequence[str]) -> list[str]:
-        """Those of some columns that have a value."""
+        """Return the columns in `names` that contain at least one non-null value."""
         counts = [f"count({self.engine.quote_identifier(name)})" for name in names]
         numbers = self.engine.compute_aggregates(self.source, counts) if names else []
         return [name for name, count in zip(names, numbers, strict=True) if count]
@@ -59,7 +62,7 @@ class EngineRows(TableToCheck):
         )
 
     def list_columns_to_clear(self, permitted: PermittedOutput) -> list[str]:
-        """The columns that have to lose their values before `require_within_permit` passes."""
+        """Return the columns that must be set to null before the rows can pass `require_within_permit`."""
         allowed = self.get_allowed_columns(permitted)
         withheld = self.list_non_empty_columns([name for name in self.names if name not in allowed])
         return [
@@ -69,7 +72,7 @@ class EngineRows(TableToCheck):
         ]
 
     def scan_for_pii(self, permitted: PermittedOutput) -> ContactFindings:
-        """As `TableToCheck.scan_for_pii`, in SQL. Nothing is found if the adapter cannot search."""
+        """Scan the permitted columns for PII in SQL. Nothing is found if the adapter doesn't support scanning."""
         names = get_columns_to_scan(self.get_allowed_columns(permitted), permitted)
         return (
             (scan_rows_for_pii(self.engine, self.source, names, get_harmless_values(permitted)) or {})
@@ -111,7 +114,11 @@ class EngineRows(TableToCheck):
         return count_rows_below_minimum(self.engine, rows, self.types, [obligation])
 
     def collect_subjects(self, column: str) -> SubjectSet:
-        """Raises: UnwritableError: the column is missing, or its values name nobody."""
+        """Return the data subjects, meaning the people whose IDs appear in `column`.
+
+        Raises:
+            `UnwritableError`: if the column is missing, or its values don't identify anyone.
+        """
         from comity.steps.tables.subjects import collect_subjects
 
         (name,) = match_known_names([column], self.names, self.fold_name)
@@ -125,9 +132,10 @@ class EngineRows(TableToCheck):
 
 
 def find_child_tables(engine: Engine, name: TableName) -> dict[str, str]:
-    """The quoted names of the tables that hold the nested lists of a table, by the path of each list.
+    """Return the quoted names of the dlt child tables that store a table's nested lists, keyed by each list's path.
 
-    A name alone does not make a child: readers have to find the same tables, whatever else has appeared in the schema.
+    A matching name alone doesn't make a table a child, because readers must find the same tables no matter what else
+    has been added to the schema.
     """
     prefix = name[-1] + NESTED_SEPARATOR
     paths = sorted(
@@ -150,11 +158,11 @@ def measure_rows(
     should_hash: bool = True,
     children: Mapping[str, str] | None = None,
 ) -> MeasuredVersion:
-    """The digest, the number of rows and the columns of some rows. The digest also covers their child tables.
+    """Return the digest, row count, and columns of a table or query. The digest also covers the child tables.
 
     Args:
-        is_applied: whether Comity has applied the permit to them.
-        hashes: whether a digest is wanted. Without one, no more than the rows are counted.
+        is_applied: Whether Comity applied the permit to the rows, as opposed to only checking them.
+        should_hash: Whether to compute a digest. If not, the rows are only counted.
     """
     media_type, types = (
         build_engine_media_type(engine.dialect, is_applied=is_applied),
@@ -179,17 +187,19 @@ def measure_rows(
 def measure_partition_as(
     target: ConnectedTable, partition_filter: PartitionFilter, media_type: str
 ) -> MeasuredVersion:
-    """The content of one partition, in the way of the record that it is compared with. Call it in a transaction.
+    """Hash one partition with the method that `media_type` specifies, so that it can be compared with its record.
+
+    Call this function inside a transaction.
 
     Raises:
-        FileMissingError: there is no such table.
+        `FileMissingError`: if the table doesn't exist.
     """
     engine = target.engine
     if (name := engine.find_table(target.name)) is None:
         raise FileMissingError(f"Cannot find {target}.")
     rows = target.build_partition_subquery(partition_filter)
     if not is_engine_table(media_type):
-        # An IO manager has stored a data frame there, or dbt has built a small model.
+        # The version is a data frame that an IO manager stored, or a small model that dbt built.
         from comity.steps.storage.content_digest import compute_content_digest
 
         return compute_content_digest(engine.load_rows(rows))
@@ -201,10 +211,12 @@ def measure_partition_as(
 def measure_for_verification(
     target: ConnectedTable, partition_filter: PartitionFilter, media_type: str
 ) -> MeasuredVersion:
-    """As `measure_partition_as`, for a reader. If the record names no content, there is no media type, and nothing is read.
+    """Hash one partition in its own read-only transaction, so that a reader can compare it with its record.
+
+    An empty `media_type` means that the record has no content hash, in which case nothing is read.
 
     Raises:
-        FileError: there is no such table, or the engine fails.
+        `FileError`: if the table doesn't exist, or the engine fails.
     """
     if not media_type:
         return UNBOUND
@@ -213,7 +225,7 @@ def measure_for_verification(
 
 
 def require_digest_setting_allowed(target: ConnectedTable, permitted: PermittedOutput) -> None:
-    """Check that policy allows a table that is to go without a digest. Raises: UnwritableError: it does not."""
+    """Raise `UnwritableError` if a table has `digest=False` and the policy doesn't allow versions without a digest."""
     if not target.table.digest and not permitted.unbound:
         message = (
             f"digest=False is set for {target}, which the policy must allow explicitly. Set `unbound = true`"

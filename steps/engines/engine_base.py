@@ -1,6 +1,7 @@
-"""The base class of engine adapters: their standard SQL, the wording of drivers' errors, and which are retryable.
+"""The base class for database engine adapters, with standard SQL defaults and driver error handling.
 
-`rows` is always the quoted name of a table, or a query in parentheses. Statements call these rows `comity_rows`.
+Throughout the interface, `rows` is a SQL table expression: either a quoted table name or a query in parentheses.
+Statements refer to it by the alias `comity_rows`.
 """
 
 from __future__ import annotations
@@ -20,18 +21,23 @@ from comity.steps.engines.table import TableName
 from comity.steps.storage.interfaces import FileError
 
 TypeFamily: TypeAlias = Literal["text", "whole", "fraction", "time", "zoned", "nested", "other"]
-"""The family of a type. `fraction` may have a NaN, `time` includes dates, and `nested` has named fields somewhere."""
+"""A family of SQL types. `fraction` values may be NaN, `time` includes dates, and `nested` types contain named fields
+at some level.
+"""
 ColumnFunction: TypeAlias = Callable[[Any], Any]
-"""Gives an array of Arrow for an array of values, with one result for each value. It may hold a key."""
+"""A function that maps an Arrow array to an Arrow array, with one result for each value. It may contain a secret key.
+"""
 
 PSEUDONYM_PATTERN: Final = "^(p_[0-9a-f]{32})?$"
 ERROR_CHARS: Final = 500
-"""Most characters of an engine's own error that a message repeats."""
+"""The maximum number of characters of an engine's own error text to include in a message."""
 BATCH_ROWS: Final = 50_000
-"""Rows or distinct values that are in Python at a time."""
+"""The number of rows or distinct values to load into Python at a time."""
 IS_VIEW: Final = "it is a view"
 HAS_ROW_SECURITY: Final = "it has row-level security"
-"""Prefixes of `Engine.find_replace_blocker` for tables that can hide rows. Adapters must use them, because checks rely on them."""
+"""The prefixes that `Engine.find_replace_blocker` returns for tables that can hide rows. Adapters must use them,
+because checks rely on them.
+"""
 _TRANSIENT_STATES: Final = (
     "08",
     "25P03",
@@ -46,53 +52,56 @@ _TRANSIENT_STATES: Final = (
     "KD",
     "XX",
 )
-"""SQLSTATEs about connections, conflicts, resources, locks, timeouts, replaced files, and the engine's own faults."""
+"""The SQLSTATE prefixes for connection failures, conflicts, exhausted resources, locks, timeouts, replaced files, and
+internal engine errors.
+"""
 _PERMANENT_ERROR_CLASSES: Final = frozenset(
     {"ProgrammingError", "IntegrityError", "DataError", "NotSupportedError"}
     | {"PermissionException", "DependencyException", "AnalysisException", "PythonException"}
 )
-"""The classes of errors that the same statement would raise again: those of the DB-API, of DuckDB and of Spark."""
+"""The DB-API, DuckDB, and Spark exception classes that the same statement would raise again on a retry."""
 ASCII_LOWERCASE_TABLE: Final = str.maketrans(ascii_uppercase, ascii_lowercase)
-"""Engines take other letters for different ones: `Ä` and `ä` are two names."""
+"""A translation table that lowercases only ASCII letters, because engines treat `Ä` and `ä` as different names."""
 
 
 class EngineFailedError(FileError):
-    """An engine cannot be used, or a statement has failed."""
+    """Raised when a database engine can't be used, or a statement fails."""
 
 
 class EngineUnavailableError(EngineFailedError):
-    """An engine is down, locked or out of resources, so a retry may help."""
+    """Raised when a database engine is down, locked, or out of resources, so that a retry may succeed."""
 
     retryable = True
 
 
 @dataclass(frozen=True, slots=True)
 class ComputedColumn:
-    """The result of a function for each of `comity_rows`: an expression, and the join that it needs, if any."""
+    """A SQL expression that gives a function's result for each row of `comity_rows`, with any join that it needs."""
 
     expression: str
     join: str = ""
 
 
 class Engine(ABC):
-    """One connection to an engine. The methods that are not abstract use standard SQL."""
+    """An adapter for one connection to a database engine. The non-abstract methods use standard SQL."""
 
     dialect: str
-    """Its name in records."""
+    """The engine's name in records."""
     drivers: ClassVar[Sequence[str]] = ()
-    """The top-level packages whose connections it takes."""
+    """The top-level Python packages whose connections this adapter accepts."""
     parser: str = ""
-    """Its name in sqlglot."""
+    """The engine's dialect name in sqlglot."""
     can_restrict: ClassVar[bool] = True
-    """Whether it has what obligations and digests need."""
+    """Whether the adapter has the features that are needed to apply obligations and compute digests."""
     can_search: ClassVar[bool] = True
-    """Whether it has `as_text` and `matches`, for the search of values."""
+    """Whether the adapter implements `build_text_extraction_sql` and `build_regex_match_sql`, which the PII scan needs.
+    """
     computes_via_join: ClassVar[bool] = False
-    """Whether `computed` reads the rows by itself, so that they must not change afterwards."""
+    """Whether `apply_python_function` reads the rows itself, which means that they must not change afterward."""
     has_snapshots: ClassVar[bool] = True
-    """Whether a transaction sees one state of the tables, whatever others write meanwhile."""
+    """Whether a transaction sees a consistent snapshot of the tables, regardless of concurrent writes."""
     requires_staging: ClassVar[bool] = True
-    """The answer of `needs_staging`, if it is the same for all tables and queries."""
+    """The value that `needs_staging` returns, for engines where it doesn't depend on the table or the query."""
     widest_types: ClassVar[Mapping[str, str]] = {
         "text": "text",
         "whole": "bigint",
@@ -100,7 +109,7 @@ class Engine(ABC):
         "time": "timestamp",
         "zoned": "timestamp with time zone",
     }
-    """The widest type of each family."""
+    """The widest SQL type in each type family."""
 
     def __init__(self, connection: Any) -> None:
         self.connection = connection
@@ -108,11 +117,11 @@ class Engine(ABC):
 
     @classmethod
     def accepts_connection(cls, candidate: object) -> bool:
-        """Whether an object is an open connection to this engine."""
+        """Check whether an object is an open connection that this adapter supports."""
         packages = {base.__module__.partition(".")[0] for base in type(candidate).__mro__}
         return not packages.isdisjoint(cls.drivers) and hasattr(candidate, "cursor")
 
-    # Names and texts
+    # Identifiers and literals
 
     def quote_identifier(self, name: str) -> str:
         return '"' + name.replace('"', '""') + '"'
@@ -124,28 +133,28 @@ class Engine(ABC):
         return "'" + text.replace("'", "''") + "'"
 
     def resolve_unquoted_name(self, identifier: str) -> str:
-        """The name that a word without quotes means."""
+        """Return the exact name that the engine resolves an unquoted identifier to."""
         return identifier
 
     def fold_case(self, name: str) -> str:
-        """The form in which the name of a column is compared with the names in a policy."""
+        """Normalize the case of a column name, so that it can be compared with the names in a policy."""
         return name.translate(ASCII_LOWERCASE_TABLE)
 
     def cast(self, value: str, family: TypeFamily) -> str:
-        """An expression in the widest type of a family."""
+        """Return SQL that casts the expression `value` to the widest type in a type family."""
         return f"cast({value} as {self.widest_types[family]})"
 
     # Statements
 
     @abstractmethod
     def run(self, sql: str) -> list[tuple[Any, ...]]:
-        """Run one statement. Returns its rows, if it has any."""
+        """Run one SQL statement, and return its rows, if any."""
 
     def fetch_first_column(self, sql: str) -> list[Any]:
         return [row[0] for row in self.run(sql)]
 
     def compute_aggregates(self, rows: str, expressions: Iterable[str]) -> list[int]:
-        """The values of some aggregates over rows. A missing value is 0."""
+        """Evaluate SQL aggregate expressions over `rows`, and return the results as integers, with null as 0."""
         row = self.run(f"select {', '.join(expressions)} from {rows} comity_rows")[0]
         return [int(value or 0) for value in row]
 
@@ -156,7 +165,10 @@ class Engine(ABC):
         return bool(self.count_rows(f"(select * from {rows} comity_rows limit 1)"))
 
     def create_temp_table(self, query: str) -> str:
-        """Run a query once, into a table that only this connection sees. It ends with the transaction."""
+        """Run a query once into a temporary table, and return the table's name.
+
+        Only this connection can see the table, which is dropped when the transaction ends.
+        """
         name = generate_temp_name()
         self.run(f"create temporary table {name} as {query}")
         self.temporaries.append(name)
@@ -168,7 +180,10 @@ class Engine(ABC):
 
     @contextmanager
     def open_transaction(self, *, writes: bool) -> Generator[None]:
-        """Readers see all changes of the block, or none. A block that only reads sees one state of the tables."""
+        """Run the block in a transaction, so that readers see either all of its changes or none of them.
+
+        A block that only reads sees a consistent snapshot of the tables.
+        """
         del writes
         self.run("begin")
         try:
@@ -177,13 +192,13 @@ class Engine(ABC):
             self.run("commit")
         except BaseException:
             self.temporaries.clear()
-            # A lost connection has undone everything already.
+            # If the connection was lost, everything has already been rolled back.
             with suppress(Exception):
                 self.run("rollback")
             raise
 
     def format_error(self, error: Exception, *, hide_values: bool) -> str:
-        """An error in words. If values are to be hidden, its text is left out, because it may quote one."""
+        """Format a driver's error for a message. With `hide_values`, omit the error's text, which may quote a value."""
         if hide_values:
             return (
                 f"{type(error).__name__}. The error message is hidden, because it may contain a withheld"
@@ -192,17 +207,17 @@ class Engine(ABC):
         return f"{type(error).__name__}: {str(error).strip()[:ERROR_CHARS]}"
 
     def is_transient(self, error: Exception) -> bool:
-        """Check whether retrying could get past a driver's error."""
+        """Check whether a driver's error may be temporary, so that a retry could succeed."""
         return is_transient(error)
 
     @contextmanager
     def translate_errors(self, what: str, *, hide_values: bool = False) -> Generator[None]:
-        """Turn the errors of the driver into an `EngineFailedError`. `what` says what has failed."""
+        """Convert driver errors in the block to `EngineFailedError`. `what` describes the operation that failed."""
         try:
             yield
         except ComityError:
             raise
-        except Exception as exc:  # noqa: BLE001  # each driver has errors of its own
+        except Exception as exc:  # noqa: BLE001  # each driver has its own exceptions
             error_class = EngineUnavailableError if self.is_transient(exc) else EngineFailedError
             failure = error_class(f"{what}: {self.format_error(exc, hide_values=hide_values)}")
             try:
@@ -212,7 +227,7 @@ class Engine(ABC):
 
     @contextmanager
     def open_read_transaction(self, what: str, *, hide_values: bool = False) -> Generator[None]:
-        """A `shielded` transaction that only reads."""
+        """Run the block in a read-only transaction, converting driver errors to `EngineFailedError`."""
         with self.translate_errors(what, hide_values=hide_values), self.open_transaction(writes=False):
             yield
 
@@ -220,73 +235,81 @@ class Engine(ABC):
 
     @abstractmethod
     def get_column_types(self, rows: str) -> dict[str, str]:
-        """The columns of some rows, with the engine's names of their types. No row is read."""
+        """Return the engine's type name for each column of a table or query, without reading any rows."""
 
     @abstractmethod
     def get_type_family(self, name: str) -> TypeFamily:
-        """The family of a type."""
+        """Return the family, such as `text` or `time`, that one of the engine's type names belongs to."""
 
     def get_enum_replacement_types(self, rows: str) -> dict[str, str]:
-        """The columns whose type would show values of rows that are left out, each with a type that shows none."""
+        """Return a replacement type for each column whose type, such as an enum, would reveal values of removed rows."""
         del rows
         return {}
 
-    # Values. An engine that cannot restrict needs only `distinct`.
+    # Values. An engine that can't apply obligations needs to implement only `iter_distinct_values`.
 
     def build_empty_array(self, rows: str, column: str) -> Any:
-        """An empty array of Arrow in the type that a function gets for a column; None if there is no such type."""
+        """Return an empty Arrow array of the type in which a Python function would receive a column's values.
+
+        Return `None` if the column's type has no such Arrow type.
+        """
         raise NotImplementedError
 
     @abstractmethod
     def iter_distinct_values(self, rows: str, column: str) -> Iterator[Any]:
-        """Yield the distinct values of a column, in arrays of bounded size."""
+        """Yield the distinct values of a column, in Arrow arrays of bounded size."""
 
     def apply_python_function(
         self, rows: str, column: str, function: ColumnFunction, result: str
     ) -> ComputedColumn:
-        """Apply a function of Python to a column. Neither SQL text, nor a plan, nor a log gets what the function holds.
+        """Return the SQL that applies a Python function to a column.
 
-        An `UnwritableError` of the function arrives as itself, from this call or from the statement that uses it.
+        Secrets inside the function never appear in SQL text, a query plan, or a log. If the function raises
+        `UnwritableError`, that error propagates unchanged, either from this call or from the statement that uses the
+        result.
 
         Args:
-            result: the engine's type of the results.
+            result: The engine's type name for the function's results.
         """
         raise NotImplementedError
 
     def build_exact_match_key_sql(self, text: str) -> str:
-        """An expression that tells texts apart, even if their collation takes `ab` and `AB` for one."""
+        """Return a SQL expression that distinguishes strings exactly, even if their collation equates `ab` and `AB`."""
         return f"md5({text})"
 
     def build_pseudonym_test_sql(self, text: str) -> str:
-        """The condition that an expression has the form `PSEUDONYM_PATTERN`."""
+        """Return a SQL condition that tests whether the expression `text` matches `PSEUDONYM_PATTERN`."""
         raise NotImplementedError
 
     def build_text_extraction_sql(self, value: str, type_name: str) -> str | None:
-        """An expression for all text in a value, without a collation; None if its type holds no text."""
+        """Return a SQL expression for all the text in a value, without a collation, or `None` if its type has no text."""
         raise NotImplementedError
 
     def build_regex_match_sql(self, text: str, pattern: str) -> str:
-        """The condition that a part of a text matches a regular expression."""
+        """Return a SQL condition that tests whether any part of the expression `text` matches a regular expression."""
         raise NotImplementedError
 
     def iter_row_batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
-        """Yield the rows of a query, in lists of bounded size if the driver can."""
+        """Yield the rows of a query, in lists of bounded size if the driver supports that."""
         if records := self.run(sql):
             yield records
 
     def iter_text_batches(self, sql: str) -> Iterator[list[Any]]:
-        """Yield the rows of a query whose columns are texts. Each batch has an array of Arrow for each column."""
+        """Yield the distinct rows of a query that has only string columns, in batches of one Arrow array per column."""
         for records in self.iter_row_batches(f"select distinct * from ({sql}) comity_texts"):
             from comity.steps.tables.arrow import pa
 
             yield [pa.array(cells, pa.large_string()) for cells in zip(*records, strict=True)]
 
     def compute_group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
-        """The SHA-256 (hex) and the number of rows of each group of row hashes, whatever the session has set."""
+        """Hash the rows in groups, and return the hex SHA-256 and the row count of each group of row hashes.
+
+        The result must not depend on the session's settings.
+        """
         raise NotImplementedError
 
     def load_rows(self, rows: str) -> Any:
-        """All rows, as a table of Arrow or pandas: the one that the engine's usual IO manager would load."""
+        """Load all rows as an Arrow table or a pandas DataFrame, whichever the engine's usual IO manager would return."""
         from comity.steps.tables.arrow import pd
 
         records = self.run(f"select * from {rows} comity_rows")
@@ -298,60 +321,70 @@ class Engine(ABC):
 
     @abstractmethod
     def find_table(self, name: TableName) -> TableName | None:
-        """The whole name of a table or view, as the catalogue spells it; None if there is none."""
+        """Return the fully qualified name of a table or view as the catalog spells it, or `None` if it doesn't exist."""
 
     @abstractmethod
     def list_sibling_tables(self, name: TableName) -> list[str]:
-        """The tables in the schema of a table that `find_table` has named."""
+        """Return the names of the tables in the same schema as `name`, which must come from `find_table`."""
 
     @abstractmethod
     def find_replace_blocker(self, name: TableName) -> str:
-        """Why the rows of a table cannot be replaced, or not without a change of another table; empty if they can."""
+        """Return the reason why a table's rows can't be replaced, or an empty string if they can.
+
+        Rows also can't be replaced if doing so would modify another table.
+        """
 
     def get_not_null_columns(self, name: TableName) -> set[str]:
-        """The columns of a table that take no missing value."""
+        """Return the names of a table's NOT NULL columns."""
         del name
         return set()
 
     def get_dataset(self, name: TableName) -> DatasetLocation | None:
-        """The name of a table in OpenLineage. It has no user and no password."""
+        """Return a table's OpenLineage dataset name, which never includes a user name or a password."""
         del name
         return None
 
     def describe_missing_privileges(self, name: TableName) -> str:
-        """The rights that a write to a table needs and lacks, if the catalogue tells. The table may not exist yet."""
+        """Describe the privileges that the connection lacks for writing to a table, which may not exist yet.
+
+        Return an empty string if none are missing, or if the catalog doesn't reveal them.
+        """
         del name
         return ""
 
-    def lock_table(self, name: TableName) -> None:  # noqa: B027  # most engines find a conflict by themselves
-        """Make other writers of a table wait until the transaction ends. The table may not exist yet."""
+    def lock_table(self, name: TableName) -> None:  # noqa: B027  # most engines detect conflicts themselves
+        """Make other writers to a table wait until this transaction ends. The table may not exist yet."""
 
-    def allow_deletes(self, table: str) -> None:  # noqa: B027  # most engines need nothing
-        """Prepare a table for statements that delete or change rows. Raises: UnwritableError: its owner has to."""
+    def allow_deletes(self, table: str) -> None:  # noqa: B027  # most engines need no preparation
+        """Prepare a table for statements that delete or update rows.
+
+        Raises:
+            `UnwritableError`: if the table's owner has to do the preparation.
+        """
 
     def needs_staging(self, name: TableName | None, query: str) -> bool:
-        """Whether a query has to fill a temporary table before it replaces all rows of a table, or makes a new one."""
+        """Check whether a query must run into a temporary table before it replaces a table's rows or creates a table."""
         del name, query
         return self.requires_staging
 
     def create_table(self, name: TableName, query: str) -> None:
-        """Make a table of the rows of a query, and its schema if there is none."""
+        """Create a table from the rows of a query, and create its schema if necessary."""
         if len(name) > 1:
             self.run(f"create schema if not exists {self.quote_table_name(name[:-1])}")
         self.run(f"create table {self.quote_table_name(name)} as {query}")
 
     def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
-        """Replace the rows of a table that meet a condition, or all if it is empty, by some other rows."""
+        """Replace the rows of a table that match `where`, or all rows if `where` is empty, with the rows of `staged`."""
         table, column_list = self.quote_table_name(name), ", ".join(map(self.quote_identifier, columns))
         self.run(f"delete from {table}" + (f" where {where}" if where else ""))
         self.run(f"insert into {table} ({column_list}) select {column_list} from {staged}")
 
 
 def is_transient(error: Exception) -> bool:
-    """Whether the error of a driver may pass by itself. An error that tells nothing about its kind may."""
+    """Check whether a driver's error may be temporary. An error of an unknown kind is assumed to be temporary."""
     state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
     if hasattr(error, "getSqlState"):
-        # PySpark's method would ask the JVM, which may be gone.
+        # Parse the message instead, because PySpark's method would call the JVM, which may have exited.
         state = next(iter(re.findall(r"SQLSTATE: (\w{5})", str(error))), None)
     if re.fullmatch(r"\w{5}", str(state)):
         return str(state).startswith(_TRANSIENT_STATES)
@@ -361,12 +394,12 @@ def is_transient(error: Exception) -> bool:
 
 
 def generate_temp_name() -> str:
-    """A name for something temporary, which no other session uses."""
+    """Return a random name for a temporary database object, which no other session uses."""
     return f"comity_{secrets.token_hex(8)}"
 
 
 def match_type_family(patterns: Mapping[TypeFamily, str], name: str) -> TypeFamily:
-    """The first family whose regular expression matches the name of a type."""
+    """Return the first type family whose regular expression matches a type name, or `other` if none matches."""
     for family, pattern in patterns.items():
         if re.fullmatch(pattern, name, re.DOTALL):
             return family

@@ -1,4 +1,4 @@
-"""Notes the columns of an export's query, and searches its kept text, in the engine."""
+"""Reports the columns of an export's query, and supports scanning its exported text for PII inside the engine."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ ColumnReporter: TypeAlias = Callable[[ReturnedColumns], None]
 def defer_column_reports(
     permitted: PermittedOutput | None, report: ColumnReporter
 ) -> Generator[Callable[[Engine, str], None] | None]:
-    """Give the `note` of `publish` for an export, or None. The node is told afterwards, when the engine is free."""
+    """Yield a callback for `publishing.publish_query` that collects an export's columns, or `None` for other outputs.
+
+    The columns are passed to `report` only after the block exits, when the engine is no longer in use.
+    """
     if permitted is None or permitted.export is None:
         yield None
         return
@@ -32,7 +35,10 @@ def defer_column_reports(
 
 
 def describe_query_columns(engine: Engine, rows: str, permitted: PermittedOutput) -> ReturnedColumns:
-    """The columns of a query. It runs only if the node lacks the shape of a column that nobody has decided on."""
+    """Describe the columns of an export's query for the policy review.
+
+    The query is run only if the node has no profile yet for a column that the policy hasn't decided on.
+    """
     from comity.steps.engines.column_shapes import profile_query_columns
 
     names = list(engine.get_column_types(rows))
@@ -43,7 +49,7 @@ def describe_query_columns(engine: Engine, rows: str, permitted: PermittedOutput
 
 
 def has_text_to_scan(engine: Engine, rows: str, permitted: PermittedOutput) -> bool:
-    """Whether a search of an export would read some column of a query."""
+    """Check whether an export's PII scan would read at least one column of a query."""
     if not needs_pii_scan(permitted) or not engine.can_search:
         return False
     types = engine.get_column_types(rows)
@@ -54,7 +60,7 @@ def has_text_to_scan(engine: Engine, rows: str, permitted: PermittedOutput) -> b
 
 
 def build_skipped_scan_warnings(engine: Engine, names: list[str], permitted: PermittedOutput) -> list[str]:
-    """The warning for an export whose kept text an adapter cannot search."""
+    """Return a warning if an export's columns should be scanned for PII but the adapter doesn't support scanning."""
     if engine.can_search:
         return []
     if not get_columns_to_scan(names, permitted):

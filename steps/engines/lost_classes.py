@@ -1,6 +1,7 @@
-"""Finds the columns of a query that would lose a class, from its SQL and the real columns of its tables.
+"""Finds the columns of a query that would lose a class, using its SQL and the actual columns of its tables.
 
-A permit rests on the names of columns, and on the sources that a definition declares or a forecast finds.
+A permit is based only on column names, and on the column sources that an asset definition declares or that were
+predicted before the run.
 """
 
 from __future__ import annotations
@@ -35,10 +36,12 @@ from comity.steps.tables.formats import build_unwritable_error
 
 
 def refine_permit_for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> PermittedOutput:
-    """The permit of a `Query`, with followed classes. If it lists no columns, no copy of a replaced column passes.
+    """Trace a query's column lineage, and return its permit extended to the columns that inherit a withheld class.
+
+    If the permit has no column allowlist, a copy of a masked column is rejected.
 
     Raises:
-        UnwritableError: a column would lose a class, or keep the real values of a replaced column.
+        `UnwritableError`: if a column would lose a class, or would expose the original values of a masked column.
     """
     require_allowlist(permitted, list(engine.get_column_types(rows)) if permitted.has_allowlist else ())
     earlier = [
@@ -62,7 +65,7 @@ def refine_permit_for_query(engine: Engine, rows: str, permitted: PermittedOutpu
             "columns_undeclared", f"{reason} Simplify the SQL, or declare the sources of the output columns."
         )
     if not permitted.columns:
-        # No forecast has followed the classes that the asset's own entry gives by name.
+        # Nothing before the run has traced the classes that the asset's own policy entry assigns by column name.
         permitted = replace(permitted, classed=[replace(keys, read=keys.made) for keys in permitted.classed])
     permitted = propagate_withheld_classes(lineage, permitted, engine, _format_class_remedy)
     names = [name for name, _ in lineage.columns]
@@ -86,7 +89,7 @@ def _format_class_remedy(data_class: str) -> str:
 
 
 def trace_query_sources(engine: Engine, sql: str) -> SqlSources:
-    """The sources of each column of a query. The engine names the columns, and reads no row."""
+    """Return the source columns of each column of a query. The engine supplies column names but reads no rows."""
 
     @cache
     def list_table_columns(_: tuple[str, ...], table: str) -> list[str]:
@@ -100,13 +103,14 @@ def trace_query_sources(engine: Engine, sql: str) -> SqlSources:
 def propagate_withheld_classes(
     lineage: SqlSources, permitted: PermittedOutput, engine: Engine, format_remedy: Callable[[str], str]
 ) -> PermittedOutput:
-    """A permit that also withholds the columns that turn out to be made from a withheld class.
+    """Return the permit, extended to withhold the columns that `lineage` shows are derived from a withheld class.
 
     Args:
-        cure: says how to give a column a class.
+        format_remedy: Returns advice on how to assign a given class to a column.
 
     Raises:
-        UnwritableError: a column is made from another class, or is a declared one, and its record would lose the class.
+        `UnwritableError`: if a column's record would lose a class, because the class is not withheld or because the
+            column is declared.
     """
     withheld, newly_withheld = split_column_keys(permitted.withheld_keys), set[str]()
     classes = [

@@ -1,6 +1,6 @@
-"""Removes withheld values from PostgreSQL's statistics (`pg_stats`) after a write, or warns that some may stay.
+"""Removes withheld values from PostgreSQL's statistics (`pg_stats`) after a write, or warns that some may remain.
 
-PostgreSQL's statistics keep samples of old rows, and show them to everybody who may read the table.
+PostgreSQL's statistics contain samples of old rows, and expose them to anyone who may read the table.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from comity.steps.engines.engine_base import Engine, EngineFailedError
 from comity.steps.tables.formats import as_sentence
 
 LOCK_TIMEOUT: Final = "10s"
-"""Longest wait for another writer. The table is committed by then, and its record waits."""
+"""The longest time to wait for another writer. The table is already committed by then, and its record is delayed by the
+wait.
+"""
 _SAMPLED_RELATIONS_SQL: Final = """
 with recursive below as (
   select {table}::regclass::oid as oid union select inhrelid from pg_inherits join below on inhparent = oid
@@ -38,17 +40,18 @@ lateral (
 where seen > 0 or (reltuples >= 0 and (row_security_active(base) or not has_table_privilege(base, 'SELECT')))
   or exists (select from pg_statistic_ext e where stxrelid = c.oid and to_jsonb(e) ->> 'stxstattarget' = '0')
 """
-"""The partitions, parents and indexes of a table that have samples of some columns, or hide them from the role.
+"""A query for the partitions, parents, and indexes of a table that have samples of the given columns, or whose samples
+are hidden from the current role.
 
-Each comes with its table, whether the role may analyze it, and whether `ANALYZE` leaves its samples: it has no rows,
-or a statistics target of 0.
+Each row also shows the relation's table, whether the role may analyze it, and whether `ANALYZE` would leave its samples
+in place because it has no rows or has a statistics target of 0.
 """
 
 
 def clear_statistics(table: str, rows: EngineRows, permitted: PermittedOutput) -> list[str]:
-    """Remove the samples that a permit does not allow from a committed table with the columns of some rows.
+    """Remove sampled values that a permit doesn't allow from the PostgreSQL statistics of a committed table.
 
-    Returns warnings if some may stay.
+    `rows` must have the same columns as the table. Return warnings if some of the values may remain.
     """
     engine, allowed = rows.engine, rows.get_allowed_columns(permitted)
     nested = find_unrestrictable_columns(
@@ -75,7 +78,7 @@ def clear_statistics(table: str, rows: EngineRows, permitted: PermittedOutput) -
 
 
 def _refresh_statistics(engine: Engine, query: str) -> list[str]:
-    """Analyze the tables with samples. Returns what is left for another role to do."""
+    """Run `ANALYZE` on the tables that have samples, and return instructions for whatever another role has to do."""
     engine.run(f"set local lock_timeout = '{LOCK_TIMEOUT}'")
     owned = {table: is_owned for table, _, is_owned, _ in engine.run(query)}
     if owned_tables := ", ".join(sorted(table for table in owned if owned[table])):

@@ -1,7 +1,7 @@
-"""Replaces the rows of a table by the permitted rows of a query, in one transaction of its engine.
+"""Replaces a table's rows with the permitted rows of a query, in a single database transaction.
 
-The table itself stays, and with it the rights, views and indexes of its readers. Only permitted rows are ever in it.
-The node records the version after the commit. If that fails, governed steps refuse the table until it is written again.
+The table itself is preserved, along with its grants, views, and indexes, and it only ever contains permitted rows. The
+node records the version after the commit. If that fails, governed steps reject the table until it is written again.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ if TYPE_CHECKING:
     from comity.steps.enforcement.restriction import RestrictedTable
 
 _UNRESTRICTED_PERMIT = PermittedOutput("", "", "execute", [], all_columns=True)
-"""Stands for the permit of an asset that no policy covers."""
+"""A stand-in permit for an asset that no policy covers."""
 
 
 @dataclass(frozen=True, slots=True)
 class PublishResult:
-    """The content of each partition that was replaced, and what was withheld. Both are empty without a permit."""
+    """The hashed content of each replaced partition, and what was withheld. Both are empty if there is no permit."""
 
     contents: Mapping[str, MeasuredVersion]
     restricted: RestrictedTable | None = None
@@ -55,14 +55,15 @@ class PublishResult:
 def require_publishable(
     target: ConnectedTable, permitted: PermittedOutput | None, partitions: Mapping[str, PartitionFilter]
 ) -> None:
-    """Check all that is known before there is a query.
+    """Check that a table's rows can be replaced under a permit, as far as that is known before there is a query.
 
     Args:
-        parts: the rows of each partition that is to be replaced. An asset without partitions has one empty name.
+        partitions: The row filter for each partition to replace. An unpartitioned asset has one entry with an empty
+            name.
 
     Raises:
-        UnwritableError: the permit cannot be applied in this engine, or the table cannot be replaced.
-        EngineFailedError: the engine fails.
+        `UnwritableError`: if the permit can't be applied in this engine, or the table can't be replaced.
+        `EngineFailedError`: if the engine fails.
     """
     with target.engine.open_read_transaction(f"Cannot inspect {target}"):
         _require_replaceable_table(target, permitted or _UNRESTRICTED_PERMIT, partitions)
@@ -76,16 +77,17 @@ def publish_query(
     subject: str = "",
     note: Callable[[Engine, str], None] | None = None,
 ) -> PublishResult:
-    """Replace the rows of some partitions. After an error, the table is as it was.
+    """Replace the rows of the given partitions with the permitted rows of a query. An error leaves the table unchanged.
 
     Args:
-        permitted: the permit of each of these partitions; None if no policy covers the asset.
-        subject: the column that names the person whom a row is about.
-        note: gets the engine and the rows of the query, before any permit is applied to them.
+        permitted: The permit that applies to each of the partitions, or `None` if no policy covers the asset.
+        subject: The column that identifies the person that each row is about.
+        report_columns: Called with the engine and the query's rows, before the permit is applied to them.
 
     Raises:
-        UnwritableError: as `require_publishable`, or the query does not fit the permit, the table or the partitions.
-        EngineFailedError: the engine fails.
+        `UnwritableError`: under the same conditions as `require_publishable`, or if the query is incompatible with the
+            permit, the table, or the partitions.
+        `EngineFailedError`: if the engine fails.
     """
     engine, permit = target.engine, permitted or _UNRESTRICTED_PERMIT
     rows = to_read_only_subquery(engine, query.sql)
@@ -99,7 +101,7 @@ def publish_query(
         permit = _report_columns_and_refine_permit(engine, rows, permit, note, failure_message)
         with engine.translate_errors(failure_message, hide_values=is_withholding_data(permit)):
             if name is not None:
-                # Without rows, the same steps give the types of the result.
+                # Restricting an empty version of the query reveals the result's column types.
                 empty = restrict_query(engine, f"(select * from {rows} comity_rows where 1 = 0)", permit)
                 _require_compatible_schema(target, name, empty)
             restricted_query = restrict_query(engine, rows, permit, replaces=target.sql if name else "")
@@ -107,7 +109,7 @@ def publish_query(
                 raise _build_unsupported_engine_error(
                     engine, f"The permit does not allow column {min(restricted_query.withheld)!r}"
                 )
-            # A query may give other rows each time, so a search needs them in a table, too.
+            # A query may return different rows each time, so a PII scan also needs the rows in a temporary table.
             needs_check = (
                 permit.obligations
                 or subject
@@ -160,12 +162,15 @@ def _report_columns_and_refine_permit(
     report_columns: Callable[[Engine, str], None] | None,
     failure_message: str,
 ) -> PermittedOutput:
-    """Note the columns of a query, and follow the classes through its SQL. `failing` words an error of the engine."""
-    # Steps without a query need nothing that follows SQL.
+    """Report a query's columns, and return its permit after tracing classes through its SQL.
+
+    `failure_message` is the prefix for an engine error that occurs while the columns are reported.
+    """
+    # Import lazily, because steps without a query don't need the SQL tracing code.
     from comity.steps.engines.lost_classes import refine_permit_for_query
 
     with engine.translate_errors("The database rejected the query"):
-        # No row is read yet, so the engine may name a mistake in the statement.
+        # No rows are read yet, so it is safe to show the engine's error about the statement.
         engine.get_column_types(rows)
     if report_columns is not None:
         with engine.translate_errors(failure_message, hide_values=True):
@@ -177,7 +182,10 @@ def _report_columns_and_refine_permit(
 def _require_replaceable_table(
     target: ConnectedTable, permitted: PermittedOutput, partitions: Mapping[str, PartitionFilter]
 ) -> TableName | None:
-    """The whole name of the table, if it exists. Raises as `require_publishable`."""
+    """Check that a table's rows can be replaced, and return its fully qualified name, or `None` if it doesn't exist.
+
+    Raises the same errors as `require_publishable`.
+    """
     engine = target.engine
     validate_obligations(permitted.obligations)
     if permitted is not _UNRESTRICTED_PERMIT:
@@ -213,7 +221,7 @@ def _build_unsupported_engine_error(engine: Engine, reason: str) -> UnwritableEr
 def _require_compatible_schema(
     target: ConnectedTable, name: TableName, restricted_query: RestrictedQuery
 ) -> None:
-    """Check that the table takes the permitted rows as they are. Withheld columns get missing values."""
+    """Check that the existing table can store the permitted rows unchanged. Withheld columns are stored as null."""
     engine = target.engine
     old, new = (
         engine.get_column_types(target.sql),
@@ -268,7 +276,10 @@ def _require_compatible_schema(
 
 
 def _is_type_compatible(engine: Engine, new: str, old: str) -> bool:
-    """Whether the types are equal, both texts, or both whole numbers. Engines refuse such values if too long."""
+    """Check whether two column types are equal, are both string types, or are both integer types.
+
+    Differing sizes are safe, because engines reject strings and integers that don't fit.
+    """
     return new == old or (
         engine.get_type_family(new) == engine.get_type_family(old)
         and engine.get_type_family(new) in ("text", "whole")
@@ -278,7 +289,10 @@ def _is_type_compatible(engine: Engine, new: str, old: str) -> bool:
 def _stage_permitted_rows(
     target: ConnectedTable, name: TableName | None, restricted_query: RestrictedQuery, *, needs_check: bool
 ) -> str:
-    """The permitted rows, with the columns of the table that exists. A check needs them in a temporary table."""
+    """Return a SQL table expression for the permitted rows, with the same columns as the existing table, if any.
+
+    The rows are written to a temporary table if they have to be checked, or if the engine requires it.
+    """
     engine, query = target.engine, restricted_query.build_select()
     if name is not None:
         old = engine.get_column_types(target.sql)
@@ -300,7 +314,12 @@ def _stage_permitted_rows(
 def _build_replacement_condition(
     target: ConnectedTable, staged: str, permitted: PermittedOutput, partitions: Mapping[str, PartitionFilter]
 ) -> str:
-    """The condition for the rows that are replaced; empty for all. Raises: UnwritableError: a new row breaks it."""
+    """Return the SQL condition for the rows to replace, or an empty string to replace all rows.
+
+    Raises:
+        `UnwritableError`: if a new row is outside the given partitions, or the permit withholds or masks a partition
+            column.
+    """
     engine, partition_columns = (
         target.engine,
         {fold_case(name) for partition_filter in partitions.values() for name in partition_filter},

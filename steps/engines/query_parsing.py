@@ -1,4 +1,4 @@
-"""Checks that a `comity.Query` is one SELECT that only reads, before its engine gets it, and lists its tables."""
+"""Checks that a `comity.Query` is a single read-only SELECT before it reaches the engine, and lists its tables."""
 
 from __future__ import annotations
 
@@ -25,15 +25,18 @@ _WRITING_NODE_TYPES: Final = (
     "Copy",
     "TruncateTable",
 )
-"""The classes of sqlglot for statements and clauses that write."""
+"""The names of sqlglot's classes for statements and clauses that write."""
 _QUERY_BEGINS: Final = re.compile(r"(^|[()]|\b(union|all|except|intersect))\s*$", re.IGNORECASE)
 
 
 def to_read_only_subquery(engine: Engine, sql: str) -> str:
-    """A query in parentheses. Only a query can stand there, so the engine refuses what the parser does not know.
+    """Validate that `sql` is a single read-only query, and return it in parentheses.
+
+    Only a query is valid inside parentheses, so the engine rejects any other statement that the parser didn't
+    recognize.
 
     Raises:
-        UnwritableError: it is empty, has several statements, or writes.
+        `UnwritableError`: if the SQL is empty, has several statements, or writes data.
     """
     sqlglot: Any = importlib.import_module("sqlglot")
     try:
@@ -59,7 +62,10 @@ def to_read_only_subquery(engine: Engine, sql: str) -> str:
 
 
 def find_referenced_tables(target: ConnectedTable, sql: str) -> set[TableName]:
-    """The whole names of the tables and views that a query names. It warns if its SQL cannot be parsed."""
+    """Return the fully qualified names of the tables and views that a query references.
+
+    A warning is logged if the SQL can't be parsed.
+    """
     engine = target.engine
     nodes = _list_syntax_nodes(engine, sql)
     if not nodes:
@@ -72,7 +78,7 @@ def find_referenced_tables(target: ConnectedTable, sql: str) -> set[TableName]:
     full_names: set[TableName | None] = set()
     with engine.open_read_transaction("Cannot look up the tables that the query reads"):
         for name in (name for name in referenced if len(name) <= PARTS_MAX):
-            # An adapter refuses a name that may mean a temporary table.
+            # An adapter rejects a name that could refer to a temporary table.
             with suppress(UnwritableError, EngineFailedError):
                 full_names.add(engine.find_table(name))
     return set(filter(None, full_names))
@@ -86,7 +92,10 @@ def _resolve_identifiers(engine: Engine, identifiers: list[Any]) -> TableName:
 
 
 def _is_cte(engine: Engine, table: Any) -> bool:
-    """Whether a name means a query of a `WITH` around it. Within that query, it still means the table."""
+    """Check whether a table reference refers to a CTE of an enclosing `WITH` clause.
+
+    Inside a non-recursive CTE's own definition, its name still refers to the real table.
+    """
     inner, visible = table, list[Any]()
     while (outer := inner.parent) is not None:
         if outer.key == "with":
@@ -101,10 +110,10 @@ def _is_cte(engine: Engine, table: Any) -> bool:
 
 
 def _list_syntax_nodes(engine: Engine, sql: str) -> list[tuple[str, Any]]:
-    """The parts of a statement, each with the name of its class in sqlglot; none if it cannot be parsed."""
+    """Parse a statement, and return `(sqlglot class name, node)` for each node, or an empty list if parsing fails."""
     sqlglot: Any = importlib.import_module("sqlglot")
     try:
-        # sqlglot does not know the short form `TABLE name`.
+        # sqlglot doesn't support the shorthand `TABLE name`.
         for token, following in reversed(list(pairwise(sqlglot.tokenize(sql, read=engine.parser or None)))):
             is_short = token.token_type.name == "TABLE" and following.token_type.name != "L_PAREN"
             if is_short and _QUERY_BEGINS.search(sql[: token.start]):

@@ -1,4 +1,4 @@
-"""Loads a table from its engine into memory: all rows with their digest, or a sample to compare with the inputs."""
+"""Loads a table from its engine into memory: either all rows with their digest, or a sample to compare with inputs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredV
 
 
 def is_table_media_type(media_type: str) -> bool:
-    """Whether a version can be compared with a table in an engine: it is no file, and no other value."""
+    """Check whether a version with this media type can be compared with a table in a database engine.
+
+    Versions that are files or other non-table values can't be.
+    """
     if not media_type or is_engine_table(media_type):
         return True
     from comity.steps.storage.content_digest import TABLE_CONTENT_MEDIA_TYPE
@@ -20,7 +23,10 @@ def is_table_media_type(media_type: str) -> bool:
 def load_and_measure_partition(
     target: ConnectedTable, partition_filter: PartitionFilter, media_type: str
 ) -> tuple[MeasuredVersion, object]:
-    """As `measure_for_verification`, with the rows that were hashed."""
+    """Return the hashed content of one partition together with its rows, both read in the same transaction.
+
+    `media_type` determines how the rows are hashed, as in `measure_for_verification`.
+    """
     engine = target.engine
     with engine.open_read_transaction(f"Cannot read {target}"):
         if engine.find_table(target.name) is None:
@@ -30,7 +36,7 @@ def load_and_measure_partition(
 
 
 def load_comparison_sample(target: ConnectedTable) -> object:
-    """The rows of a table that a step has written, to be compared with its inputs: a random sample if they are many."""
+    """Load a table that a step wrote, or a random sample if it is large, for comparison with the step's inputs."""
     from comity.steps.tables.column_values import ENGINE_ROWS
 
     engine = target.engine
@@ -39,6 +45,6 @@ def load_comparison_sample(target: ConnectedTable) -> object:
             return None
         if engine.count_rows(target.sql) <= ENGINE_ROWS:
             return engine.load_rows(target.sql)
-        # Engines without an adapter spell this in their own ways.
+        # Engines that have no adapter each use their own syntax for random sampling.
         sample = f"(select * from {target.sql} order by random() limit {ENGINE_ROWS})"
         return engine.load_rows(sample) if engine.can_restrict else None

@@ -1,9 +1,9 @@
 """Applies a permit in SQL, in any engine: drops and masks columns, filters rows, and removes small groups.
 
-The result has the same rows as `enforcement/restriction.py` gives in memory.
-
-`enforcement/masking.py` decides about values, and the engine applies these functions in its own way. So no key and no
-entry of a list stands in a statement. Only a permit with such obligations imports pandas and pyarrow.
+The result has the same rows that `steps/enforcement/restriction.py` produces in memory. `steps/enforcement/masking.py`
+defines the functions that transform and test values, and each engine applies those functions in its own way. As a
+result, no key and no entry of a filter list ever appears in a SQL statement. pandas and pyarrow are imported only for a
+permit that has such obligations.
 """
 
 from __future__ import annotations
@@ -49,18 +49,22 @@ from comity.steps.engines.engine_base import ComputedColumn, Engine, generate_te
 from comity.steps.tables.formats import build_unwritable_error
 
 VIEW_PASSES: Final = 8
-"""Passes over the groups of several columns that a view gets at a time. Its rows may need more tomorrow."""
+"""The number of passes over several grouping columns to add to a view at a time. Extra passes are included because the
+view's future rows may need more.
+"""
 _PSEUDONYM_CHARS: Final = 34
 
 
 @dataclass(frozen=True, slots=True)
 class RestrictedQuery:
-    """The rows that a permit leaves of a query. Only `select` takes the withheld columns out.
+    """The rows of a query that remain after a permit is applied.
+
+    `rows` still has the withheld columns, and only `build_select` removes them.
 
     Attributes:
-        names: all columns of the query.
-        before: the number of rows that the query had; None if the permit leaves out no rows.
-        is_staged: whether `rows` is a temporary table, which needs no further copy before a check.
+        names: All columns of the query.
+        original_row_count: The number of rows that the query returned, or `None` if the permit removes no rows.
+        is_staged: Whether `rows` is a temporary table, which doesn't need to be copied again before it is checked.
     """
 
     engine: Engine
@@ -72,7 +76,7 @@ class RestrictedQuery:
     is_staged: bool
 
     def count_removed_rows(self, permitted_rows: str) -> int:
-        """The number of the query's rows that the permitted rows lack."""
+        """Return how many of the original query's rows are missing from the table expression `permitted_rows`."""
         return (
             0
             if self.original_row_count is None
@@ -80,7 +84,10 @@ class RestrictedQuery:
         )
 
     def build_select(self, placeholders: Collection[str] = ()) -> str:
-        """The permitted query. Withheld columns that are in `shape` stay, without values."""
+        """Build the SELECT statement for the permitted rows and columns.
+
+        Withheld columns that are listed in `placeholders` are kept, but contain only nulls.
+        """
         columns = {name: _qualify_column(self.engine, name) for name in self.names}
         columns |= {name: f"cast({columns[name]} as {kind})" for name, kind in self.casts.items()}
         columns |= {name: _build_typed_null_sql(columns[name]) for name in self.withheld}
@@ -91,15 +98,17 @@ class RestrictedQuery:
 def restrict_query(
     engine: Engine, rows: str, permitted: PermittedOutput, *, for_view: bool = False, replaces: str = ""
 ) -> RestrictedQuery:
-    """Apply a permit to some rows. If it has obligations, their query may run now, into temporary tables.
+    """Apply a permit to a table or query in SQL.
+
+    If the permit has obligations, the query may be run immediately, into temporary tables.
 
     Args:
-        lasts: whether the result has to work without temporary tables, as the query of a view does. The permit must
-            then have no obligations about values, and count no persons.
-        replaces: the table that the result goes into, if it exists.
+        for_view: Whether the result has to work without temporary tables, as a view's query does. The permit must then
+            have no obligations about values, and must not count people.
+        replaces: The table that the result will be written to, if that table exists.
 
     Raises:
-        UnwritableError: as `list_withheld_columns`, or an obligation cannot be met.
+        `UnwritableError`: under the same conditions as `list_withheld_columns`, or if an obligation can't be met.
     """
     types = engine.get_column_types(rows)
     names, groups = list(types), resolve_count_obligations(list(types), permitted)
@@ -115,12 +124,13 @@ def restrict_query(
     is_staged = bool(pseudonyms) and not is_read_again
     originals = {change: generate_temp_name() if is_staged else change.column for change in pseudonyms}
     if not for_view and any((is_read_again, is_staged)):
-        # A query may give other rows each time, so it runs once.
+        # Run the query only once, because it may return different rows each time.
         read = needed.union((change.column for change in changes), map_person_id_columns(groups))
         columns = {name: _qualify_column(engine, name) for name in names}
         columns |= {name: _build_typed_null_sql(columns[name]) for name in names if name not in read}
         if is_staged:
-            # One table takes the new values, and those originals that `_reject_double_pseudonymization` looks at.
+            # A single table stores the new values, along with the original values that
+            # `_reject_double_pseudonymization` inspects.
             columns |= {
                 name: _build_pseudonym_or_null_sql(engine, change.column)
                 for change, name in originals.items()
@@ -148,9 +158,11 @@ def restrict_query(
 
 
 def list_withheld_columns(engine: Engine, types: Mapping[str, str], permitted: PermittedOutput) -> list[str]:
-    """The columns that the permit takes out. Raises: UnwritableError: none is left, or one with nested fields.
+    """Return the columns that the permit removes.
 
-    An export also raises as `validate_export_columns`.
+    Raises:
+        `UnwritableError`: if no column would remain, or if a remaining column has nested fields that can't be
+            restricted. For an export, errors from `validate_export_columns` also propagate.
     """
     validate_export_columns(list(types), permitted)
     allowed = find_allowed_columns(list(types), permitted, engine.fold_case)
@@ -167,10 +179,12 @@ def list_withheld_columns(engine: Engine, types: Mapping[str, str], permitted: P
 def _reject_double_pseudonymization(
     engine: Engine, rows: str, table: str, originals: Mapping[ColumnObligation, str], values: PermitValues
 ) -> None:
-    """Refuse to hash a table's own pseudonyms again. The values show them, also behind a view or a function.
+    """Raise an error if a query would pseudonymize the pseudonyms that are already in its own target table.
+
+    The check compares values, so it also detects pseudonyms that are read through a view or a function.
 
     Args:
-        originals: for each obligation, the column of the rows that has the values from before it.
+        originals: For each obligation, the column of `rows` that contains the values from before it was applied.
     """
     from comity.steps.enforcement.masking import can_reuse_pseudonyms
 
@@ -202,7 +216,7 @@ def _reject_double_pseudonymization(
 
 
 def _build_pseudonym_or_null_sql(engine: Engine, name: str) -> str:
-    """A column's value in lower case if that has the form of a pseudonym, and otherwise a missing value."""
+    """Return SQL for a column's lowercase value if that value looks like a pseudonym, and for null otherwise."""
     text = engine.cast(_qualify_column(engine, name), "text")
     lower = f"lower({text})"
     return (
@@ -212,7 +226,10 @@ def _build_pseudonym_or_null_sql(engine: Engine, name: str) -> str:
 
 
 def build_withheld_report(columns: Collection[str], rows: int, permitted: PermittedOutput) -> RestrictedTable:
-    """The report of what was withheld. An engine counts the rows of all obligations together, in one entry."""
+    """Build the report of the columns and rows that a permit withheld in a database engine.
+
+    The rows that all obligations removed are counted together, in a single entry.
+    """
     filters = [
         (condition.code, name)
         for condition in permitted.obligations
@@ -238,9 +255,10 @@ def _filter_and_mask_rows(
     values: PermitValues,
     groups: Sequence[CountObligation],
 ) -> str:
-    """The rows that meet all conditions, with their values replaced. No function sees a row that is left out.
+    """Return SQL for the rows that pass all row filters, with their values masked.
 
-    They get a further column for each of the `map_person_id_columns` of some groups, from the original values.
+    No function ever sees a row that was filtered out. For each of the `map_person_id_columns` of `groups`, an
+    additional column of person IDs is computed from the original values.
     """
     persons = map_person_id_columns(groups)
     if not changes and not persons:
@@ -248,7 +266,8 @@ def _filter_and_mask_rows(
     columns = {name: _qualify_column(engine, name) for name in types}
     for index, change in enumerate(change for change in changes if change.code in ROW_FILTERS):
         if index and not engine.computes_via_join:
-            # An optimizer may test two conditions in any order, and a function may refuse a value.
+            # Materialize between filters, because an optimizer may evaluate them in any order, and a function may
+            # reject a value.
             rows = engine.create_temp_table(f"select * from {rows} comity_rows")
         condition = _build_obligation_expression(engine, rows, types[change.column], change, values)
         rows = f"({_build_select_sql(engine, columns, rows)} {condition.join} where {condition.expression})"
@@ -266,7 +285,10 @@ def _filter_and_mask_rows(
 
 
 def _build_person_id_column(engine: Engine, rows: str, type_name: str, name: str) -> ComputedColumn:
-    """The person of each row, in one spelling. A whole number has only one."""
+    """Return the SQL for each row's person ID, normalized so that one person always has the same ID.
+
+    Integer IDs are used as they are, because they have only one spelling.
+    """
     if engine.get_type_family(type_name) == "whole":
         return ComputedColumn(_qualify_column(engine, name))
     from comity.steps.enforcement.masking import normalize_person_ids
@@ -282,14 +304,14 @@ def _build_person_id_column(engine: Engine, rows: str, type_name: str, name: str
 def add_person_id_column(
     engine: Engine, rows: str, types: Mapping[str, str], obligation: CountObligation
 ) -> str:
-    """The rows as `count_rows_below_minimum` needs them for one obligation."""
+    """Return SQL for `rows` with the person ID column that `count_rows_below_minimum` needs for an obligation."""
     return _filter_and_mask_rows(engine, rows, types, (), PermitValues(), [obligation])
 
 
 def _build_obligation_expression(
     engine: Engine, rows: str, type_name: str, change: ColumnObligation, values: PermitValues
 ) -> ComputedColumn:
-    """Whether each row stays under a condition, or its new value under a replacement."""
+    """Return the SQL for one column obligation: a row filter's test, or the column's masked value."""
     if change.code == FIXED and not change.option:
         return ComputedColumn(_build_typed_null_sql(_qualify_column(engine, change.column)))
     from comity.steps.enforcement.masking import build_row_filter, get_mask_value, replace_values
@@ -325,10 +347,10 @@ def remove_small_groups(
     *,
     for_view: bool,
 ) -> str:
-    """The rows that meet obligations about groups and counts, after as many passes as they need.
+    """Return SQL for the rows that meet the obligations about group sizes and counts, using as many passes as needed.
 
     Raises:
-        UnwritableError: the rows lack a column, or the passes do not end.
+        `UnwritableError`: if the rows lack a required column, or the passes don't converge.
     """
     require_count_columns(types, obligations)
     _require_numeric_counts(engine, rows, types, obligations)
@@ -347,7 +369,11 @@ def remove_small_groups(
 def filter_by_count_obligations(
     engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[CountObligation]
 ) -> str:
-    """The rows that are left after one pass of each obligation. Raises: UnwritableError: they lack a column."""
+    """Return SQL for the rows that remain after one pass of each obligation about group sizes or counts.
+
+    Raises:
+        `UnwritableError`: if the rows lack a required column.
+    """
     require_count_columns(types, obligations)
     names, keep_flag = ", ".join(map(engine.quote_identifier, types)), "comity_stays"
     while keep_flag in map(fold_case, types):
@@ -365,7 +391,7 @@ def filter_by_count_obligations(
 def count_rows_below_minimum(
     engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[CountObligation]
 ) -> int:
-    """The number of rows in small groups, or with low counts."""
+    """Return the number of rows that are in a group that is too small, or whose count column is below its minimum."""
     _require_numeric_counts(engine, rows, types, obligations)
     keep_flag = " * ".join(
         _build_count_test_sql(engine, types, obligation, map_person_id_columns(obligations))
@@ -378,7 +404,7 @@ def count_rows_below_minimum(
 def _require_numeric_counts(
     engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[CountObligation]
 ) -> None:
-    """Refuse counts that are not numbers. Engines differ in the texts and times that they take for a number."""
+    """Reject count columns that aren't numeric, because engines differ in which strings and times they cast to numbers."""
     for name in (obligation.column for obligation in obligations if obligation.code == MIN_COUNT):
         if (kind := engine.get_type_family(types[name])) == "text":
             from comity.steps.enforcement.restriction import cast_to_floats
@@ -393,11 +419,12 @@ def _require_numeric_counts(
 def _build_count_test_sql(
     engine: Engine, types: Mapping[str, str], obligation: CountObligation, persons: Mapping[str, str]
 ) -> str:
-    """An expression that is 1 for a row that meets an obligation, and otherwise 0."""
+    """Return a SQL expression that is 1 if a row meets an obligation about group sizes or counts, and 0 otherwise."""
     if obligation.code == MIN_COUNT:
         column = _qualify_column(engine, obligation.column)
         number = f"cast({column} as integer)" if types[obligation.column].lower() == "boolean" else column
-        # A missing number is no proof that it is enough. Engines take NaN for the largest number.
+        # A missing count doesn't prove that the minimum is met. The upper bound excludes NaN, which engines treat as
+        # the largest number.
         most = engine.cast("'infinity'", "fraction")
         test = f"{engine.cast(number, 'fraction')} between {obligation.minimum} and {most}"
     else:
@@ -406,7 +433,7 @@ def _build_count_test_sql(
             column, kind = _qualify_column(engine, name), engine.get_type_family(types[name])
             text = engine.cast(column, "text")
             keys.append(f"{engine.build_exact_match_key_sql(text)}, {column}" if kind == "text" else column)
-            # A row without a value is in no group. NaN counts as a missing value.
+            # A row with a null value belongs to no group. NaN is treated as null.
             tests += [f"lower({text}) <> 'nan'"] if kind == "fraction" else []
         group = ", ".join(keys)
         counts = (
@@ -415,7 +442,8 @@ def _build_count_test_sql(
         )
         test = " and ".join([*(f"{count} >= {obligation.minimum}" for count in counts), *tests])
         if obligation.person_column:
-            # Few engines count distinct values in a window. A value's ranks from both ends add up to one more.
+            # Few engines can count distinct values in a window. A value's ascending and descending ranks add up to that
+            # count plus one.
             person, over = (
                 _qualify_column(engine, persons[obligation.person_column]),
                 f"over (partition by {group}",
@@ -434,7 +462,7 @@ def _qualify_column(engine: Engine, name: str) -> str:
 
 
 def _build_typed_null_sql(column: str) -> str:
-    """A missing value of a column's type. The engine never computes the column."""
+    """Return SQL for a null of the same type as `column`, without the engine ever evaluating the column."""
     return f"case when 1 = 0 then {column} end"
 
 

@@ -1,7 +1,7 @@
-"""Checks a table that a step or dlt writes by itself, before and after the work. It never changes the rows.
+"""Checks a table that a step or dlt writes directly, before and after the step runs, without changing its rows.
 
-Loaders keep nested fields in columns such as `user__email`, and nested lists in child tables such as `issues__labels`.
-Both count as parts of the table. So do the copies that dlt leaves in its staging schema.
+Loaders store nested fields in columns such as `user__email`, and nested lists in child tables such as `issues__labels`.
+Both count as parts of the table, as do the copies that dlt leaves in its staging schema.
 """
 
 from __future__ import annotations
@@ -51,14 +51,14 @@ _CHILD_TABLE_HINT: Final = (
 
 @dataclass(frozen=True, slots=True)
 class TableStateBeforeStep:
-    """A table before the work. The defaults stand for a table that nobody has looked at.
+    """The state of a table before the step ran. The defaults describe a table that wasn't inspected.
 
     Attributes:
-        filled: the columns that had a value; None if any may have had one.
-        load: the id of dlt's last load, if the table has such ids.
-        written: the partitions of the table that the step writes.
-        other_rows: the number of rows outside of them; None if nobody has counted them.
-        others_fit: whether those rows were seen to meet the obligations.
+        non_empty_columns: The columns that had a value, or `None` if any column may have had one.
+        last_load_id: The ID of dlt's latest load, if the table has load IDs.
+        written: The partitions of the table that the step writes.
+        other_rows: The number of rows outside those partitions, or `None` if they weren't counted.
+        other_rows_comply: Whether the rows outside those partitions were found to meet the obligations.
     """
 
     has_rows: bool = True
@@ -70,11 +70,11 @@ class TableStateBeforeStep:
 
 
 def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> None:
-    """Check that a look at a table could confirm its permit.
+    """Check that compliance with a permit can be verified just by inspecting the table that the step writes.
 
     Raises:
-        UnwritableError: the permit has obligations about values, counts by a withheld column or by replaced persons,
-            or withholds a column that the step has `declared`.
+        `UnwritableError`: if the permit has obligations about values, counts by a withheld column or by masked person
+            IDs, or withholds one of the step's `declared` columns.
     """
     require_allowlist(permitted, list(declared))
     fix = "Give Comity a comity.Query or a DataFrame to write instead"
@@ -103,15 +103,16 @@ def inspect_table_before_step(
     others: Iterable[str] = (),
     extra_partitions: Iterable[PartitionFilter] = (),
 ) -> TableStateBeforeStep:
-    """Check the table that exists.
+    """Check the existing table against the permit before the step runs, and return the table's state.
 
     Args:
-        others: the tables of other assets, without their schemas. They are not child tables, whatever their names.
-        also: further partitions that the step writes, which get looks of their own.
+        other_tables: The table names of other assets, without their schemas. They are never treated as child tables,
+            whatever their names.
+        extra_partitions: Additional partitions that the step writes, which are inspected separately.
 
     Raises:
-        UnwritableError: it has more than the permit allows.
-        EngineFailedError: the engine fails.
+        `UnwritableError`: if the table contains more than the permit allows.
+        `EngineFailedError`: if the engine fails.
     """
     engine, written = target.engine, [*partitions.values(), *extra_partitions]
     with _open_inspection_transaction(target, permitted):
@@ -141,11 +142,13 @@ def inspect_table_after_step(
     before: TableStateBeforeStep,
     others: Iterable[str] = (),
 ) -> dict[str, MeasuredVersion]:
-    """The content of each partition. If no column tells partitions apart, each has only the columns of the table.
+    """Check the table against the permit after the step has run, and return the hashed content of each partition.
+
+    If no column distinguishes the partitions, each partition's content lists only the table's columns.
 
     Raises:
-        UnwritableError: there is no such table, or it has more than the permit allows.
-        EngineFailedError: the engine fails.
+        `UnwritableError`: if the table doesn't exist, or contains more than the permit allows.
+        `EngineFailedError`: if the engine fails.
     """
     engine = target.engine
     require_checkable(permitted, ())
@@ -194,7 +197,7 @@ def inspect_table_after_step(
                 bool(partition_filter) or not partition,
                 contents[partition],
             )
-            # Only the ids of dlt's loads show that all old rows are gone.
+            # Only dlt's load IDs can prove that all of the old rows are gone.
             keeps_rows = before.has_rows and (
                 not before.last_load_id or _query_dlt_load_id(engine, rows, "min") <= before.last_load_id
             )
@@ -219,10 +222,11 @@ def _reject_writes_outside_partitions(
     partitions: Mapping[str, PartitionFilter],
     before: TableStateBeforeStep,
 ) -> None:
-    """Refuse signs that the step has written outside of its partitions. Other runs may write theirs meanwhile.
+    """Raise an error if there are signs that the step wrote rows outside its own partitions.
 
-    One sign is an empty partition while the rows outside have become more. The other is that those rows break an
-    obligation, if a partition is empty or if they met the obligations before.
+    Other runs may write their own partitions at the same time, so only two signs count. The first is that one of the
+    step's partitions is empty while the number of other rows has grown. The second is that the other rows violate an
+    obligation, and either a partition is empty or those rows complied before.
     """
     engine, written = target.engine, before.written or list(partitions.values())
     if not all(written):
@@ -243,7 +247,7 @@ def _reject_writes_outside_partitions(
             )
             raise build_unwritable_error("partitions_not_mapped", message, f"Check {check}.", rows=added)
         target.warn(f"{empty_message}. If you expected rows, check {check}.")
-    # Partitions from before a rule may break it until they are written again.
+    # Partitions that predate a rule may violate it until they are rewritten.
     must_comply = bool(empty) or before.other_rows_comply
     if must_comply and (problem := _find_row_violation(engine, name, outside, permitted)):
         raise _build_violation_error(problem, f"These rows are outside this run's partitions. Check {check}.")
@@ -252,7 +256,11 @@ def _reject_writes_outside_partitions(
 def _open_inspection_transaction(
     target: ConnectedTable, permitted: PermittedOutput
 ) -> AbstractContextManager[None]:
-    """A transaction for one look, unless the permit needs a digest or a check that this table cannot have."""
+    """Return a read-only transaction for inspecting a table that a step writes directly.
+
+    Raises:
+        `UnwritableError`: if the permit requires a digest or a check that this table can't provide.
+    """
     engine = target.engine
     require_digest_setting_allowed(target, permitted)
     if not engine.can_restrict and needs_restricting_engine(permitted):
@@ -266,7 +274,10 @@ def _open_inspection_transaction(
 
 
 def _query_dlt_load_id(engine: Engine, rows: str, aggregate: str) -> str:
-    """The least or the greatest id of dlt's loads, which are times. It is empty for a row without an id."""
+    """Return the minimum or maximum dlt load ID in `rows`, depending on whether `aggregate` is `min` or `max`.
+
+    Load IDs are timestamps. A row without an ID counts as having an empty ID.
+    """
     if engine.can_restrict and (
         names := find_matching_columns(engine.get_column_types(rows), "_dlt_load_id")
     ):
@@ -278,7 +289,7 @@ def _query_dlt_load_id(engine: Engine, rows: str, aggregate: str) -> str:
 def _iter_table_and_children(
     engine: Engine, name: TableName, other_tables: Iterable[str]
 ) -> Iterator[tuple[str, TableName]]:
-    """Yield a table and each table whose name makes it a child of it, each with its path."""
+    """Yield `(path, name)` for a table and for each table whose name marks it as a child of that table."""
     yield "", name
     prefix, children = name[-1] + NESTED_SEPARATOR, find_child_tables(engine, name)
     prefixed_tables = sorted(table for table in engine.list_sibling_tables(name) if table.startswith(prefix))
@@ -304,7 +315,12 @@ def _check_table_and_children(
     *,
     only_non_empty: bool = False,
 ) -> tuple[list[_WrittenRows], list[str]]:
-    """Check all parts of a table. Returns them, and the columns for the record, or only those that have a value."""
+    """Check a table, its child tables, and its dlt staging copies against a permit.
+
+    Returns:
+        The checked tables, and the columns to list in the record. With `only_non_empty`, only columns that have a value
+            are listed.
+    """
     engine, columns = target.engine, list[str]()
     children, tables = (
         find_child_tables(engine, name),
@@ -354,7 +370,7 @@ def _check_table_and_children(
 def _find_row_violation(
     engine: Engine, name: TableName, rows: str, permitted: PermittedOutput
 ) -> CodedReason | None:
-    """The obligation that some rows of a table break."""
+    """Return the violation of the permit's obligations in the given rows of a table, or `None` if they comply."""
     if not permitted.obligations:
         return None
     if _find_hidden_rows_reason(engine, name) == "row-level":
@@ -368,13 +384,19 @@ def _find_row_violation(
 
 
 def _build_violation_error(problem: CodedReason, fix: str) -> UnwritableError:
-    """The error for data that stay in their table. The codes of staged data would say that they are discarded."""
+    """Build the error for a permit violation in data that remains in its table.
+
+    Cause codes for staged data are replaced, because they would imply that the data was discarded.
+    """
     code = "column_not_permitted" if problem.code.startswith("staged_") else problem.code
     return build_unwritable_error(code, problem.message, fix, **problem.parameters)
 
 
 class _WrittenRows(EngineRows):
-    """The rows of a table, or of the child table at a path. Their columns are named as loaders name nested fields."""
+    """The rows of a directly written table, or of its child table at `path`.
+
+    Column names are interpreted in the way that loaders such as dlt name nested fields.
+    """
 
     def __init__(self, engine: Engine, table: TableName, path: str, rows: str = "") -> None:
         super().__init__(
@@ -397,7 +419,7 @@ class _WrittenRows(EngineRows):
 
 
 def _format_column_cleanup_advice(stored: Iterable[_WrittenRows], permitted: PermittedOutput) -> str:
-    """Name all columns whose values have to go, and the statements that remove them."""
+    """Return a message that lists every column that must be cleared, and the SQL statements that clear them."""
     locations, statements = list[str](), list[str]()
     for rows in stored:
         if columns := rows.list_columns_to_clear(permitted):
@@ -411,7 +433,10 @@ def _format_column_cleanup_advice(stored: Iterable[_WrittenRows], permitted: Per
 
 
 def _find_hidden_rows_reason(engine: Engine, table: TableName) -> str:
-    """Why a column that shows no value may have some: a view may get them at any time, and rights may hide rows."""
+    """Return why a table may have values that Comity can't see: `view`, `row-level`, or an empty string if it can't.
+
+    A view can gain values at any time, and row-level security can hide rows.
+    """
     obstacle = engine.find_replace_blocker(table) if engine.can_restrict else ""
     if obstacle.startswith(IS_VIEW):
         return "view"
@@ -419,7 +444,10 @@ def _find_hidden_rows_reason(engine: Engine, table: TableName) -> str:
 
 
 def _build_clear_columns_sql(engine: Engine, table: TableName, columns: Collection[str]) -> str:
-    """The statement that removes the values of some columns. The columns stay, because dlt expects them."""
+    """Build the SQL statement that removes the values of the given columns.
+
+    The columns themselves are kept where possible, because dlt expects them.
+    """
     name = engine.quote_table_name(table)
     if kind := _find_hidden_rows_reason(engine, table):
         drops = ", ".join(f"drop column {engine.quote_identifier(column)}" for column in columns)

@@ -1,4 +1,4 @@
-"""`comity.Table` and `comity.Query`: a table in an engine, and the query that fills it."""
+"""Defines `comity.Table`, a table in a database engine, and `comity.Query`, the query that fills it."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import split_asset_name
 
 TableName: TypeAlias = tuple[str, ...]
-"""The name of a table as its engine spells it: perhaps a database, perhaps a schema, and the table."""
+"""The parts of a table name as its engine spells them: an optional database, an optional schema, and the table."""
 
 PARTS_MAX: Final = 3
-"""Database, schema and table."""
+"""The maximum number of parts in a table name: database, schema, and table."""
 ASSET_NAME_PLACEHOLDER: Final = "{name}"
 _PART: Final = re.compile(r'"((?:[^"]|"")+)"|`((?:[^`]|``)+)`|((?:[\w$]|\{name\})+)')
 _DOTTED: Final = re.compile(rf"(?:{_PART.pattern})(?:\.(?:{_PART.pattern}))*")
@@ -57,7 +57,7 @@ class Table:
             )
         source = self.connection
         if source is None or (isinstance(source, str) and not all(map(str.isidentifier, source.split(".")))):
-            # The text may hold a password.
+            # Don't include the string in the message, because it may contain a password.
             raise ConfigError(
                 f"The connection for {self} must be a resource key, a connection object, or a function that"
                 " opens a connection."
@@ -67,16 +67,16 @@ class Table:
         return f"the table {self.name if isinstance(self.name, str) else '.'.join(self.name)}"
 
     def matches_name(self, text: str, asset: str) -> bool:
-        """Whether a text is the name of this table, with or without its schema."""
+        """Check whether `text` is this table's name, with or without its schema, ignoring case."""
         parts = self.split_name(str, asset)
         return any(text.lower() == ".".join(parts[begin:]).lower() for begin in range(len(parts)))
 
     def split_name(self, unquoted: Callable[[str], str], asset: str = ASSET_NAME_PLACEHOLDER) -> TableName:
-        """The exact parts of the name; none if it is malformed.
+        """Split the table's name into its exact parts, or return an empty tuple if the name is malformed.
 
         Args:
-            unquoted: gives the name that the engine means by a word without quotes.
-            asset: the name of the asset.
+            resolve_unquoted: Returns the name that the engine resolves an unquoted identifier to.
+            asset: The asset's name, whose last segment replaces the `{name}` placeholder.
         """
         last = split_asset_name(asset)[-1]
         if not isinstance(self.name, str):

@@ -1,1 +1,1 @@
-"""The evidence of a step: its measured code and packages, and the devices that sign for its machine."""
+"""Collects evidence about where a step runs: hashes of its code and packages, and hardware attestation."""

@@ -1,4 +1,7 @@
-"""Measures the script or notebook that calls Comity, with the files around it; refuses code edited after loading."""
+"""Measures the script or notebook that calls Comity, along with the surrounding project files.
+
+Code that was edited after the process loaded it is rejected.
+"""
 
 from __future__ import annotations
 
@@ -31,21 +34,24 @@ from comity.steps.evidence.sources import ProjectCode, attach_sources
 
 _STDLIB_DIR: Final = sysconfig.get_path("stdlib")
 _FORKED_WITHOUT_EXEC: Final = 0x40
-"""Linux's flag `PF_FORKNOEXEC`."""
+"""The Linux process flag `PF_FORKNOEXEC`."""
 _first_seen: dict[str, tuple[object, bytes]] = {}
-"""By file of a loaded module: the spec under which it was loaded, and its digest when a step first saw it."""
+"""The import spec of each loaded module and its digest when a step first saw it, keyed by file path."""
 
 
 def measure_caller(
     caller_globals: Mapping[str, object], root: Path | str | None, extra_files: Iterable[str] = ()
 ) -> CodeMeasurement | None:
-    """Measure the code of a caller with these global names. None if it has no file and no cells, and no root is named.
+    """Measure the code of the script or notebook that has the given global namespace.
+
+    Return `None` if the caller has neither a file nor notebook cells and `root` is `None`.
 
     Args:
-        loaded: files of modules that count even if the caller does not import them.
+        extra_files: module files to include even if the caller doesn't import them.
 
     Raises:
-        ConfigError: as `measure_code`, or the process runs an older text of a file than the disk has.
+        `ConfigError`: if `measure_code` fails, or if the process is running an older version of a file than the one on
+            disk.
     """
     file, executed_cells = caller_globals.get("__file__"), caller_globals.get(NOTEBOOK_CELLS)
     main, cells = Path(file) if isinstance(file, str) else None, None
@@ -75,7 +81,10 @@ def _build_stale_code_error(file: str) -> ConfigError:
 
 
 def measure_running_code(caller: FrameType, root: Path | str | None) -> CodeMeasurement:
-    """As `measure_caller`, in a process that may run many steps. Code without a file counts by its byte code."""
+    """Measure the calling code in a process that may run many steps, and check that it hasn't been edited.
+
+    Code that has no source file is measured by its bytecode. See `measure_caller` for the exceptions raised.
+    """
     caller_globals: Mapping[str, object] = caller.f_globals
     file = caller_globals.get("__file__")
     has_source = (
@@ -96,7 +105,10 @@ def measure_running_code(caller: FrameType, root: Path | str | None) -> CodeMeas
 
 
 def _list_running_files(caller: FrameType) -> set[str]:
-    """The files of all modules and callers. Any of them may have passed a function to the step, as a DAG does."""
+    """Return the files of all loaded modules and of all frames on the call stack.
+
+    Any of these files may have passed a function to the step, as a DAG file does.
+    """
     callers = [frame.f_globals for frame, _ in traceback.walk_stack(caller)]
     return {
         file
@@ -106,9 +118,9 @@ def _list_running_files(caller: FrameType) -> set[str]:
 
 
 def list_calling_files(caller: FrameType, *, past_libraries: bool = False) -> list[Path | None]:
-    """The file of a caller, and those of the project that have called it, up to the top level of a module.
+    """List the caller's file and the project files above it on the stack, up to the first module-level frame.
 
-    None stands for code without a file.
+    An entry of `None` stands for code that has no file.
     """
     files: list[Path | None] = []
     package = find_code_root(Path(str(caller.f_globals.get("__file__"))))
@@ -129,9 +141,11 @@ def list_calling_files(caller: FrameType, *, past_libraries: bool = False) -> li
 def attach_step_source(
     request: StepRequest, measurement: CodeMeasurement, caller: FrameType
 ) -> tuple[StepRequest, CodeMeasurement]:
-    """Add the source of a step. Its entry is the nearest calling file that names all outputs, or else the outermost.
+    """Return the step's request and code measurement with the step's source files added for code review.
 
-    There is none if that code has no file, cannot be read, or is not the code that this process has loaded.
+    The entry file is the nearest calling file that mentions every output, or else the outermost calling file. The
+    arguments are returned unchanged if that code has no file, can't be read, or may differ from the code that this
+    process loaded.
     """
     files, outputs = list_calling_files(caller, past_libraries=True), {out.asset for out in request.outputs}
     with contextlib.suppress(ConfigError, OSError):
@@ -149,7 +163,7 @@ def attach_step_source(
 
 
 def _may_be_stale(files: Iterable[str]) -> bool:
-    """Whether there is any sign that the process runs an older text of one of these files."""
+    """Check whether there is any sign that the process is running an outdated version of one of the files."""
     return any(
         _is_stale(module_globals, if_in_doubt=True)
         for module_globals in _iter_module_globals(_find_files_edited_since_start(files))
@@ -170,7 +184,10 @@ def _is_stale(module_globals: Mapping[str, object], *, if_in_doubt: bool) -> boo
 
 @functools.cache
 def _get_interpreter_start_ns() -> int:
-    """When Python was started; 0 if unknown. A forked worker has modules that are older than its process."""
+    """Return the time at which the Python interpreter started, in nanoseconds, or 0 if it is unknown.
+
+    For a forked process, use the ancestor that started the interpreter, because modules may predate the fork.
+    """
     process = "self"
     with contextlib.suppress(OSError):
         while True:
@@ -183,7 +200,7 @@ def _get_interpreter_start_ns() -> int:
 
 
 def _iter_module_globals(files: list[str]) -> Iterator[Mapping[str, object]]:
-    """The global names of the modules and callers that were loaded from some files."""
+    """Yield the global namespace of each module or stack frame that was loaded from one of the files."""
     real_paths = set(map(os.path.realpath, files))
     if not real_paths:
         return
@@ -198,28 +215,28 @@ def _iter_module_globals(files: list[str]) -> Iterator[Mapping[str, object]]:
 
 
 def _list_loaded_module_globals() -> list[Mapping[str, object]]:
-    """The global names of each loaded module. Reading an attribute of a module that is loaded lazily would load it."""
+    """Return the global namespace of every loaded module, without triggering lazily loaded modules."""
     entries: list[object] = list(sys.modules.values())
     modules = (entry for entry in entries if issubclass(type(entry), ModuleType))
     return [object.__getattribute__(module, "__dict__") for module in modules]
 
 
 def _serialize_bytecode(code: CodeType) -> str:
-    """A text that differs if the code does. It has the names that the code mentions."""
+    """Serialize a code object's bytecode, names, and constants to a string that changes if the code changes."""
     return " ".join([code.co_code.hex(), *code.co_names, *map(_format_constant, code.co_consts)])
 
 
 def _format_constant(value: Any) -> str:
     if isinstance(value, CodeType):
         return _serialize_bytecode(value)
-    # The order of a set differs from one process to the next.
+    # Sort sets, because their order differs between processes.
     return repr(
         sorted(map(repr, cast("frozenset[object]", value))) if isinstance(value, frozenset) else value
     )
 
 
 def _require_modules_unchanged(code: CodeMeasurement) -> None:
-    """Check that no loaded module of the code was edited since an earlier step, unless it was loaded again."""
+    """Raise `ConfigError` if a loaded project module was edited, but not reloaded, since an earlier step."""
     root_prefix = f"{code.root.resolve()}{os.sep}"
     for module_globals in _list_loaded_module_globals():
         file = module_globals.get("__file__")

@@ -1,6 +1,6 @@
-"""Lists the files of code below a folder, without reading all of the data folders that may lie beside them.
+"""Finds the code files under a directory, without scanning all of the data directories next to them.
 
-docs/spec/evidence.md, section 1.1, says which files count, and which folders are taken for data.
+Section 1.1 of docs/spec/evidence.md specifies which files count and which directories are treated as data.
 """
 
 from __future__ import annotations
@@ -19,36 +19,36 @@ CODE_SUFFIXES: Final = (
     ".py", ".sql", ".SQL", ".j2", ".jinja", ".jinja2", ".yaml", ".yml",
     ".sh", ".bash", ".R", ".r", ".Rmd", ".ipynb", ".jl", ".js", ".sas", ".scala",
 )  # fmt: skip
-"""The endings of the files that the source of an asset can have."""
+"""The extensions of files that can be part of an asset's source code."""
 FOLDERS_WITHOUT_CODE_MAX: Final = 100
-"""Folders in a row without code, after which the other folders beside them are taken for data."""
+"""After this many consecutive directories without code, their remaining siblings are treated as data."""
 UUID_ENTRIES_MAX: Final = 500
-"""Entries with a UUID in one folder, after which the folder is taken for an orchestrator's store of runs."""
+"""A directory with this many UUID-named entries is treated as an orchestrator's run storage and skipped."""
 _CACHEABLE_AGE_NS: Final = 3_000_000_000
-"""The age from which the times of a file show every further change. Some file systems count in steps of 2 s."""
+"""The age after which a file's timestamps reveal any further change. Some file systems have a resolution of 2 s."""
 _DBT_PROJECT: Final = "dbt_project.yml"
 _DBT_SUFFIXES: Final = (PYTHON_SUFFIX, ".sql", ".yml", ".yaml")
 _SKIP_MARKERS: Final = ("pyvenv.cfg",)
-"""Files that mark a directory without code: here a virtual environment."""
+"""Files that mark a directory as containing no project code. `pyvenv.cfg` marks a virtual environment."""
 _DBT_SKIP_MARKERS: Final = (*_SKIP_MARKERS, "manifest.json")
-"""The directory in which dbt puts its results has such a file."""
+"""Inside a dbt project, `manifest.json` also marks dbt's output directory."""
 _IGNORED_FOLDERS: Final = frozenset({"__pycache__", "node_modules"})
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _GENERATED_NAME: Final = re.compile(r".*=.*|(?=[0-9]|.{8})[-0-9a-fTZ_.:+ ]+")
-"""A name that a program has made: a partition such as `year=2024`, a number, a date or a hash."""
+"""Matches a machine-generated name: a partition such as `year=2024`, a number, a date, or a hash."""
 
 _T = TypeVar("_T")
 
 
 def cache_until_changed(read: Callable[[str], _T]) -> Callable[[str], _T]:
-    """Remember the result of reading a file or folder, until the file system says that anything was done to it."""
+    """Wrap a function that reads a path, caching each result until the file or directory changes on disk."""
 
     @functools.lru_cache(maxsize=16_384)
     def read_cached(path: str, *_state: int) -> _T:
         return read(path)
 
     def read_current(path: str) -> _T:
-        # A network file system asks its server for the times only when the file is opened.
+        # A network file system refreshes timestamps from its server only when the file is opened.
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
         try:
             status = os.fstat(descriptor)
@@ -64,7 +64,10 @@ def cache_until_changed(read: Callable[[str], _T]) -> Callable[[str], _T]:
 def find_code_files(
     root: Path, in_use: Collection[str], suffixes: tuple[str, ...] = (PYTHON_SUFFIX,)
 ) -> dict[str, Path]:
-    """The code below `root`, by relative path. A folder with a path of `in_use` is never taken for data."""
+    """Return the code files under `root`, keyed by relative path.
+
+    A directory that contains one of the paths in `in_use` is never skipped as data.
+    """
     files: dict[str, Path] = {}
     _collect_code_files(root, "", in_use, files, suffixes, in_dbt=False)
     return files
@@ -79,7 +82,7 @@ def _collect_code_files(
     *,
     in_dbt: bool,
 ) -> int:
-    """Add the code in and below a folder to `files`. Returns the number of folders that were read."""
+    """Add the code files under a directory to `files`, recursively, and return the number of directories read."""
     if prefix and any(
         os.path.exists(folder / marker) for marker in (_DBT_SKIP_MARKERS if in_dbt else _SKIP_MARKERS)
     ):  # noqa: PTH110
@@ -109,14 +112,18 @@ def _collect_code_files(
             in_dbt=in_dbt,
         )
         folders_read += subtree_size
-        # A large `data` counts once, so that it does not hide `src`. A year counts with all of its months and days.
+        # A large `data` directory counts once, so that it doesn't hide `src`. A generated name, such as a year, counts
+        # together with all of its subdirectories.
         weight = subtree_size if _GENERATED_NAME.fullmatch(name) else 1
         without_code = 0 if len(files) > count_before else without_code + weight
     return folders_read
 
 
 def _scan_folder(folder: str, uuid_entries_max: int | None = None) -> tuple[list[str], list[str]]:
-    """The names in a folder that may be code, and its folders. Names that a person may have chosen come first."""
+    """Return the names of a directory's possible code files and of its subdirectories.
+
+    Subdirectories with human-chosen names sort before those with generated names.
+    """
     names: list[str] = []
     folders: list[str] = []
     uuid_count = 0
@@ -144,5 +151,5 @@ _scan_unknown_folder: Final = cache_until_changed(
 
 
 def hash_text_file(path: Path) -> str:
-    """The digest (hex) of a file in a source. Git may change the ends of lines."""
+    """Return the hex SHA-256 of a source file after normalizing its line endings, which Git may change."""
     return hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest()

@@ -1,6 +1,6 @@
-"""The source of each model of a dbt project, from the project's files alone. Neither dbt nor Jinja runs.
+"""Determines the source files of each model in a dbt project, without running dbt or Jinja.
 
-Spec: docs/spec/evidence.md, "The source of an asset".
+See "The source of an asset" in docs/spec/evidence.md.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from comity.steps.evidence.code_files import hash_text_file
 
 DBT_PROJECT_FILE: Final = "dbt_project.yml"
 PACKAGE_MODELS: Final = ""
-"""The name that stands for all models of installed packages."""
+"""The placeholder name that stands for all models of installed packages."""
 _LOCK_FILE: Final = "package-lock.yml"
 _CONFIG_FILES: Final = (
     DBT_PROJECT_FILE,
@@ -40,23 +40,26 @@ _CODE_SUFFIXES: Final = {
     "test": (),
     "analysis": (),
 }
-"""The kinds of folders in which dbt reads YAML, with the endings of their code."""
+"""The code file extensions for each kind of directory in which dbt reads YAML."""
 _DOC_AND_TEST_KEYS: Final = ("description", "docs", "tests", "data_tests")
 _QUOTED_NAME: Final = re.compile(r"""['"]([\w. -]+)(?=\\?['"])""")
 _DYNAMIC_REF: Final = re.compile(
     r"""\b(ref|source)\s*\((?!(\s*(\w+\s*=\s*)?(['"][^'"]*['"]|\d+),?)*+\s*\))"""
 )
-"""A call of `ref` or `source` with an argument that is not a literal."""
+"""Matches a `ref` or `source` call with an argument that is not a literal."""
 
 
 @dataclass(slots=True)
 class _DbtResource:
-    """A model, a table of a source, or the files that all models share. `text` has its code and its settings."""
+    """A dbt model, a dbt source table, or the set of files that all models share.
+
+    `text` contains the resource's code and settings.
+    """
 
     files: dict[str, str] = field(default_factory=dict[str, str])
     text: str = ""
     entry: str = ""
-    """The file that defines a model. Empty if the project only configures it."""
+    """The file that defines the model, or an empty string if the project only configures the model."""
 
     def add_yaml_entry(self, path: str, entry: Any) -> None:
         text = json.dumps(entry, default=str, ensure_ascii=False, separators=(",", ":"))
@@ -69,22 +72,24 @@ class _DbtResource:
 
 
 class DbtSources:
-    """The sources of the models, seeds and snapshots of one project, as its files are now.
+    """An index of the source files of every model, seed, and snapshot in a dbt project, as read from disk.
 
     Raises:
-        ConfigError: a file cannot be read, or is not as dbt needs it.
+        `ConfigError`: if a file can't be read or isn't valid for dbt.
     """
 
     def __init__(self, root: Path) -> None:
         self.root, self.file_locations = root, dict[str, Path]()
-        """The project's folder, and the files of settings and of local packages by their paths in the lists."""
+        """The project directory, and the location of each configuration or local package file, keyed by its listed
+        path.
+        """
         self._shared, self._resources = _DbtResource(), defaultdict[str, _DbtResource](_DbtResource)
         try:
             self.name = str(self._read_project())
         except (OSError, ValueError, TypeError, LookupError, AttributeError, RecursionError) as exc:
             raise ConfigError(f"Cannot hash the dbt project in {root}: {exc}") from exc
         self.entries = {PACKAGE_MODELS: _LOCK_FILE} if _LOCK_FILE in self._shared.files else {}
-        """The file of each model that has a table, by its name."""
+        """The defining file of each non-ephemeral model, keyed by model name."""
         self._inlined = defaultdict[str, list[_DbtResource]](list)
         for name, resource in self._resources.items():
             materialized = resource.get_setting("materialized")
@@ -97,20 +102,23 @@ class DbtSources:
         )
 
     def get_file_lists(self, name: str) -> list[dict[str, str]]:
-        """The two lists of a model: the files that all models share, and its own."""
+        """Return two mappings from path to digest: the files that all models share, and this model's own files."""
         return [
             self._shared_files,
             self._collect_reachable_files(self._resources[name], None if name else set(self._inlined)),
         ]
 
     def get_default_asset_name(self, name: str) -> str:
-        """The name that `dagster-dbt` gives a model by default."""
+        """Return the asset name that `dagster-dbt` assigns to a model by default."""
         resource = self._resources[name]
         schema = _QUOTED_NAME.findall(resource.get_setting("schema"))
         return "/".join(_QUOTED_NAME.findall(resource.get_setting("asset_key")) or [*schema[:1], name])
 
     def get_node_file_lists(self, manifest: Mapping[str, Any], model: str) -> list[dict[str, str]] | None:
-        """The lists of a node of dbt's manifest; None if they lack a file that dbt compiles into it."""
+        """Return the shared and model-specific file digests for a node of the dbt manifest.
+
+        Return `None` if they omit a file that dbt compiles into the node.
+        """
         node = manifest["nodes"][model]
         file_lists = self.get_file_lists(
             node["name"] if node["package_name"] == self.name else PACKAGE_MODELS
@@ -134,7 +142,7 @@ class DbtSources:
     def _collect_reachable_files(
         self, start: _DbtResource, referenced_names: set[str] | None
     ) -> dict[str, str]:
-        """The files of a part, with those of the ephemeral models and sources that it reaches."""
+        """Return the file digests of a dbt resource and of the ephemeral models and sources that it depends on."""
         files, pending, seen = (
             dict(start.files),
             self._find_referenced_names(start) if referenced_names is None else referenced_names,
@@ -153,7 +161,7 @@ class DbtSources:
         )
 
     def _read_project(self) -> object:
-        """Read all files. Returns the name of the project."""
+        """Read all of the dbt project's files, and return the project's name."""
         project = _read_yaml(self.root / DBT_PROJECT_FILE)
         files = list(_iter_project_files(self.root, project))
         self._add_shared_files(".", set())
@@ -183,11 +191,11 @@ class DbtSources:
         return project["name"]
 
     def _add_shared_files(self, project_path: str, seen: set[str]) -> None:
-        """Add the settings of a project to the shared files, and all code of its local packages."""
+        """Add a project's configuration files, and all code of its local packages, to the files shared by all models."""
         seen.add(project_path)
         folder = self.root / project_path
         if not (folder / DBT_PROJECT_FILE).is_file():
-            # Dagster may run a copy of the project, which has a local package only where dbt has installed it.
+            # Dagster may run a copy of the project, in which a local package exists only where dbt installed it.
             package_names = {
                 pin.get("local"): pin.get("name") for pin in _read_yaml(self.root / _LOCK_FILE)["packages"]
             }
@@ -207,7 +215,7 @@ class DbtSources:
                     self._add_shared_files(local, seen)
 
     def _assign_yaml_entries(self, path: str, document: Any) -> None:
-        """Give each entry of a YAML file to the model or table that it configures."""
+        """Attach each entry of a dbt YAML file to the model or source table that the entry configures."""
         entries: list[tuple[str, str, Any]] = []
         for section in ("models", "seeds", "snapshots", "functions"):
             for entry in map(_strip_docs_and_tests, document.get(section) or ()):
@@ -229,7 +237,10 @@ class DbtSources:
 
 
 def _iter_project_files(root: Path, project: Any) -> Iterator[tuple[str, str, list[str]]]:
-    """The files that dbt reads: the kind, the path, and the names under which `dbt_project.yml` configures each."""
+    """Yield the kind, relative path, and configuration path of each file that dbt reads.
+
+    The configuration path is the list of nested keys under which `dbt_project.yml` configures the file.
+    """
     for kind, suffixes in _CODE_SUFFIXES.items():
         for top in map(str, project.get(f"{kind}-paths", ["analyses" if kind == "analysis" else f"{kind}s"])):
             if "{" in top:
@@ -237,14 +248,14 @@ def _iter_project_files(root: Path, project: Any) -> Iterator[tuple[str, str, li
             for folder, _, names in sorted(os.walk(root / top)):
                 path, subfolder = (Path(os.path.relpath(folder, base)) for base in (root, root / top))
                 for name in sorted(name for name in names if name[0] not in ".#~"):
-                    stem, suffix = os.path.splitext(name)  # noqa: PTH122  # thousands of files
+                    stem, suffix = os.path.splitext(name)  # noqa: PTH122  # runs for thousands of files
                     if suffix.lower() in (*suffixes, ".yml", ".yaml"):
                         file_kind = kind if suffix.lower() in suffixes else "yaml"
                         yield file_kind, (path / name).as_posix(), [*subfolder.parts, stem]
 
 
 def _collect_settings(level: Any, names: list[str]) -> str:
-    """The settings that `dbt_project.yml` has for a file, the most specific first."""
+    """Return the `dbt_project.yml` settings that apply to a file, as JSON lines with the most specific first."""
     if not hasattr(level, "items"):
         return ""
     settings: dict[str, object] = {
@@ -255,7 +266,7 @@ def _collect_settings(level: Any, names: list[str]) -> str:
 
 
 def _strip_docs_and_tests(entry: Any) -> dict[str, Any]:
-    """An entry of YAML without its documentation and its tests. A column may be listed only for these."""
+    """Return a dbt YAML entry without its documentation and tests, or the columns listed only for those purposes."""
     code = {key: value for key, value in entry.items() if key not in _DOC_AND_TEST_KEYS and value is not None}
     for key in {"columns", "versions"} & code.keys():
         code[key] = [item for item in map(_strip_docs_and_tests, code[key]) if item.keys() != {"name"}]

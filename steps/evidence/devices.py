@@ -1,6 +1,7 @@
-"""Parses `COMITY_ATTESTER`, and gets this machine's evidence from a TPM, Linux (SNP, TDX) or an operator's program.
+"""Parses `COMITY_ATTESTER` and obtains hardware attestation evidence for this machine.
 
-Every failure is a ConfigError. Nothing here verifies evidence.
+The evidence comes from a TPM, from the Linux kernel (SNP or TDX), or from a program that the operator provides. Every
+failure raises `ConfigError`. This module doesn't verify evidence.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ TSM_REPORT_DIR: Final = "/sys/kernel/config/tsm/report"
 EVENT_LOG: Final = Path("/sys/firmware/acpi/tables/data/CCEL")
 PROVIDERS: Final = {"snp": "sev_guest", "tdx": "tdx_guest"}
 DIGEST_BYTES: Final = {0x4: 20, 0xB: 32, 0xC: 48, 0xD: 64, 0x12: 32}
-"""The sizes of the digests in an event log, by TCG's number of the algorithm."""
+"""The size of a digest in an event log, keyed by TCG algorithm ID."""
 
 
 class AttestationDevice(Protocol):
@@ -42,12 +43,18 @@ class AttestationDevice(Protocol):
         ...
 
     def generate_quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> HardwareEvidence:
-        """Return evidence that contains the nonce. A TPM adds the secrets of `wrapped` that it can unwrap."""
+        """Return attestation evidence that contains `nonce`.
+
+        A TPM also includes each secret in `wrapped` that it can unwrap.
+        """
         ...
 
 
 def parse_attester(text: str, certificate: str = "") -> AttestationDevice:
-    """The device that COMITY_ATTESTER names, unopened. `certificate` is the file of `COMITY_TPM_CERTIFICATE`."""
+    """Return the attestation device that a `COMITY_ATTESTER` value specifies, without opening the device.
+
+    `certificate` is the file path from `COMITY_TPM_CERTIFICATE`.
+    """
     kind, colon, location = text.strip().partition(":")
     if kind == "tpm2" and (location or not colon):
         return Tpm(
@@ -67,7 +74,7 @@ def parse_attester(text: str, certificate: str = "") -> AttestationDevice:
 
 @dataclass
 class ConfigfsTsmDevice:
-    """The reports of a confidential machine, through configfs-tsm of Linux."""
+    """An attestation device that gets a confidential VM's reports through the Linux configfs-tsm interface."""
 
     kind: Hardware
     folder: Path
@@ -103,7 +110,7 @@ class ConfigfsTsmDevice:
                 errno.ENODEV,
                 f"the kernel reports an unexpected provider {provider[:40]!r} for attestation reports",
             )
-        # Below an SVSM, a guest may ask only for its own level or a higher one.
+        # Under an SVSM, a guest may request a report only for its own privilege level or a higher-numbered one.
         floor = (
             _read_limited(entry / "privlevel_floor").strip() if (entry / "privlevel_floor").exists() else b"0"
         )
@@ -128,7 +135,10 @@ def _read_limited(path: Path) -> bytes:
 
 
 def _parse_certificate_table(table: bytes) -> tuple[bytes, ...]:
-    """Return the files of AMD's certificate table. Each row has a GUID, an offset and a size; zeros end the rows."""
+    """Return the certificates in an AMD certificate table.
+
+    Each row contains a GUID, an offset, and a size. An all-zero GUID ends the table.
+    """
     certificates: list[bytes] = []
     for row in range(min(16, len(table) // 24)):
         guid, offset, size = struct.unpack_from("<16sII", table, 24 * row)
@@ -140,7 +150,10 @@ def _parse_certificate_table(table: bytes) -> tuple[bytes, ...]:
 
 
 def _read_event_log() -> bytes:
-    """Return the events of the boot, or nothing if they cannot be read. An event may end like the padding."""
+    """Return the boot event log without its padding, or empty bytes if the log can't be read.
+
+    The events are parsed to find the end of the log, because the last bytes of an event may look like padding.
+    """
     with suppress(OSError, KeyError, struct.error):
         log = _read_limited(EVENT_LOG)
         end = 32 + struct.unpack_from("<I", log, 28)[0]
@@ -156,7 +169,10 @@ def _read_event_log() -> bytes:
 
 @dataclass
 class ProgramDevice:
-    """A program of the operator. It gets the nonce in hex as its one argument, and prints the evidence."""
+    """An attestation device that runs a program provided by the operator.
+
+    The program receives the hex-encoded nonce as its only argument and prints the evidence.
+    """
 
     kind: Hardware
     program: str

@@ -1,6 +1,7 @@
-"""Finds the calls with which a step's code writes or uploads data by itself, in its syntax and that of its callees.
+"""Finds the calls through which a step's code writes or uploads data directly.
 
-No code of the project runs for this, and no module is imported. The result is a warning, and proves nothing.
+The scan inspects the syntax of the step and of the functions that it calls. It runs no project code and imports no
+modules. The result is only a warning and proves nothing.
 """
 
 from __future__ import annotations
@@ -23,26 +24,29 @@ from comity.steps.evidence.name_resolution import NameResolver, is_class, iter_w
 from comity.steps.evidence.write_call_patterns import identify_write_call, is_file_export_sql
 
 FUNCTIONS_MAX: Final = 200
-"""Functions that one scan reads, nearest first. Each takes a fraction of a millisecond."""
+"""The maximum number of functions in one scan, nearest first. Each takes a fraction of a millisecond."""
 _AST_CACHE_SIZE: Final = 32
-"""Parsed files that stay in memory for the next step."""
+"""The number of parsed files that are cached for later steps."""
 _STANDARD_LIBRARY: Final = f"{sysconfig.get_path('stdlib')}/"
 
 
 @dataclass(frozen=True, slots=True)
 class DirectWrite:
     call: str
-    """Such as `to_csv`, or `COPY` for SQL."""
+    """The name of the call, such as `to_csv`, or `COPY` for SQL."""
     path: str
     line: int
-    """0 if the line is unknown."""
+    """The line number, or 0 if it is unknown."""
 
 
 def find_direct_writes(function: Callable[..., object]) -> list[DirectWrite]:
-    """The writing calls in a function, and in the project's code that it uses. It is empty if there is no source."""
+    """Return the calls that write data in a function and in the project code that the function uses.
+
+    The list is empty if the function's source isn't available.
+    """
     scanner = _WriteScanner()
     with suppress(Exception):
-        # The innermost function is the project's, also if the project is an installed package.
+        # The innermost function belongs to the project, even if the project is an installed package.
         *_, (innermost, _) = iter_wrapped_functions(function, None)
         scanner.package = _get_top_level_package(innermost.__globals__)
         scanner.enqueue_project_functions(function, None)
@@ -50,7 +54,7 @@ def find_direct_writes(function: Callable[..., object]) -> list[DirectWrite]:
 
 
 def find_direct_writes_in_block(frame: FrameType) -> list[DirectWrite]:
-    """The same for the body of the `with` statement that a frame is entering."""
+    """Return the calls that write data in the `with` block that a frame is entering, and in the code that it uses."""
     scanner = _WriteScanner(_get_top_level_package(frame.f_globals))
     with suppress(Exception):
         path, line = frame.f_code.co_filename, frame.f_lineno
@@ -63,7 +67,7 @@ def find_direct_writes_in_block(frame: FrameType) -> list[DirectWrite]:
 
 
 def find_writes_in_source(source: str, path: str) -> list[DirectWrite]:
-    """Return the writing calls in code that is not imported, such as a dbt Python model."""
+    """Return the calls that write data in source code that isn't imported, such as a dbt Python model."""
     scanner = _WriteScanner()
     with suppress(Exception):
         scanner.scan_nodes(path, ast.parse(source).body, {})
@@ -84,7 +88,7 @@ class _WriteScanner:
         return list(self._writes)
 
     def enqueue_project_functions(self, value: object, owner: object) -> bool:
-        """Read the project's functions in a value later. Returns whether it has any."""
+        """Queue the project functions behind a callable for scanning, and return whether there are any."""
         project_functions = [
             pair for pair in iter_wrapped_functions(value, owner) if self._is_project_function(pair[0])
         ]
@@ -134,7 +138,7 @@ class _WriteScanner:
                     DirectWrite(self._identify_write_call(node, resolver), path, node.func.end_lineno or 0)
                 )
             elif isinstance(node, ast.Name | ast.Attribute):
-                # A function may be passed on, as to a pool of threads.
+                # A function may be passed as an argument instead of being called, for example to a thread pool.
                 self.enqueue_project_functions(resolver.resolve_value(node), resolver.resolve_owner(node))
             if (
                 isinstance(node, ast.expr)
@@ -152,7 +156,7 @@ class _WriteScanner:
             return ""
         name = getattr(call.func, "attr", getattr(call.func, "id", ""))
         if isinstance(call.func, ast.Name) and type(callee) is FunctionType:
-            # It may be imported under another name.
+            # The function may have been imported under an alias.
             name = callee.__name__
         return identify_write_call(call, name, resolver.describe_origin)
 
@@ -162,7 +166,7 @@ def _get_top_level_package(namespace: Mapping[str, object]) -> str:
 
 
 def _find_enclosing_nodes(path: str, line: int, namespace: dict[str, Any]) -> list[ast.AST]:
-    """The nodes of a file that may include a line."""
+    """Return the AST nodes of a file whose line range may include `line`."""
     nodes: list[ast.AST] = [_parse_source("".join(linecache.getlines(path, namespace)))]
     for node in nodes:
         nodes += [
@@ -174,13 +178,13 @@ def _find_enclosing_nodes(path: str, line: int, namespace: dict[str, Any]) -> li
 
 
 def _get_first_line(node: ast.AST) -> int:
-    """The code of a function begins at its first decorator."""
+    """Return the first line of an AST node, including its decorators, as Python does for code objects."""
     return min(getattr(part, "lineno", 0) for part in (node, *getattr(node, "decorator_list", ())))
 
 
 @lru_cache(maxsize=_AST_CACHE_SIZE)
 def _parse_source(source: str) -> ast.Module:
     with warnings.catch_warnings():
-        # Python has warned of the file's invalid escapes when it loaded the file.
+        # Python already warned about any invalid escape sequences when it loaded the file.
         warnings.simplefilter("ignore")
         return ast.parse(source)

@@ -1,4 +1,7 @@
-"""Notices loaded files that change during a step (`context_drifted`), and finds code outside of the code location."""
+"""Detects loaded files that change during a step, and finds project code outside the code location.
+
+A changed file is reported with the cause `context_drifted`.
+"""
 
 from __future__ import annotations
 
@@ -32,21 +35,23 @@ from comity.steps.evidence.source_scanner import FILE_BYTES_MAX, ScannedFile, sc
 from comity.steps.tables.formats import UnwritableError
 
 CHECK_INTERVAL_S: Final = 1.0
-"""The least time between two looks of one step, which may write thousands of outputs. One takes milliseconds."""
+"""The minimum time between two checks in one step. A check takes milliseconds, but a step may write thousands of
+outputs.
+"""
 _INSTALL_DIRS: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
 _LIBRARY_DIRS: Final = tuple(
     f"{folder}{os.sep}"
     for folder in (sysconfig.get_path("stdlib"), Path(os.__file__).parent, Path(__file__).parents[2])
 )
-"""The standard library, and Comity if it runs from a clone."""
+"""The directories of the standard library, and of Comity itself in case it runs from a checkout."""
 _hash_file_cached: Final = cache_until_changed(hash_file)
 
 
 class LoadedFileMonitor:
-    """The files of this process, from the beginning of some work.
+    """A monitor that detects changes to the files that this process has loaded, starting from its creation.
 
-    A file is read only if its times say that something was done to it. An installed file is then compared with its
-    `RECORD`, and any other file with its digest from the beginning.
+    A file is read only if its timestamps show that it was touched. An installed file is then compared with its
+    package's `RECORD`, and any other file with the digest that it had at the start.
     """
 
     def __init__(self) -> None:
@@ -58,7 +63,11 @@ class LoadedFileMonitor:
         self._digests = {path: digest for path in other_files if (digest := try_hash_file(path))}
 
     def find_changed_file(self) -> str:
-        """A loaded file that was changed or removed since the beginning, or "". Raises as `measure_distributions`."""
+        """Return a loaded file that was modified or removed since monitoring began, or an empty string.
+
+        Raises:
+            `ConfigError`: if `measure_distributions` fails.
+        """
         if not self._changed_file and time.monotonic() - self._checked_at >= CHECK_INTERVAL_S:
             self._changed_file, self._checked_at = (
                 min(self._iter_changed_files(), default=""),
@@ -77,7 +86,10 @@ class LoadedFileMonitor:
 
 
 def require_code_unchanged(code: CodeMeasurement, monitor: LoadedFileMonitor | None) -> None:
-    """Raise `UnwritableError` unless the measured code is the code that will run or, with `loaded`, that has run."""
+    """Raise `UnwritableError` if the code has changed since it was measured.
+
+    Without `monitor`, check the code that is about to run. With `monitor`, check the code that has already run.
+    """
     try:
         if changed_file := code.find_changed_file(after_run=monitor is not None):
             raise ConfigError(
@@ -93,7 +105,7 @@ def require_code_unchanged(code: CodeMeasurement, monitor: LoadedFileMonitor | N
 
 @functools.lru_cache(maxsize=1)
 def _split_installed_files(paths: frozenset[str]) -> tuple[list[str], list[str]]:
-    """The files of installed packages, and the other files without those of the standard library."""
+    """Split paths into installed package files and all other files, leaving out the standard library."""
     installed, library = list(filter(is_installed, paths)), f"{sysconfig.get_path('stdlib')}{os.sep}"
     return installed, [path for path in paths.difference(installed) if not path.startswith(library)]
 
@@ -103,7 +115,7 @@ def is_installed(path: str) -> bool:
 
 
 def try_hash_file(path: str) -> bytes:
-    """The digest of a file; empty if it cannot be read."""
+    """Return the SHA-256 of a file, or empty bytes if the file can't be read."""
     try:
         return _hash_file_cached(path)
     except OSError:
@@ -113,12 +125,13 @@ def try_hash_file(path: str) -> bytes:
 def add_project_modules(
     code: CodeMeasurement, loaded_files: Iterable[str], cells: list[str]
 ) -> CodeMeasurement:
-    """Add the project's modules among some loaded files, and all that the code imports, wherever they lie.
+    """Extend a code measurement with the project modules in `loaded_files` and all project files that it imports.
 
-    Imports are read from the text. So a module that a function imports counts before and after its first call.
+    Files outside the code location are included. Imports are found by scanning the source, so a module that is imported
+    inside a function counts both before and after that function's first call.
 
     Raises:
-        ConfigError: a file cannot be read, or there are too many.
+        `ConfigError`: if a file can't be read, or there are too many files.
     """
     files, files_under_root = set[str](), code.get_runnable_paths()
     try:
@@ -144,7 +157,10 @@ def _find_project_imports(path: str) -> set[str]:
 
 
 def _iter_imported_files(scanned_file: ScannedFile, file: Path) -> Iterator[str]:
-    """The files that a text imports. If it computes imports or changes `sys.path`, its strings are tried too."""
+    """Yield the files that a scanned source file imports.
+
+    If the source imports dynamically or changes `sys.path`, its string literals are also tried as modules or paths.
+    """
     names = {f"{module.removesuffix('.')}.{name}" for module, name, _ in scanned_file.imports}
     has_dynamic_imports, candidate_paths = "*.py" in scanned_file.paths, list[str]()
     if has_dynamic_imports or "sys.path" in scanned_file.code:
@@ -172,7 +188,7 @@ def _iter_imported_files(scanned_file: ScannedFile, file: Path) -> Iterator[str]
 
 
 def _locate_top_level_module(name: str) -> tuple[str, list[str]]:
-    """The file of a module, and its folders if it is a package. Nothing is imported."""
+    """Return a top-level module's file and, for a package, its directories, without importing the module."""
     with contextlib.suppress(AttributeError, ImportError, TypeError, ValueError):
         if name in sys.modules:
             module_globals = object.__getattribute__(sys.modules[name], "__dict__")
@@ -183,7 +199,7 @@ def _locate_top_level_module(name: str) -> tuple[str, list[str]]:
 
 
 def _iter_module_path_files(folders: list[str], parts: list[str]) -> Iterator[str]:
-    """The files that Python loads from some folders for the parts of a module's name."""
+    """Yield the file that Python would load for each part of a dotted module name, searching from `folders`."""
     for part in parts:
         if (spec := PathFinder.find_spec(part, folders)) is None:
             return
@@ -192,7 +208,10 @@ def _iter_module_path_files(folders: list[str], parts: list[str]) -> Iterator[st
 
 
 def _filter_project_files(modules: Iterable[str]) -> set[str]:
-    """The files of the modules that belong to no library. An archive stands for the modules in it."""
+    """Return the real paths of the module files that don't belong to a library.
+
+    A module inside an archive is represented by the path of the archive.
+    """
     project_files = (
         Path(file)
         for file in set(modules)
@@ -216,6 +235,6 @@ def _is_library_file(file: str) -> bool:
 
 @functools.cache
 def _list_installed_files(folder: str) -> frozenset[str]:
-    """The files that an installer has put into a folder, as with `pip install --target`."""
+    """Return the files that an installer recorded in a directory, for example with `pip install --target`."""
     records = (record.read_text("utf-8", "replace") for record in Path(folder).glob("*.dist-info/RECORD"))
     return frozenset(f"{folder}/{row.partition(',')[0]}" for text in records for row in text.splitlines())

@@ -1,7 +1,8 @@
-"""Hashes a process's code location, installed packages and lock file, and reads its image from `COMITY_IMAGE`.
+"""Hashes a process's code location, installed packages, and lock file, and reads its container image digest.
 
-The measurement is evidence of trust tier 1 (software measured). It finds mix-ups and remote tampering, and does not
-protect against the operator of the machine. docs/spec/evidence.md specifies the hashed lists and their encoding.
+The image comes from `COMITY_IMAGE`. The measurement is evidence for trust tier 1 (software measured). It detects
+mix-ups and remote tampering, but doesn't protect against the machine's operator. docs/spec/evidence.md specifies the
+hashed lists and their encoding.
 """
 
 from __future__ import annotations
@@ -40,50 +41,50 @@ CODE_DOMAIN: Final = "comity code v1"
 DISTRIBUTIONS_DOMAIN: Final = "comity distributions v1"
 
 FILES_MAX: Final = 10_000
-"""Python files of one code location. More means that the root is a home or an environment, not a project."""
+"""The limit on Python files in a code location. More suggest a home directory or an environment, not a project."""
 BYTES_MAX: Final = 256 * 1_048_576
-"""Bytes of those files together. Hashing so many takes about a second."""
+"""The limit on the total size of a code location's files. Hashing this much takes about a second."""
 DISTRIBUTIONS_MAX: Final = 4_000
-"""Distributions on the import path: an image with every package of a large company has some hundred."""
+"""The limit on distributions on the import path. Even a large company's all-inclusive image has only a few hundred."""
 RECORD_BYTES_MAX: Final = 64 * 1_048_576
-"""One RECORD: the largest packages list some ten thousand files."""
+"""The size limit for one `RECORD` file. The largest packages list tens of thousands of files."""
 
 LOCK_FILES: Final = (
     "uv.lock", "poetry.lock", "pdm.lock", "pylock.toml", "Pipfile.lock", "pixi.lock", "conda-lock.yml",
     "requirements.lock", "requirements.txt",
 )  # fmt: skip
 IMAGE_VARIABLE: Final = "COMITY_IMAGE"
-"""Environment variable: the container image that the step runs in, in the form `NAME@sha256:HEX`."""
+"""The environment variable that specifies the step's container image, as `NAME@sha256:HEX`."""
 MEASUREMENT_VARIABLE: Final = "COMITY_MEASURED"
-"""Passes a measurement on to child processes. Users do not set it."""
+"""The internal environment variable that passes a measurement to child processes. Users don't set it."""
 MEASUREMENT_AGE_NS_MAX: Final = 300 * 10**9
-"""The age up to which a step takes over the measurement of its run. A process that starts runs may live for days."""
+"""The maximum age of a parent's measurement that a step reuses. A process that launches runs may live for days."""
 FILE_CLOCK_LAG_NS: Final = 20_000_000
-"""The times of files come from a clock that lags by up to some milliseconds."""
+"""The allowance for file timestamps, which come from a clock that can lag by several milliseconds."""
 
 NOTEBOOK_CELLS: Final = "In"
-"""The name of a notebook's cells among the files, and in the names of IPython. No Python file has this name."""
+"""IPython's variable for a notebook's cells, also used as their name in file lists. No Python file has this name."""
 _INSTALLED_CODE_SUFFIXES: Final = (".py", ".so", ".pth", ".pyd")
 _DYNAMIC_LOAD_TOKENS: Final = frozenset(
     b"__import__ exec import_module pkgutil runpy spec_from_file_location sh bash".split()
 )
-"""Code with such a word may run files that it does not mention."""
+"""Code that contains one of these tokens may run files that it doesn't mention by name."""
 _SUBPROCESS_TOKENS: Final = frozenset(
     b"PipesSubprocessClient ProcessPoolExecutor dask joblib multiprocessing ray subprocess".split()
 )
-"""Code with such a word may start processes, which read the files again that this process has loaded."""
+"""Code that contains one of these tokens may start processes, which reread files that this process has loaded."""
 _CHUNK_BYTES: Final = 65_536
 _METADATA_FILES: Final = ("METADATA", "entry_points.txt")
 _TOKEN_SEPARATORS: Final = bytes(byte for byte in range(128) if not chr(byte).isalnum() and byte != ord("_"))
-"""Characters that are no part of a word of code."""
+"""The ASCII characters that can't be part of an identifier."""
 _TO_SPACES: Final = bytes.maketrans(_TOKEN_SEPARATORS, b" " * len(_TOKEN_SEPARATORS))
 
 
 @dataclass(frozen=True, slots=True)
 class CodeMeasurement:
-    """The digest (hex) of the Python files that a code location may run, and how many there are.
+    """The hex digest and the number of the Python files that a code location may run.
 
-    `cells` is the digest of a notebook's cells, which count as one more file. It is empty outside of notebooks.
+    `cells` is the digest of a notebook's cells, which count as one additional file. It is empty outside notebooks.
     """
 
     root: Path
@@ -91,27 +92,33 @@ class CodeMeasurement:
     files: int
     cells: str = ""
     all_files_summary: tuple[str, int] | None = field(default=None, compare=False)
-    """The same of all Python files there, as evidence names them. None: these are all."""
+    """The digest and count of all Python files under the root, as reported in evidence.
+
+    It is `None` if `digest` and `files` already cover all of them.
+    """
     _loaded_files: frozenset[str] = field(default=frozenset(), compare=False)
-    """The files that this process had loaded, and does not read again."""
+    """The files that this process had already loaded, and therefore won't read again."""
     _tokens: frozenset[bytes] = field(default=frozenset(), compare=False)
-    """The words of these files, and of the cells."""
+    """The tokens in the loaded files and in the notebook cells."""
     _unloaded_digests: Mapping[str, bytes] = field(default_factory=dict[str, bytes], compare=False)
-    """The digests of the other files, which may be read later."""
+    """The digests of the files that weren't loaded yet but may be read later."""
     source_checks: Sequence[Callable[[], str]] = field(default=(), compare=False)
-    """For each source of a step's outputs, a function that gives a file which has changed."""
+    """One function for the source code of each of a step's outputs, which returns a changed file or an empty string."""
     external_digests: Mapping[str, bytes] = field(default_factory=dict[str, bytes], compare=False)
-    """The digests of the project's further files, such as those of `PYTHONPATH`, by their real paths."""
+    """The digests of project files outside the root, such as files on `PYTHONPATH`, keyed by real path."""
     _unloaded_external_files: frozenset[str] = field(default=frozenset(), compare=False)
-    """Those of them that may be read later."""
+    """The external files that weren't loaded yet but may be read later."""
 
     def get_runnable_paths(self) -> set[str]:
-        """The files below the root that may run."""
+        """Return the absolute paths of the files under the code root that may run."""
         root = os.path.realpath(self.root).rstrip(os.sep)
         return {f"{root}/{name}" for name in self._loaded_files.union(self._unloaded_digests)}
 
     def with_external_files(self, paths: set[str]) -> CodeMeasurement:
-        """Add further files. The digest names no file's place, which differs between hosts."""
+        """Return a copy of the measurement that also covers project files outside the code root.
+
+        The digest uses package-relative file names, because absolute paths differ between hosts.
+        """
         rows = _hash_files(Path(os.sep), map(Path, paths | self.get_runnable_paths()), set())
         digests = {os.sep + name: digest for name, digest in rows.items()}
         named_digests = {(_get_package_relative_path(Path(path)), digest) for path, digest in digests.items()}
@@ -125,9 +132,13 @@ class CodeMeasurement:
         )
 
     def find_changed_file(self, *, after_run: bool = False) -> str:
-        """A file that may run from now on, and that was changed, added or removed since the measurement; else empty.
+        """Return a runnable file that was modified, added, or removed since the measurement, or an empty string.
 
-        With `ran`, only files count that may have run since the measurement. Raises as `measure_code`.
+        By default, check the files that may still run. With `after_run`, check only the files that may have run since
+        the measurement.
+
+        Raises:
+            `ConfigError`: if a file can't be read, or there are too many files or bytes.
         """
         tokens, loaded = set(self._tokens), _find_loaded_files(self.root, None)
         current_digests = _hash_mentioned_files(
@@ -151,30 +162,30 @@ class CodeMeasurement:
         return min(changed_files, default="") or self.find_changed_source_file()
 
     def find_changed_source_file(self) -> str:
-        """A file of the outputs' sources that was changed, added or removed; else empty."""
+        """Return a source file of the step's outputs that was modified, added, or removed, or an empty string."""
         return max((changed_file() for changed_file in self.source_checks), default="")
 
 
 @dataclass(frozen=True, slots=True)
 class DistributionsMeasurement:
-    """The digest (hex) of the installed distributions, and how many there are."""
+    """The hex digest and the number of the installed Python distributions."""
 
     digest: str
     count: int
     parent_measured_at_ns: int | None = field(default=None, compare=False)
-    """When another process measured them; None if this process did."""
+    """The time at which a parent process took the measurement, or `None` if this process took it."""
 
 
 _inherited_measurement: list[DistributionsMeasurement] = []
-"""The measurement of the run's process, if this process has taken it over."""
+"""The measurement from the run's process, if this process has inherited it."""
 _last_modules: tuple[list[object], frozenset[str]] = [], frozenset()
-"""The modules that `get_loaded_module_files` saw last, and their files."""
+"""The modules that `get_loaded_module_files` saw on its last call, and their files."""
 
 
 def find_code_root(definitions: Path) -> Path:
-    """The directory that is measured for a file of definitions.
+    """Return the directory to measure for the file that contains a pipeline's definitions.
 
-    It is the topmost package that the file lies in; for a file outside of any package, its directory.
+    This is the topmost package that contains the file, or the file's directory if the file isn't in a package.
     """
     root = definitions.resolve().parent
     while (root / "__init__.py").is_file() and (root.parent / "__init__.py").is_file():
@@ -197,7 +208,7 @@ def _resolve_module_paths(files: frozenset[str]) -> frozenset[str]:
 
 
 def resolve_parent_symlinks(file: str) -> str:
-    """The path of a file, without links among its folders."""
+    """Return a file's path with symlinks resolved in its directories, but not in the file name itself."""
     if file.startswith(os.sep):
         return _resolve_absolute_file(file)
     folder, _, name = file.rpartition(os.sep)
@@ -211,18 +222,17 @@ def _resolve_absolute_file(file: str) -> str:
 
 
 def measure_code(root: Path, cells: Sequence[str] | None = None, main: Path | None = None) -> CodeMeasurement:
-    """Hash the Python files below a directory that may run, and the SQL and YAML files of dbt projects there.
+    """Hash the Python files under `root` that may run, and the SQL and YAML files of any dbt projects there.
 
-    A Python file may run if this process has loaded it, or if other code that may run mentions its name. So a file that
-    nothing uses changes nothing. If the process has loaded nothing from the directory, every file counts.
+    A Python file may run if this process has loaded it, or if other code that may run mentions its name. An unused file
+    therefore doesn't affect the digest. If the process has loaded nothing from `root`, every file counts.
 
     Args:
         cells: the cells that a notebook has run.
-        main: the file that makes the definitions. It need not be a module.
+        main: the file that creates the definitions. It doesn't have to be a module.
 
     Raises:
-        ConfigError: the root is no directory, a file cannot be read, or there are more files or bytes than
-            one code location has.
+        `ConfigError`: if `root` isn't a directory, a file can't be read, or the limit on files or bytes is exceeded.
     """
     if not root.is_dir():
         raise ConfigError(f"code_root {root} is not a directory.")
@@ -252,17 +262,20 @@ def _compute_digest_and_count(files: Mapping[str, bytes]) -> tuple[str, int]:
 
 
 def measure_cells(cells: Iterable[str]) -> str:
-    """The digest (hex) of the cells that a notebook has run. A cell that ran again unchanged counts once."""
+    """Return the hex digest of the cells that a notebook has run. A cell that was rerun unchanged counts once."""
     return _hash_rows(CODE_DOMAIN, "cells", [[cell] for cell in dict.fromkeys(cells)])
 
 
 def hash_code_files(
     paths: Iterable[Path], root: Path, description: str, advice: str, tokens: set[bytes] | None = None
 ) -> list[list[str | bytes]]:
-    """Hash files of code. Returns the path from `root` and the digest of each, sorted by path. Adds to `words`.
+    """Hash code files, and return each file's path relative to `root` and its digest, sorted by path.
+
+    If `tokens` is given, add the identifier-like tokens in the files to that set.
 
     Raises:
-        ConfigError: a file cannot be read, or there are more files or bytes than code has. Then `advice` helps.
+        `ConfigError`: if a file can't be read, or the limit on files or bytes is exceeded. The message about the limit
+            includes `advice`.
     """
     entries: dict[str, bytes] = {}
     size = 0
@@ -271,7 +284,7 @@ def hash_code_files(
             name = os.path.relpath(path, root)
             if name in entries:
                 continue
-            # The size is known before the file is read, because a folder of code may hold large data files.
+            # Check the size before reading the file, because a code directory may contain large data files.
             size += path.stat().st_size
             if len(entries) >= FILES_MAX or size > BYTES_MAX:
                 limits = f"{FILES_MAX} files or {BYTES_MAX} bytes"
@@ -296,13 +309,13 @@ def hash_code_files(
 def measure_distributions(
     search_path: Sequence[str], suspects: Container[str] = ()
 ) -> DistributionsMeasurement:
-    """Hash the installers' records of every distribution on an import path, and the code that was edited since.
+    """Hash the `RECORD` file of every distribution on an import path, and any code edited since installation.
 
     Args:
-        suspects: files to compare with their records, beside those whose size or time says that they were edited.
+        suspects: files to compare with their `RECORD` entries even if their size and timestamp look unchanged.
 
     Raises:
-        ConfigError: a RECORD cannot be read, or there are more distributions than a process has.
+        `ConfigError`: if a `RECORD` can't be read, or there are more than `DISTRIBUTIONS_MAX` distributions.
     """
     recorded: set[tuple[str, str, bytes]] = set()
     edited: set[tuple[str, str, bytes]] = set()
@@ -327,7 +340,7 @@ def measure_distributions(
 
 @dataclass(slots=True)
 class _InstallDirectory:
-    """The installed files of one directory that may have been edited, and the rows of its RECORDs."""
+    """A directory of installed packages, with its `RECORD` rows and the files that may have been edited."""
 
     directory: str
     suspects: Container[str]
@@ -337,15 +350,18 @@ class _InstallDirectory:
     def flag_if_modified(self, name: str, size: str, recorded_ns: int) -> None:
         path = f"{self.directory}/{name}"
         try:
-            status = os.stat(path)  # noqa: PTH116  # ten thousand files
+            status = os.stat(path)  # noqa: PTH116  # runs for about ten thousand files
         except (OSError, ValueError):
-            # Slim images leave files out.
+            # Slim container images omit some recorded files.
             return
         if status.st_mtime_ns > recorded_ns or size != str(status.st_size) or path in self.suspects:
             self.possibly_edited.add(name)
 
     def iter_edited_files(self) -> Iterator[tuple[str, str, bytes]]:
-        """The files that no installer has recorded so. Two distributions may both own a file."""
+        """Yield a measurement row for each flagged file whose content matches no `RECORD` entry.
+
+        All entries are considered, because two distributions may own the same file.
+        """
         recorded = set(self.record_rows) if self.possibly_edited else set[str]()
         for name in filter(str.isprintable, self.possibly_edited):
             with contextlib.suppress(OSError):
@@ -355,9 +371,9 @@ class _InstallDirectory:
 
 
 def hash_file(path: str) -> bytes:
-    # `hashlib.file_digest` clears a large buffer for each file, and most files are small.
+    # Avoid `hashlib.file_digest`, which zeroes a large buffer for each file although most files are small.
     digest = hashlib.sha256()
-    with open(path, "rb", buffering=0) as file:  # noqa: PTH123  # hundreds
+    with open(path, "rb", buffering=0) as file:  # noqa: PTH123  # runs for hundreds of files
         while chunk := file.read(_CHUNK_BYTES):
             digest.update(chunk)
     return digest.digest()
@@ -365,12 +381,18 @@ def hash_file(path: str) -> bytes:
 
 @functools.cache
 def get_process_distributions() -> DistributionsMeasurement:
-    """The distributions, measured once per process: imported modules do not change with the disk."""
+    """Return the measurement of this process's installed distributions.
+
+    It is computed once per process, because imported modules don't change when their files do.
+    """
     return _inherited_measurement[0] if _inherited_measurement else measure_distributions(sys.path)
 
 
 def export_distributions_to_env() -> None:
-    """Measure as `measure_distributions`, and leave the result in the environment for `inherit_distributions_from_env`."""
+    """Measure the installed distributions, and store the result in an environment variable for child processes.
+
+    Child processes read it with `inherit_distributions_from_env`. Do nothing if this process has already measured them.
+    """
     if not get_process_distributions.cache_info().currsize:
         at_ns, records = time.time_ns() - FILE_CLOCK_LAG_NS, _hash_record_timestamps()
         measurement = get_process_distributions()
@@ -378,7 +400,10 @@ def export_distributions_to_env() -> None:
 
 
 def inherit_distributions_from_env() -> None:
-    """In a step's process: reuse the run's measurement if it is recent, and no RECORD or loaded file was touched."""
+    """Reuse the parent run's measurement of installed distributions in a step's process, if it is still valid.
+
+    The measurement is valid if it is recent and no `RECORD` file or loaded module has been touched since.
+    """
     with contextlib.suppress(ValueError):
         records, at_ns, digest, count = os.environ.get(MEASUREMENT_VARIABLE, "").split()
         since_ns = int(at_ns)
@@ -389,10 +414,10 @@ def inherit_distributions_from_env() -> None:
 
 
 def _hash_record_timestamps() -> str:
-    """A digest of the places and times of the RECORD files. Each installation and each removal changes it."""
+    """Hash the paths and change times of all `RECORD` files, to detect any package installation or removal."""
     times: dict[str, int] = {}
     for directory in {os.path.realpath(entry or ".") for entry in sys.path}:
-        for name in glob.glob("*.dist-info", root_dir=directory):  # noqa: PTH207  # `Path` takes three times as long
+        for name in glob.glob("*.dist-info", root_dir=directory):  # noqa: PTH207  # `Path` is three times slower
             times[f"{directory}/{name}"] = 0
             with contextlib.suppress(OSError):
                 times[f"{directory}/{name}"] = os.stat(f"{directory}/{name}/RECORD").st_ctime_ns  # noqa: PTH116
@@ -400,20 +425,25 @@ def _hash_record_timestamps() -> str:
 
 
 def is_changed_since(path: str, since_ns: int) -> bool:
-    """Whether anything was done to a file since a time. This time cannot be set back."""
+    """Check whether a file's content or metadata has changed since `since_ns`.
+
+    The check uses the inode change time (`ctime`), which can't be backdated.
+    """
     try:
-        return os.stat(path).st_ctime_ns >= since_ns  # noqa: PTH116  # thousands of files
+        return os.stat(path).st_ctime_ns >= since_ns  # noqa: PTH116  # runs for thousands of files
     except OSError:
-        # A file that was gone before is no change, but only its folder has a time.
+        # A file that was already missing hasn't changed. Only its nearest directory has a timestamp to check.
         folder = next(parent for parent in Path(path).parents if parent.is_dir())
         return folder.stat().st_ctime_ns >= since_ns
 
 
 def measure_context(code: CodeMeasurement) -> StepMeasurement:
-    """The evidence of this process. What is installed is measured once: imported modules do not change.
+    """Return the evidence about this process: its Python, platform, packages, code, lock file, and image.
+
+    Installed packages are measured only once, because imported modules don't change.
 
     Raises:
-        ConfigError: as `measure_distributions`, or the image is named without its digest.
+        `ConfigError`: if `measure_distributions` fails, or `COMITY_IMAGE` has no digest.
     """
     distributions = get_process_distributions()
     digest, files = code.all_files_summary or (code.digest, code.files)
@@ -431,7 +461,7 @@ def measure_context(code: CodeMeasurement) -> StepMeasurement:
 
 @functools.cache
 def _hash_lock_file(root: Path) -> str:
-    """The digest of the nearest lock file, up to the top of the project; empty if there is none."""
+    """Return the digest of the nearest lock file between `root` and the top of the project, or an empty string."""
     folders = [root.resolve(), *root.resolve().parents]
     repository = [i for i, folder in enumerate(folders) if os.path.lexists(folder / ".git")]
     projects = [i for i, folder in enumerate(folders) if os.path.lexists(folder / "pyproject.toml")]
@@ -444,7 +474,11 @@ def _hash_lock_file(root: Path) -> str:
 
 
 def _read_image_digest() -> str:
-    """The digest of the container image that the operator or Dagster names, or "". The operator must name a digest."""
+    """Return the container image digest from `COMITY_IMAGE` or `DAGSTER_CURRENT_IMAGE`, or an empty string.
+
+    Raises:
+        `ConfigError`: if `COMITY_IMAGE` is set but doesn't end with a digest.
+    """
     image = os.environ.get(IMAGE_VARIABLE, "").strip()
     match = re.search(r"(?:^|@)sha256:([0-9a-f]{64})$", image or os.environ.get("DAGSTER_CURRENT_IMAGE", ""))
     if image and match is None:
@@ -460,14 +494,14 @@ def _hash_rows(domain: str, name: str, entries: list[list[str | bytes]]) -> str:
 
 
 def get_loaded_module_files() -> frozenset[str]:
-    """The files of the modules that this process has loaded."""
-    global _last_modules  # noqa: PLW0603  # a step asks four times, and there are thousands of modules
+    """Return the file paths of the modules that this process has loaded, except `__main__`."""
+    global _last_modules  # noqa: PLW0603  # each step calls this four times, on thousands of modules
     (cached_modules, files), current_modules = _last_modules, list[object](sys.modules.values())
     if len(current_modules) != len(cached_modules) or not all(
         map(operator.is_, current_modules, cached_modules)
     ):
         modules: dict[str, object] = dict(sys.modules)
-        # Reading an attribute of a module that is loaded lazily would load it.
+        # Bypass normal attribute access, which would trigger a lazily loaded module.
         names = [
             object.__getattribute__(module, "__dict__").get("__file__")
             for name, module in modules.items()
@@ -479,7 +513,7 @@ def get_loaded_module_files() -> frozenset[str]:
 
 
 def _find_loaded_files(root: Path, main: Path | None) -> frozenset[str]:
-    """The files below a directory that this process has loaded as modules, by their path from there."""
+    """Return the relative paths of the files under `root` that this process has loaded, including `main`."""
     base = f"{_resolve_folder(str(root.absolute()))}{os.sep}"
     loaded = _relativize_paths(base, _resolve_module_paths(get_loaded_module_files()))
     return (
@@ -496,9 +530,12 @@ def _relativize_paths(base: str, paths: frozenset[str]) -> frozenset[str]:
 
 @functools.cache
 def _resolve_folder(folder: str) -> str:
-    """An absolute folder without links, resolved once: a loaded module stays the same if a link changes."""
+    """Resolve the symlinks in an absolute directory path.
+
+    The result is cached, because a loaded module stays the same even if a symlink changes.
+    """
     parent, _, name = folder.rpartition(os.sep)
-    if not parent or name in ("", ".", "..") or os.path.islink(folder):  # noqa: PTH114  # hundreds
+    if not parent or name in ("", ".", "..") or os.path.islink(folder):  # noqa: PTH114  # runs for hundreds of directories
         return os.path.realpath(folder)
     return f"{_resolve_folder(parent).rstrip(os.sep)}{os.sep}{name}"
 
@@ -506,9 +543,9 @@ def _resolve_folder(folder: str) -> str:
 def _hash_mentioned_files(
     root: Path, files: Mapping[str, Path], loaded: frozenset[str], tokens: set[bytes]
 ) -> dict[str, bytes]:
-    """The digests of the files that may be read later: the code mentions their names, or they belong to dbt.
+    """Hash the unloaded files that may be read later because the code mentions them or they belong to dbt.
 
-    `words` are those of the code so far. The words of the files are added.
+    `tokens` contains the tokens of the code hashed so far. The tokens of each newly hashed file are added to it.
     """
     remaining = {name: path for name, path in files.items() if name not in loaded}
     digests: dict[str, bytes] = {}
@@ -528,7 +565,10 @@ def _hash_files(root: Path, paths: Iterable[Path], tokens: set[bytes] | None) ->
 
 
 def _tokenize_file_name(root: Path, path: Path) -> set[bytes]:
-    """The words by which code mentions a file. A package is mentioned by the name of its folder."""
+    """Return the tokens that code would use to refer to a Python file, or an empty set for other files.
+
+    A package's `__init__.py` is referred to by the name of its directory.
+    """
     if path.suffix != PYTHON_SUFFIX:
         return set()
     name_path = path.parent if path.stem == "__init__" else path
@@ -548,7 +588,7 @@ def _tokenize(text: bytes) -> set[bytes]:
 
 
 def _measure_distribution(info: Path, install_dir: _InstallDirectory) -> tuple[str, str, bytes]:
-    """The name and version in a `.dist-info` directory, and the digest of its RECORD."""
+    """Return the name and version of the distribution in a `.dist-info` directory, and its `RECORD` digest."""
     name, _, version = info.name.removesuffix(".dist-info").partition("-")
     record = info / "RECORD"
     digest = _hash_record_file(record, info.name, install_dir) if record.is_file() else b""
@@ -556,10 +596,11 @@ def _measure_distribution(info: Path, install_dir: _InstallDirectory) -> tuple[s
 
 
 def _hash_record_file(record: Path, info_name: str, install_dir: _InstallDirectory) -> bytes:
-    """SHA-256 over the rows of a RECORD that depend neither on the place nor on the installer.
+    """Return the SHA-256 of the `RECORD` rows that depend on neither the install location nor the installer.
 
-    Rows outside of the site directory are scripts, which name their interpreter; byte code has no digest; and
-    of its own directory only the metadata and the entry points come from the package.
+    Rows outside the site directory are skipped because they are scripts, which contain their interpreter's path.
+    Bytecode is skipped because it has no digest. In the `.dist-info` directory, only the metadata and the entry points
+    come from the package itself.
     """
     size, written_ns = record.stat().st_size, record.stat().st_mtime_ns
     if size > RECORD_BYTES_MAX:

@@ -1,4 +1,4 @@
-"""Finds the functions, classes and texts that the names in some code stand for, without running any of it."""
+"""Resolves the names in Python code to functions, classes, and strings, without running any of the code."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 _DEPTH_MAX: Final = 8
-"""Wrappers around a function, or assignments behind a name, that are followed. Both can form a circle."""
+"""The maximum number of function wrappers or chained assignments to follow. Both can form cycles."""
 
 
 class NameResolver:
-    """The values of the names in some code, as far as they are known. A class also stands for its instances."""
+    """A best-effort static resolver for the names in a piece of Python code.
+
+    An instance may be represented by its class.
+    """
 
     def __init__(self, values: dict[str, Any], nodes: Sequence[ast.AST] = ()) -> None:
         self._values = values
@@ -38,12 +41,15 @@ class NameResolver:
                     pass
 
     def resolve_owner(self, node: ast.expr) -> object:
-        """The object or class whose method a node may name."""
+        """Return the object or class on which an attribute expression is looked up.
+
+        Return `None` if the owner is a module or is unknown.
+        """
         owner = self.resolve_value(node.value) if isinstance(node, ast.Attribute) else None
         return None if type(owner) is ModuleType else owner
 
     def resolve_value(self, node: ast.expr, depth: int = 0) -> Any:
-        """None if it is unknown."""
+        """Return the value that an expression refers to, or `None` if it can't be determined statically."""
         if depth > _DEPTH_MAX:
             return None
         match node:
@@ -67,7 +73,7 @@ class NameResolver:
                     else None
                 )
             case ast.Subscript(slice=ast.Tuple(elts=[inner, *_]) | inner) | ast.BinOp(left=inner):
-                # Such as `ResourceParam[Store]` and `Store | None`.
+                # This handles annotations such as `ResourceParam[Store]` and `Store | None`.
                 return self.resolve_value(inner, depth + 1)
             case ast.Constant(value=str(name)):
                 return self._values.get(name) if is_class(self._values.get(name)) else None
@@ -75,7 +81,7 @@ class NameResolver:
                 return None
 
     def describe_origin(self, node: ast.expr) -> str:
-        """Words about a value: its name, the call or annotation behind it, and its type."""
+        """Return a string with an expression's source, the call or annotation that defines it, and its type."""
         expressions = [node, self._assignments.get(getattr(node, "id", ""), node)]
         descriptions = [
             ast.unparse(part.func if isinstance(part, ast.Call) else part) for part in expressions
@@ -85,7 +91,10 @@ class NameResolver:
         return " ".join([*descriptions, kind.__module__, kind.__name__])
 
     def resolve_string(self, node: ast.expr) -> str:
-        """The text of a literal, or of a constant outside of the function; empty for other nodes."""
+        """Return the value of a string literal or of a string constant defined outside the function.
+
+        Return an empty string for any other expression.
+        """
         if isinstance(node, ast.JoinedStr):
             return "".join(
                 str(getattr(part, "value", "")) if isinstance(part, ast.Constant) else "{}"
@@ -98,7 +107,10 @@ class NameResolver:
 
 
 def _get_static_attribute(owner: Any, name: str) -> Any:
-    """An attribute, without running a property. The fields of a resource are known by their annotations."""
+    """Get an attribute without running properties, or else return the class in the attribute's annotation.
+
+    Annotations are how the fields of a resource are identified.
+    """
     if owner is None:
         return None
     if (value := inspect.getattr_static(owner, name, None)) is not None:
@@ -111,7 +123,7 @@ def _get_static_attribute(owner: Any, name: str) -> Any:
 
 
 def _resolve_annotation(function_or_class: Any, name: str, values: dict[str, Any]) -> Any:
-    """The class in an annotation of a function or class."""
+    """Return the class in the annotation called `name` on a function or class, or `None` if it is unknown."""
     with suppress(Exception):
         annotation = inspect.get_annotations(function_or_class).get(name)
         if isinstance(annotation, str):
@@ -123,7 +135,7 @@ def _resolve_annotation(function_or_class: Any, name: str, values: dict[str, Any
 
 
 def _resolve_import(node: ast.Import | ast.ImportFrom, package: str | None) -> dict[str, Any]:
-    """The names that an import within a function gives, if their module is loaded."""
+    """Return the names and values that a function-level import binds, using only modules that are already loaded."""
     if isinstance(node, ast.Import):
         modules = {alias.asname or alias.name.partition(".")[0]: alias for alias in node.names}
         return {
@@ -134,7 +146,10 @@ def _resolve_import(node: ast.Import | ast.ImportFrom, package: str | None) -> d
 
 
 def iter_wrapped_functions(value: Any, owner: object) -> Iterator[tuple[FunctionType, object]]:
-    """A function and those that it wraps, the innermost last. Each comes with the object of which it is a method."""
+    """Yield the function behind a callable and each function that it wraps, with the innermost last.
+
+    Each function is paired with the object that it is bound to, or with `None` if it isn't a method.
+    """
     for _ in range(_DEPTH_MAX):
         kind: Any = _get_type(value)
         if value is None or is_class(value) or kind is ModuleType:
@@ -159,7 +174,7 @@ def iter_wrapped_functions(value: Any, owner: object) -> Iterator[tuple[Function
 
 
 def is_class(value: object) -> bool:
-    """`isinstance` would ask a proxy for its `__class__`, and so run its code."""
+    """Check whether a value is a class, without using `isinstance`, which could run a proxy's `__class__` code."""
     return issubclass(type(value), type)
 
 

@@ -1,7 +1,7 @@
-"""Scans the text of one file of code for its imports, the assets that it defines, and the paths that it names.
+"""Scans a code file for its imports, the assets that it defines, and the paths that it mentions.
 
-Regular expressions do this, not `ast`: they give the same answer under every version of Python, and are faster.
-Spec: docs/spec/evidence.md, "The source of an asset".
+The scan uses regular expressions instead of `ast`, because they are faster and give the same result on every Python
+version. See "The source of an asset" in docs/spec/evidence.md.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from comity.protocol.serialization.identifiers import sha256
 from comity.steps.evidence.code_files import CODE_SUFFIXES, cache_until_changed
 
 FILE_BYTES_MAX: Final = 16 * 1_048_576
-"""One file of code. A larger file is a dump of data, which nobody reviews."""
+"""The size limit for a code file. A larger file is a data dump that nobody reviews."""
 _SUFFIX: Final = f"(?:{'|'.join(map(re.escape, CODE_SUFFIXES))})"
 _FILE_PATH: Final = re.compile(rf"(?<![\w./*%{{}}\]?-])[\w./*%{{}}\]?-]*{_SUFFIX}(?![\w.])")
 _LITERAL_FILE_PATH: Final = re.compile(rf"\w[\w./-]*{_SUFFIX}")
@@ -54,42 +54,52 @@ _PLAIN_VALUE_CALL: Final = re.compile(r"(?:\w+\.)*(?:(?!Assets)[A-Z]\w*|get\w*og
 
 @dataclass(slots=True)
 class ScannedFile:
-    """One file. Only `digest`, `paths` and `runs` are known of a file that is not Python."""
+    """The result of scanning one code file.
+
+    For a file that isn't Python, only `digest`, `paths`, and `executed_modules` are set, plus `strings` for YAML.
+    """
 
     digest: str
     paths: set[str] = field(default_factory=set[str])
-    """Strings that may name a file of code, or a folder."""
+    """Strings that may be the path of a code file or a directory."""
     executed_modules: list[str] = field(default_factory=list[str])
-    """The modules that commands such as `python -m tool` run."""
+    """The modules that are run by commands such as `python -m tool`."""
     code: str = ""
-    """The text without comments. Each string is replaced by its position in `strings`."""
+    """The source without comments, in which each string literal is replaced by its index in `strings`."""
     strings: list[str] = field(default_factory=list[str])
     imports: list[tuple[str, str, str]] = field(default_factory=list[tuple[str, str, str]])
-    """The module, the name that is taken from it or nothing, and the alias or nothing."""
+    """The module, imported name, and alias of each import. The name and the alias may be empty."""
     assets: dict[str, str] = field(default_factory=dict[str, str])
-    """The decorators of each top-level function that is an asset."""
+    """The decorators of each top-level function that defines an asset, keyed by function name."""
     definitions: set[str] = field(default_factory=set[str])
     """The top-level names of assets, jobs, checks, sensors and schedules."""
     other_names: dict[str, str] = field(default_factory=dict[str, str])
-    """The other top-level names, each with the value that is assigned to it."""
+    """All other top-level names, each with the source of its assigned value."""
     factories: set[str] = field(default_factory=set[str])
-    """The top-level names whose code makes assets."""
+    """The top-level names whose code creates assets."""
     may_create_assets: bool = False
-    """Whether importing the file may make assets that are not in `assets`."""
+    """Whether importing the file may create assets that are not in `assets`."""
     has_side_effects: bool = False
     """Whether importing the file may change how other code runs."""
     possible_registrars: set[str] = field(default_factory=set[str])
-    """The words of its decorators, base classes and assigned calls. Importing the file may register code with them."""
+    """The identifiers in the file's decorators, base classes, and assigned calls.
+
+    Importing the file may register code with these objects.
+    """
 
     @property
     def may_store_arguments(self) -> bool:
-        """Whether the code may keep what it is handed, as a registry does."""
+        """Whether the file's code may store objects that are passed to it, as a registry does."""
         return _STORES_VALUE.search(self.code) is not None
 
 
 @cache_until_changed
 def scan_file(path: str) -> ScannedFile:
-    """Raises: OSError: the file cannot be read, or is too large."""
+    """Scan a code file for its imports, definitions, and paths.
+
+    Raises:
+        OSError: if the file can't be read or is too large.
+    """
     if Path(path).stat().st_size > FILE_BYTES_MAX:
         raise OSError(f"{path} exceeds {FILE_BYTES_MAX:,} bytes")
     data = Path(path).read_bytes().replace(b"\r\n", b"\n")
@@ -120,7 +130,7 @@ def scan_file(path: str) -> ScannedFile:
 
 
 def extract_strings(scanned_file: ScannedFile, code: str) -> list[str]:
-    """The strings in a part of a file's code."""
+    """Return the original string literals behind the numbered placeholders in a fragment of `scanned_file.code`."""
     return [
         scanned_file.strings[int(at)]
         for at in re.findall(r'"(\d+)f?"', code)
@@ -129,7 +139,7 @@ def extract_strings(scanned_file: ScannedFile, code: str) -> list[str]:
 
 
 def scan_notebook_cells(cells: list[str]) -> ScannedFile:
-    """The imports of a notebook."""
+    """Scan a notebook's cells for imports only."""
     scanned_file = ScannedFile("", code=_COMMENT_OR_STRING.sub("", "\n".join(cells)))
     _scan_imports(scanned_file)
     return scanned_file
@@ -162,7 +172,7 @@ def _scan_imports(scanned_file: ScannedFile) -> None:
 def _scan_paths(scanned_file: ScannedFile) -> None:
     strings = set(scanned_file.strings)
     if 'f"' in scanned_file.code:
-        # In `here / "sql" / "a.sql"`, the first string does not stand for the whole folder.
+        # In `here / "sql" / "a.sql"`, the string `"sql"` doesn't refer to the whole directory.
         strings = set(extract_strings(scanned_file, _JOINED_PATH.sub("", scanned_file.code)))
         strings.update(
             "/".join(extract_strings(scanned_file, joined))
@@ -170,7 +180,7 @@ def _scan_paths(scanned_file: ScannedFile) -> None:
         )
     for string in strings:
         if "." in string:
-            # Sentences in docstrings and messages name Python files that never run.
+            # Prose in docstrings and messages often mentions Python files that never run.
             is_prose = " " in string and "python" not in string
             file_paths = [
                 file for file in _FILE_PATH.findall(string) if not (is_prose and file.endswith(".py"))

@@ -1,10 +1,8 @@
-"""Lists the files of an asset's source for code reviews, by following imports and the paths that the code names.
+"""Lists an asset's source files for code review, by following imports and the paths that the code mentions.
 
-A step and a reviewer get the same lists, because no code runs for them.
-
-Spec: docs/spec/evidence.md, "The source of an asset".
+No code is run, so a step and a reviewer get the same lists. See "The source of an asset" in docs/spec/evidence.md.
 """
-# Each step's process looks at all files of a project, and `Path` takes three times as long.
+# Each step's process examines every file in the project, and `Path` is three times slower than `os.path`.
 # ruff: noqa: PTH112, PTH113, PTH114, PTH119, PTH120, PTH208
 
 from __future__ import annotations
@@ -43,14 +41,19 @@ _GRANDPARENT_PATH: Final = re.compile(r"parent\.parent|parents\[|dirname\([\w.]*
 
 @dataclass(frozen=True, slots=True)
 class AssetSource:
-    """The lists of one source. `changed` gives a file that is no longer as it was listed; else it is empty."""
+    """The source files of an asset.
+
+    Attributes:
+        file_lists: mappings from relative file path to digest.
+        find_changed_file: returns a file that has changed since it was listed, or an empty string.
+    """
 
     file_lists: list[dict[str, str]]
     find_changed_file: Callable[[], str]
 
 
 def build_sources_spec(sources: Mapping[str, Sequence[dict[str, str]]]) -> SourceManifest:
-    """The form with the lists of each asset. It has equal lists once."""
+    """Build the `SourceManifest` that maps each asset to its source file lists, storing identical lists once."""
     spec, by_content, by_id = SourceManifest(), dict[frozenset[tuple[str, str]], int](), dict[int, int]()
     for asset, file_lists in sources.items():
         for file_list in file_lists:
@@ -64,17 +67,22 @@ def build_sources_spec(sources: Mapping[str, Sequence[dict[str, str]]]) -> Sourc
 def attach_sources(
     request: StepRequest, code: CodeMeasurement, sources: Mapping[str, AssetSource]
 ) -> tuple[StepRequest, CodeMeasurement]:
-    """A step with the sources of its outputs, and its code, which then also counts as changed if a source does."""
+    """Return copies of a step's request and code measurement that include the source files of its outputs.
+
+    The new measurement also reports a change when one of those source files changes.
+    """
     spec = build_sources_spec({name: source.file_lists for name, source in sources.items()})
     source_checks = list(dict.fromkeys(source.find_changed_file for source in sources.values()))
     return replace(request, sources=spec), replace(code, source_checks=source_checks)
 
 
 class ProjectCode:
-    """The project around an entry: the file that governs definitions, or runs a step. Each file is read once.
+    """A static index of the project's code around an entry file, which governs definitions or runs a step.
+
+    Each file is read only once.
 
     Raises:
-        ConfigError: in any method, a file cannot be read, or there are too many.
+        `ConfigError`: from any method, if a file can't be read or there are too many files.
     """
 
     def __init__(self, entry: Path) -> None:
@@ -114,7 +122,7 @@ class ProjectCode:
         return self._scanned_files[path]
 
     def collect_dependencies(self, roots: Iterable[str]) -> set[str]:
-        """Some files, and all that they import or name."""
+        """Return the files in `roots`, plus every file that they transitively import or refer to by path."""
         return self._add_package_inits(
             self._compute_transitive_closure(
                 roots,
@@ -127,7 +135,7 @@ class ProjectCode:
 
     @cached_property
     def shared_files(self) -> set[str]:
-        """The files that count for every asset."""
+        """The files that are part of every asset's source."""
         files, new_files = (
             set[str](),
             {self.entry, *(path for path in self.reachable if self.get_scanned_file(path).has_side_effects)},
@@ -148,7 +156,7 @@ class ProjectCode:
     def _is_importing_helper_code(
         self, path: str, edge: tuple[str, str, str], importing_files: set[str]
     ) -> bool:
-        """Whether an import may give some files more than the assets and other definitions of its target."""
+        """Check whether `importing_files` may use more from an imported file than its assets and other definitions."""
         (target, name, alias), defined = edge, self._find_definition_names(edge[0])
         if not defined or name not in ("", "*"):
             return name not in defined or f"{alias}(" in self.get_scanned_file(path).code
@@ -168,12 +176,12 @@ class ProjectCode:
 
     @cached_property
     def asset_factory_files(self) -> set[str]:
-        """The files that may make assets in other ways than by a decorator: through factories, graphs or YAML."""
+        """The files that may create assets through factories, graphs, or YAML instead of with a decorator."""
         modules = {path for path in self.reachable if self.get_scanned_file(path).may_create_assets}
         return modules.union(path for path in self.discovered if not path.endswith(".py")) - self.shared_files
 
     def get_source_for_functions(self, functions: Collection[tuple[str, str]]) -> AssetSource:
-        """The source of a definition that runs these functions, each given by its file and its qualified name."""
+        """Return the source files of an asset definition that runs `functions`, given as (file, qualified name) pairs."""
         resolved_functions = [
             (self._paths_by_real_path.get(os.path.realpath(file), file), name) for file, name in functions
         ]
@@ -193,7 +201,10 @@ class ProjectCode:
         )
 
     def build_source(self, roots: Iterable[str]) -> AssetSource:
-        """The shared list, and a list for each own file. So a launch of many assets has each file once."""
+        """Build an asset's source from `roots`, with one list for the shared files and one for each other file.
+
+        Separate lists mean that a launch of many assets includes each file only once.
+        """
         files = self.collect_dependencies(roots)
         while registering_files := [
             path
@@ -210,7 +221,7 @@ class ProjectCode:
 
     @cached_property
     def _registries_by_file(self) -> dict[str, set[str]]:
-        """The files whose import hands code to other files, each with those of them that may keep it."""
+        """A mapping from each file that may register code when imported to the files that may store that code."""
         find_registries = cache(self._find_registry_files)
         registries: dict[str, set[str]] = {}
         for path in self.reachable - self.shared_files:
@@ -262,7 +273,10 @@ class ProjectCode:
         return self._build_file_list([path])
 
     def _find_changed_file(self, files: set[str]) -> str:
-        """A file that was changed, added or removed. The process does not read a module again that it had loaded."""
+        """Return a source file that was modified, added, or removed since it was scanned, or an empty string.
+
+        Edits to modules that were already loaded are ignored, because the process won't read them again.
+        """
         list_folder, list_code_files = cache(_list_folder), cache(_list_code_files)
         changed_files = {
             file
@@ -299,13 +313,13 @@ class ProjectCode:
         )
 
     def _iter_folder_and_parents(self, folder: str) -> Iterator[str]:
-        """A folder, and those above it inside of the project."""
+        """Yield a directory and each of its parent directories within the project."""
         yield folder
         while folder.startswith(f"{self._project_dir}/"):
             yield (folder := os.path.dirname(folder))
 
     def _find_files_loaded_by(self, path: str) -> set[str]:
-        """The files that a process may load with a file, also by Dagster's search of packages."""
+        """Return the files that loading `path` may also load, including those that Dagster discovers in packages."""
         scanned_file, folder = self.get_scanned_file(path), os.path.dirname(path)
         files = self._add_package_inits({path}).union(edge[0] for edge in self.get_imports(path))
         if "*.py" in scanned_file.paths or "sys.path" in scanned_file.code:
@@ -333,7 +347,10 @@ class ProjectCode:
         return files
 
     def _resolve_imports(self, path: str) -> list[tuple[str, str, str]]:
-        """The files that a file imports, each with the name that it takes or nothing, and the name that it binds."""
+        """Return the project imports of a file as (imported file, imported name, bound name) tuples.
+
+        The imported name is empty if the whole module is imported.
+        """
         scanned_file, folder, edges = (
             self.get_scanned_file(path),
             os.path.dirname(path),
@@ -362,7 +379,7 @@ class ProjectCode:
         return [edge for edge in edges if edge[0]]
 
     def _find_module(self, folder: str, module: str) -> str:
-        """The path of a module of the project, without its ending; empty if the project has none."""
+        """Return the path of a project module without its file extension, or an empty string if there is none."""
         parts = module.lstrip(".").split(".")
         if not re.fullmatch(r"[\w.]+", module) or module.partition(".")[0] == "comity":
             return ""
@@ -376,7 +393,7 @@ class ProjectCode:
             bases += [folder, root_parent, f"{root_parent}/src"]
             bases += [str(package.parent) for package in Path(folder).parents if package.name == parts[0]]
         if not dots and not self._is_standalone_package and "/dags/" in self.entry:
-            # Airflow puts both folders on the import path.
+            # Airflow puts both `dags` and `plugins` on the import path.
             bases += [f"{self.entry.rpartition('/dags/')[0]}/{name}" for name in ("dags", "plugins")]
         locations = [os.path.normpath("/".join([base, *parts])) for base in bases]
         return next(filter(self._find_module_file, locations), "") or next(
@@ -395,7 +412,7 @@ class ProjectCode:
         list_folder: Callable[[str], frozenset[str]] | None = None,
         list_code_files: Callable[[str], list[str]] | None = None,
     ) -> set[str]:
-        """The files of code that the strings of a file name: by their names, their folder, or their kind."""
+        """Return the code files that a file's string literals refer to by file name, directory, or extension."""
         scanned_file, list_folder, list_code_files = (
             self.get_scanned_file(path),
             list_folder or self._list_folder,
@@ -460,7 +477,7 @@ class ProjectCode:
             yml.removesuffix("dbt_project.yml") for yml in loose_matches if yml.endswith("/dbt_project.yml")
         )
         if dbt and self._uses_dagster_dbt():
-            # Each model has its own source.
+            # Exclude dbt projects, because each dbt model has its own source.
             loose_matches = {file for file in loose_matches if not file.startswith(dbt)}
         return exact_matches | loose_matches
 

@@ -1,6 +1,6 @@
-"""Finds the code that makes an asset in a checkout, for `comity code review`. No code of the checkout runs.
+"""Finds the code in a checkout that produces an asset, for `comity code review`.
 
-Spec: docs/spec/evidence.md, "The source of an asset".
+None of the checkout's code is run. See "The source of an asset" in docs/spec/evidence.md.
 """
 
 from __future__ import annotations
@@ -34,16 +34,18 @@ _DYNAMIC_OUTPUTS: Final = re.compile(r"\boutputs\s*=\s*(?!\[[\s\d\",]*\])")
 
 @dataclass(frozen=True, slots=True)
 class CheckoutSource:
-    """One source in a checkout."""
+    """The source files in a checkout that produce one or more assets."""
 
     entry: str
-    """The file that a reviewer reads first, by its path from the checkout."""
+    """The file that a reviewer should read first, relative to the checkout."""
     assets: tuple[str, ...]
-    """The wanted names that the code may make. For a pattern: the names that it declares, without prefixes."""
+    """The requested asset names that the code may produce. For a wildcard, these are its declared names without
+    prefixes.
+    """
     file_lists: list[dict[str, str]]
-    """As in `SourceManifest`."""
+    """Mappings from relative file path to digest, as in `SourceManifest`."""
     root: Path
-    """The folder from which the paths of the lists start."""
+    """The directory that the paths in `file_lists` are relative to."""
 
     @property
     def digest(self) -> bytes:
@@ -59,14 +61,14 @@ class CheckoutSource:
 def find_asset_sources(
     checkout: Path, patterns: Sequence[str], files: Sequence[Path] = ()
 ) -> list[CheckoutSource]:
-    """The sources that may make some assets, each once.
+    """Return each distinct set of source files in a checkout that may produce the requested assets.
 
     Args:
-        patterns: names of assets as steps give them, without the member. They may have `*`.
-        files: files that define the assets. If there are any, only sources with one of them are given.
+        patterns: asset names as steps specify them, without the member prefix. They may contain `*`.
+        files: files that define the assets. If any are given, only sources that contain one are returned.
 
     Raises:
-        ConfigError: no code of the checkout makes such an asset, or a file cannot be read.
+        `ConfigError`: if no code in the checkout produces a requested asset, or a file can't be read.
     """
     hinted_files = {f"{file.parent.resolve()}/{file.name}" for file in files}
     try:
@@ -112,7 +114,10 @@ def find_asset_sources(
 
 @dataclass(frozen=True, slots=True)
 class _AssetProducer:
-    """Code that makes assets. `names` are those that it declares, without prefixes; "" stands for computed ones."""
+    """A piece of code in a checkout that may produce assets.
+
+    `names` contains the asset names that it declares, without prefixes. An empty string stands for computed names.
+    """
 
     code: ProjectCode
     file: str
@@ -139,7 +144,10 @@ class _AssetProducer:
         )
 
     def mentions_name_part(self, part: str) -> bool:
-        """Whether the code has a part of a name as a word, or in a string that may have placeholders."""
+        """Check whether the code contains a segment of an asset name, as a top-level name or in a string.
+
+        Placeholders in a string match any text.
+        """
         scanned_files = [
             self.code.get_scanned_file(path)
             for path in self.code.collect_dependencies(self.roots) | self.code.shared_files
@@ -160,7 +168,10 @@ class _AssetProducer:
 def _iter_dbt_models(
     checkout: Path, candidates: Sequence[_AssetProducer], errors: list[str]
 ) -> Iterator[tuple[str, CheckoutSource]]:
-    """Each model of dbt by its name, with each op that may run it. Adds to `faults` why a project cannot be read."""
+    """Yield the name and source files of each dbt model, once for each Dagster op that may run the model.
+
+    If a dbt project can't be read, append the reason to `errors`.
+    """
     ops = [
         producer.code.build_source(producer.roots).file_lists for producer in candidates if producer.runs_dbt
     ]
@@ -187,7 +198,10 @@ def _iter_dbt_models(
 def _find_matching_models(
     models: Sequence[tuple[str, CheckoutSource]], pattern: str, hinted_files: set[str]
 ) -> list[CheckoutSource]:
-    """The models with a name, or in the files that are given. A translator may give a model any other name."""
+    """Return the dbt models that match an asset name pattern or are defined in one of `hinted_files`.
+
+    The files matter because a `dagster-dbt` translator can give a model any asset name.
+    """
     last = split_asset_name(pattern)[-1]
     names = {last, re.sub(r"_v\d+$", "", last)}
     return [
@@ -204,7 +218,7 @@ def _find_matching_models(
 
 
 def _find_producers(candidates: Sequence[_AssetProducer], pattern: str) -> list[_AssetProducer]:
-    """The code that declares a name; if none does, the code that may compute it."""
+    """Return the candidates that declare a matching asset name, or else those that may compute it at runtime."""
     parts = [part for part in split_asset_name(pattern) if "*" not in part]
     declaring = [
         producer
@@ -220,12 +234,12 @@ def _find_producers(candidates: Sequence[_AssetProducer], pattern: str) -> list[
         return certain_matches
     mentioning = [producer for producer in candidates if "" in producer.names or not producer.names]
     mentioning = [producer for producer in mentioning if all(map(producer.mentions_name_part, parts))]
-    # Without a factory in the project, only an installed package can make the asset.
+    # If the project has no asset factory, only an installed package can produce the asset.
     return certain_matches + [producer for producer in mentioning if producer.names] or declaring + mentioning
 
 
 def _matches_last_segment(pattern: str, name: str) -> bool:
-    """Whether a name can be the end of an asset that a pattern matches."""
+    """Check whether `name` can be the last segment of an asset name that matches `pattern`."""
     return bool(name) and split_asset_name(pattern)[-1] in ("*", "**", split_asset_name(name)[-1])
 
 
@@ -263,7 +277,7 @@ def _iter_asset_producers(checkout: Path, hinted_files: set[str]) -> Iterator[_A
 
 
 def _get_declared_asset_names(scanned_file: ScannedFile, function: str) -> set[str]:
-    """The names that the decorators of a function give."""
+    """Return the asset names that a function's decorators declare. An empty string stands for computed names."""
     decorators = scanned_file.assets[function]
     if not re.search(r"multi_asset|_assets\b|\b(?:name|key)\s*=", decorators):
         return {function}
@@ -276,7 +290,7 @@ def _get_declared_asset_names(scanned_file: ScannedFile, function: str) -> set[s
 
 
 def _find_calling_files(scanned_files: Mapping[str, ScannedFile], function: str) -> list[str]:
-    """The files that call a function of Comity: by themselves, or through a function of another file."""
+    """Return the files that call a Comity function, either directly or through a function in another file."""
 
     def has_call(scanned_file: ScannedFile, package: str, names: Collection[str]) -> bool:
         imports = [entry for entry in scanned_file.imports if package in f"{entry[0]}.{entry[1]}".split(".")]

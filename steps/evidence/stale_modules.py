@@ -1,6 +1,7 @@
-"""Compares what a process has loaded from a file with the text that the file has now.
+"""Detects whether a loaded module differs from the current contents of its source file.
 
-Python does not keep the text of a module. It keeps the functions, the values, the running frames, and a cache on disk.
+Python doesn't retain a module's source. The comparison therefore uses the module's functions, values, running frames,
+and bytecode cache.
 """
 
 from __future__ import annotations
@@ -20,16 +21,16 @@ from types import CodeType, FunctionType
 from typing import Final
 
 _HEADER_BYTES: Final = 16
-"""The header of a file of byte code."""
+"""The size of the header of a `.pyc` file."""
 _WRAPPED_ATTRIBUTES: Final = ("__wrapped__", "function", "fn")
-"""Where decorators keep a function: `functools.wraps`, Airflow, Prefect."""
+"""The attributes in which `functools.wraps`, Airflow, and Prefect store a decorated function."""
 _READ_ONLY_METHODS: Final = frozenset({"copy", "get", "index", "items", "keys", "values"})
 
 
 def is_module_stale(module_globals: Mapping[str, object], *, if_in_doubt: bool) -> bool:
-    """Whether the module with these global names was loaded from another text than its file has.
+    """Check whether a module, given by its globals, was loaded from source that differs from its current file.
 
-    A difference that may have another cause, such as a tool that rewrites code, gives `if_in_doubt`.
+    Return `if_in_doubt` if a difference may have a cause other than an edit, such as a tool that rewrites code.
     """
     if not if_in_doubt and type(module_globals.get("__loader__")) is not SourceFileLoader:
         return False
@@ -45,12 +46,15 @@ def is_module_stale(module_globals: Mapping[str, object], *, if_in_doubt: bool) 
 def _iter_differences(
     module_globals: Mapping[str, object], tree: ast.Module, module: CodeType
 ) -> Iterator[bool]:
-    """For each difference between a loaded module and a text: whether an edit is its only usual cause."""
+    """Yield a flag for each difference between a loaded module and its current source.
+
+    The flag is true if an edit is the only usual explanation for the difference.
+    """
     source_code_objects = [module]
     for code in source_code_objects:
         source_code_objects += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
     for code in _collect_loaded_code(module_globals).difference(source_code_objects):
-        # After a reload, a module still has the functions that were removed from its text.
+        # After a reload, a module still has the functions that were removed from its source.
         yield any(code.co_qualname == other.co_qualname for other in source_code_objects)
     mutable_names = _find_mutable_names(tree)
     for name, literal in _find_top_level_literals(tree).items():
@@ -61,13 +65,13 @@ def _iter_differences(
             yield name not in mutable_names
     with contextlib.suppress(OSError, EOFError, ValueError):
         cache = Path(str(module_globals.get("__cached__")))
-        if marshal.loads(cache.read_bytes()[_HEADER_BYTES:]) != module:  # noqa: S302  Python's own cache
-            # An import of the present text would have replaced it.
+        if marshal.loads(cache.read_bytes()[_HEADER_BYTES:]) != module:  # noqa: S302  this is Python's own bytecode cache
+            # Importing the current source would have replaced the cached bytecode, if the cache is writable.
             yield not sys.dont_write_bytecode and os.access(cache.parent, os.W_OK)
 
 
 def _collect_loaded_code(module_globals: Mapping[str, object]) -> set[CodeType]:
-    """The code of a module's running frames, functions and methods."""
+    """Return the code objects of a module's running frames, functions, and methods."""
     frames = [frame for frame, _ in traceback.walk_stack(currentframe())]
     loaded = {frame.f_code for frame in frames if frame.f_globals is module_globals}
     values, visited = list(module_globals.values()), set[int]()
@@ -82,7 +86,10 @@ def _collect_loaded_code(module_globals: Mapping[str, object]) -> set[CodeType]:
 
 
 def _get_nested_values(value: object, module_name: object) -> Iterable[object]:
-    """The members of a class of this module, or the function behind a decorator. No code of the value runs."""
+    """Return the members of a class defined in `module_name`, or the function that a decorator wraps.
+
+    None of the value's own code is run.
+    """
     if issubclass(type(value), type):
         return vars(value).values() if vars(value).get("__module__") == module_name else ()
     if type(value) in (staticmethod, classmethod, property):
@@ -91,7 +98,7 @@ def _get_nested_values(value: object, module_name: object) -> Iterable[object]:
 
 
 def _find_top_level_literals(tree: ast.Module) -> dict[str, object]:
-    """The literals that a text assigns last at its top level, without those that wait to be filled."""
+    """Return the literal that is last assigned to each top-level name, except `None` and empty placeholders."""
     expressions: dict[str, ast.expr] = {}
     for statement in tree.body:
         if isinstance(statement, ast.Assign | ast.AnnAssign) and statement.value is not None:
@@ -105,7 +112,7 @@ def _find_top_level_literals(tree: ast.Module) -> dict[str, object]:
 
 
 def _find_mutable_names(tree: ast.Module) -> set[str]:
-    """The names that a text assigns twice, or whose lists and dictionaries it may change."""
+    """Return the names that a module assigns more than once, or whose lists and dictionaries it may modify."""
     changes = Counter[str]()
     for node in ast.walk(tree):
         match node:

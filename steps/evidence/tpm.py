@@ -1,6 +1,6 @@
-"""A client of a TPM 2.0, for a device of Linux or the socket of swtpm. It leaves nothing loaded in the TPM.
+"""A TPM 2.0 client for a Linux device or an swtpm socket, which leaves no objects loaded in the TPM.
 
-Spec: docs/spec/tpm.md.
+See docs/spec/tpm.md.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.limits import MEMBERS_MAX
 
 COMMAND_TIMEOUT_S: Final = 120.0
-"""The time for one command. A chip can need a minute to derive an RSA key."""
+"""The timeout for one TPM command. A chip can take a minute to derive an RSA key."""
 RETRY_INTERVAL_S: Final = 0.02
 MESSAGE_BYTES_MAX: Final = 4096
 WRAPPED_BYTES_MAX: Final = 512
@@ -38,7 +38,7 @@ NULL, PASSWORD, ENDORSEMENT = 0x40000007, 0x40000009, 0x4000000B
 BUSY_CODES: Final = (0x908, 0x90A, 0x922)
 NO_SUCH_HANDLE: Final = 0x18B
 OUT_OF_MEMORY_CODES: Final = {0x902: 0x80000000, 0x903: 0x02000000}
-"""The codes for no space for a key or for a session, each with the first handle of that kind."""
+"""The error codes for running out of key slots or session slots, each mapped to the first handle of that kind."""
 ERROR_ADVICE: Final = {
     0x100: "Start the TPM first. For swtpm, use `--flags not-need-init,startup-clear`.",
     0x185: "Enable the endorsement hierarchy in the machine's firmware.",
@@ -46,7 +46,7 @@ ERROR_ADVICE: Final = {
 }
 
 ATTESTATION_KEY: Final = bytes.fromhex("0023 000b 00050472 0000 0010 0018 000b 0003 0010 0000 0000")
-"""A restricted signing key that cannot leave the TPM: ECDSA on P-256 with SHA-256, with no lockout."""
+"""The template of a restricted signing key that can't leave the TPM: ECDSA on P-256 with SHA-256, with no lockout."""
 _LOW_RANGE_TEMPLATE: Final = (
     "000b 000300b2 0020 837197674484b3f81a90cc8d46a5d724fd52d76e06520b64f2a1da1b331469aa 0006 0080 0043 0010"
 )
@@ -55,14 +55,14 @@ _HIGH_RANGE_TEMPLATE: Final = (
 )
 LOW_RSA, LOW_ECC, HIGH_RANGE_START = 0x1C00002, 0x1C0000A, 0x1C00012
 CHAIN_INDEXES: Final = range(0x1C00100, 0x1C00108)
-"""Where Intel's TPMs keep the authorities that only they have, as certificates that follow each other."""
+"""The NV indexes in which Intel TPMs store concatenated CA certificates that aren't available anywhere else."""
 ENDORSEMENT_KEYS: Final = {
     LOW_RSA: (0x81010001, bytes.fromhex(f"0001 {_LOW_RANGE_TEMPLATE} 0800 00000000"), (256,)),
     LOW_ECC: (0x81010002, bytes.fromhex(f"0023 {_LOW_RANGE_TEMPLATE} 0003 0010"), (32, 32)),
     HIGH_RANGE_START: (0x81010001, bytes.fromhex(f"0001 {_HIGH_RANGE_TEMPLATE} 0800 00000000"), (0,)),
     0x1C00014: (0x81010002, bytes.fromhex(f"0023 {_HIGH_RANGE_TEMPLATE} 0003 0010"), (0, 0)),
 }
-"""By the index of the certificate: the key's usual handle, TCG's template, and the sizes of the numbers in it."""
+"""The usual key handle, the TCG template, and the sizes of the template's key fields, keyed by certificate NV index."""
 
 
 class TpmCommandCode(IntEnum):
@@ -80,7 +80,7 @@ class TpmCommandCode(IntEnum):
 
 
 class TpmCommandError(ConfigError):
-    """The TPM answered a command with an error code."""
+    """Raised when the TPM responds to a command with an error code."""
 
     def __init__(self, path: Path, command: int, code: int) -> None:
         advice = ERROR_ADVICE.get(code, f"To decode it, run `tpm2_rc_decode {code:#x}`.")
@@ -94,12 +94,12 @@ def encode_sized_buffer(data: bytes) -> bytes:
 
 
 def parse_sized_buffer(data: bytes) -> bytes:
-    """Return the content of the sized field at the start of the data."""
+    """Return the content of the length-prefixed field at the start of `data`."""
     return bytes(struct.unpack_from(f">H{int.from_bytes(data[:2])}s", data)[1])
 
 
 def read_with_deadline(deadline: float, descriptor: int, size: int) -> bytes:
-    """Return the next bytes of a device, socket or pipe. Raise TimeoutError at the deadline."""
+    """Read up to `size` bytes from a device, socket, or pipe, or raise `TimeoutError` at the deadline."""
     poller = select.poll()
     poller.register(descriptor, select.POLLIN)
     if not poller.poll(max(0.0, deadline - time.monotonic()) * 1000):
@@ -108,7 +108,7 @@ def read_with_deadline(deadline: float, descriptor: int, size: int) -> bytes:
 
 
 class TpmConnection:
-    """An open TPM. Its keys and sessions are flushed when `loaded` closes."""
+    """An open connection to a TPM. Its keys and sessions are flushed when `exit_stack` closes."""
 
     def __init__(self, path: Path, descriptor: int) -> None:
         self.path, self.descriptor = path, descriptor
@@ -135,7 +135,10 @@ class TpmConnection:
     def execute_command(
         self, command: int, handles: Sequence[int], body: bytes = b"", *sessions: int
     ) -> bytes:
-        """Return the answer after its header. With sessions, the size of the parameters precedes them."""
+        """Send a command to the TPM, and return the response without its header.
+
+        If `sessions` are given, the response parameters are preceded by their size.
+        """
         auth_area = b"".join(struct.pack(">IHBH", session, 0, 1, 0) for session in sessions)
         auth_area = struct.pack(">I", len(auth_area)) + auth_area if sessions else b""
         body = struct.pack(f">I{len(handles)}I", command, *handles) + auth_area + body
@@ -148,7 +151,10 @@ class TpmConnection:
         return response[10:]
 
     def flush_orphaned_handles(self, code: int) -> bool:
-        """Flush the handles that a killed process has left in swtpm, which serves only this connection now."""
+        """Flush leftover swtpm handles if `code` means out of memory, and return whether there were any.
+
+        The handles were left by a killed process. Flushing them is safe, because swtpm is serving only this connection.
+        """
         if code not in OUT_OF_MEMORY_CODES or not self.path.is_socket():
             return False
         payload = self.execute_command(
@@ -171,13 +177,13 @@ class TpmConnection:
         return handle
 
     def create_primary_key(self, template: bytes) -> tuple[int, bytes]:
-        """Derive a key in the endorsement hierarchy. Return its handle and its `TPMT_PUBLIC`."""
+        """Derive a primary key in the TPM's endorsement hierarchy, and return its handle and its `TPMT_PUBLIC`."""
         body = encode_sized_buffer(bytes(4)) + encode_sized_buffer(template) + bytes(6)
         response = self.execute_command(TpmCommandCode.CreatePrimary, [ENDORSEMENT], body, PASSWORD)
         return self.track_handle(response, self.exit_stack), parse_sized_buffer(response[8:])
 
     def read_nv_index(self, index: int) -> bytes:
-        """Return the content of an index, or nothing if there is none."""
+        """Return the content of a TPM nonvolatile (NV) index, or empty bytes if the index doesn't exist."""
         try:
             size = int.from_bytes(
                 parse_sized_buffer(self.execute_command(TpmCommandCode.NV_ReadPublic, [index]))[-2:]
@@ -195,14 +201,14 @@ class TpmConnection:
         return data
 
     def read_endorsement_certificate(self) -> tuple[int, bytes]:
-        """Return the index of the first endorsement certificate, and the certificate without its padding."""
+        """Return the NV index of the TPM's first endorsement certificate, and that certificate without padding."""
         for index in ENDORSEMENT_KEYS:
             if (data := self.read_nv_index(index)).startswith(b"\x30\x82"):
                 return index, data[: 4 + int.from_bytes(data[2:4])]
         return 0, b""
 
     def read_ca_certificates(self) -> bytes:
-        """Return the certificates of authorities that the TPM holds. Nobody else may have them."""
+        """Return the concatenated CA certificates stored in the TPM, which may not be available anywhere else."""
         with suppress(TpmCommandError):
             return b"".join(takewhile(bool, map(self.read_nv_index, CHAIN_INDEXES)))
         return b""
@@ -220,7 +226,10 @@ class TpmConnection:
     def unwrap_secret(
         self, key: int, endorsement_key: int, wrapped: bytes, *, is_high_range: bool
     ) -> bytes | None:
-        """A key of the high indexes serves with an empty password. The others need a session with their policy."""
+        """Decrypt a wrapped secret with `ActivateCredential`, or return `None` if the TPM rejects the secret.
+
+        An endorsement key in the high NV index range accepts an empty password. Other keys need a policy session.
+        """
         with ExitStack() as session_cleanup:
             session = PASSWORD
             if not is_high_range:
@@ -241,7 +250,7 @@ class TpmConnection:
 
     def read_pcrs(self) -> bytes:
         values = b""
-        for pcr_batch in (PCRS[:8], PCRS[8:]):  # One answer has at most eight.
+        for pcr_batch in (PCRS[:8], PCRS[8:]):  # One response contains at most eight PCRs.
             payload = self.execute_command(TpmCommandCode.PCR_Read, (), _encode_pcr_selection(pcr_batch))[18:]
             values += b"".join(payload[at + 2 : at + 34] for at in range(0, len(payload), 34))
         if len(values) != 32 * len(PCRS):
@@ -257,7 +266,7 @@ def _encode_pcr_selection(registers: Sequence[int]) -> bytes:
 
 
 def _open_device(path: Path) -> int:
-    """Open the TPM, and wait while other processes have it."""
+    """Open the TPM and return its file descriptor, waiting while other processes are using it."""
     deadline = time.monotonic() + COMMAND_TIMEOUT_S
     while True:
         try:
@@ -292,7 +301,10 @@ def connect_to_tpm(path: Path) -> Generator[TpmConnection]:
 
 
 def _read_certificate(file: Path) -> tuple[int, bytes]:
-    """Read a certificate from the maker's service. Return the index whose template its key has, and its DER."""
+    """Read an endorsement certificate that was obtained from the TPM manufacturer.
+
+    Return the NV index whose key template matches the certificate's key, and the certificate in DER format.
+    """
     try:
         with file.open("rb") as stream:
             data = stream.read(4 * MESSAGE_BYTES_MAX)
@@ -300,7 +312,7 @@ def _read_certificate(file: Path) -> tuple[int, bytes]:
             data = base64.b64decode(block[1])
     except (OSError, ValueError) as error:
         raise ConfigError(f"Cannot read COMITY_TPM_CERTIFICATE={file}: {error}") from error
-    # The key's algorithm with its parameters: rsaEncryption, or the curve P-256.
+    # Identify the key type by its OID: `rsaEncryption`, or the P-256 curve.
     for index, algorithm in ((LOW_RSA, "06092a864886f70d010101"), (LOW_ECC, "06082a8648ce3d030107")):
         if data.startswith(b"\x30\x82") and bytes.fromhex(algorithm) in data:
             return index, data[: 4 + int.from_bytes(data[2:4])]
@@ -311,7 +323,10 @@ def _read_certificate(file: Path) -> tuple[int, bytes]:
 
 @dataclass
 class Tpm:
-    """The TPM at a path. Each call has a connection of its own, so that several processes can share the TPM."""
+    """An attestation device backed by the TPM at `path`.
+
+    Each call opens its own connection, so that several processes can share the TPM.
+    """
 
     path: Path
     kind: Hardware = "tpm2"

@@ -1,4 +1,4 @@
-"""Tells by its syntax whether a call or a text of SQL writes or uploads data, as the usual libraries spell that."""
+"""Recognizes the calls and SQL statements with which common libraries write or upload data, by syntax alone."""
 
 from __future__ import annotations
 
@@ -17,32 +17,32 @@ _WRITERS: Final = re.compile(
     r"|upload_(file|fileobj|part|blob|from_\w+)|put_(object|file)|pipe_file|write_(text|bytes)|writeTo"
 )
 _TARGET_KEYWORDS: Final = re.compile(r"(\w+_)?(path|file|buf|buffer)(_or_\w+)?|where|sink|dest")
-"""The keywords for the target of a writer."""
+"""The keyword arguments that specify where a writer writes to."""
 _OPTIONAL_TARGET_WRITERS: Final = re.compile(
     r"to_(csv|json|parquet|orc|xml|html|markdown|latex)|write_(csv|json|ndjson|ipc)"
 )
-"""These return the text or the bytes if they get no target."""
+"""Writers that return text or bytes instead of writing if they aren't given a target."""
 _BUFFER: Final = re.compile(r"\b(StringIO|BytesIO|BufferOutputStream)\b")
 _UPLOAD_METHODS: Final = {"put", "pipe", "post", "upload"}
 _REMOTE_RECEIVER: Final = re.compile(
     r"(?<![a-z])(fs|s3|gcs|sftp|fsspec|s3fs|gcsfs|boto3|requests|httpx|session|client|bucket)(?![a-z])|filesystem",
     re.IGNORECASE,
 )
-"""Queues and data frames have methods of these names too, so the receiver has to look like a store or a client."""
+"""Matches a receiver that looks like a store or a client. Queues and DataFrames also have methods such as `put`."""
 _WRITING_MODE: Final = re.compile(r"[bt]?[wax][bt+]{0,2}")
 _COPY_TO: Final = re.compile(
     r"(?:^|;)\s*(?:COPY\b.*\bTO\b|(?i:copy\b.*\bto\s+(?:'|stdout\b)|copy\s+into\s+[@']|export\s+database\s+'))",
     re.DOTALL | re.MULTILINE,
 )
-"""In lower case, a file has to follow: "copy the rows to the partner" is a message."""
+"""In lowercase, a file must follow the keywords, because "copy the rows to the partner" is only a message."""
 
 
 def identify_write_call(call: ast.Call, name: str, describe_origin: Callable[[ast.expr], str]) -> str:
-    """The name under which a call is reported; empty if it writes nothing.
+    """Return the name under which to report a call that writes data, or an empty string if it writes nothing.
 
     Args:
-        name: the name of the function or method.
-        origin: gives words about a value, such as its name, its type and the call that made it.
+        name: the name of the called function or method.
+        describe_origin: returns a description of a value, such as its name, its type, and the call that created it.
     """
     receiver = call.func.value if isinstance(call.func, ast.Attribute) else call.func
     if name == "open":
@@ -62,18 +62,21 @@ def identify_write_call(call: ast.Call, name: str, describe_origin: Callable[[as
     if not targets:
         return "" if _OPTIONAL_TARGET_WRITERS.fullmatch(name) else name
     if name.startswith(("upload_", "put_", "pipe_", "write_text", "write_bytes")):
-        # Their buffer is the source.
+        # For these calls, an in-memory buffer is the source, not the target.
         return name
     return "" if any(_BUFFER.search(describe_origin(target)) for target in targets) else name
 
 
 def is_file_export_sql(text: str) -> bool:
-    """Whether a text is SQL that writes a file."""
+    """Check whether a string is a SQL statement that writes a file."""
     return bool(_COPY_TO.search(text))
 
 
 def _is_opened_for_writing(call: ast.Call) -> bool:
-    """The mode comes second, or first in a method of a path."""
+    """Check whether a call to `open` uses a write mode.
+
+    The mode is the second argument of the built-in function, or the first argument of a path's method.
+    """
     positional_args = call.args[:2] if isinstance(call.func, ast.Attribute) else call.args[1:2]
     modes = [*positional_args, *(keyword.value for keyword in call.keywords if keyword.arg == "mode")]
     return any(_WRITING_MODE.fullmatch(str(mode.value)) for mode in modes if isinstance(mode, ast.Constant))

@@ -1,4 +1,4 @@
-"""`comity exec`: a command without Dagster.
+"""Implements `comity exec`, which runs any command as a governed step without Dagster.
 
-Begin with `governed_process`.
+Start reading at `steps/exec/governed_process.py`.
 """

@@ -1,9 +1,11 @@
-"""Runs the command of `comity exec`, passes signals on to it, and waits for the processes that it leaves running.
+"""Runs the command for `comity exec`, forwards signals to it, and waits for the processes it leaves running.
 
-A shell waits neither for `make &` nor for the `tee` of `make > >(tee FILE)`. If such a process still writes, an output
-that is read now is incomplete. On Linux, processes whose parent has ended become children of this process. They count
-if they are in its session, which a daemon has left. On other systems, and if this process has other children, all
-processes of the command inherit one end of a pipe. They have ended when that end is closed everywhere.
+A shell waits neither for `make &` nor for the `tee` in `make > >(tee FILE)`. If such a process is still writing, an
+output that is read immediately would be incomplete.
+
+On Linux, this process adopts orphaned descendants and waits for those in its own session, which excludes daemons. On
+other systems, or if this process already has other children, all of the command's processes inherit one end of a pipe.
+They have all exited when that end is closed everywhere.
 """
 
 from __future__ import annotations
@@ -23,12 +25,12 @@ from types import FrameType
 from typing import Final
 
 LEFTOVER_WAIT_S: Final = 60.0
-"""Longest wait for processes that a command leaves running. The command itself has to wait for slower ones."""
+"""The longest wait for processes that a command leaves running. The command itself must wait for slower processes."""
 _SILENT_WAIT_S: Final = 1.0
-"""A shorter wait is not reported, because most processes end with the command."""
+"""A wait shorter than this isn't reported, because most child processes exit together with the command."""
 _POLL_INTERVAL_S: Final = 0.02
 SIGNAL_EXIT_BASE: Final = 128
-"""The exit status in a shell is this, plus the number of the signal that ended the program."""
+"""When a signal kills a program, a shell reports this number plus the signal number as the exit status."""
 _FORWARDED_SIGNALS: Final = (
     signal.SIGTERM,
     signal.SIGHUP,
@@ -38,21 +40,23 @@ _FORWARDED_SIGNALS: Final = (
     signal.SIGUSR2,
 )
 _TERMINAL_SIGNALS: Final = frozenset({signal.SIGINT, signal.SIGQUIT})
-"""A terminal also sends these to the command. If they were passed on, they would arrive twice."""
+"""A terminal sends these signals to the command directly, so forwarding them would deliver them twice."""
 _CHILDREN_FILE: Final = Path("/proc/thread-self/children")
-"""The children of this thread. It is the first thread, which also gets the adopted processes."""
+"""Lists the children of the current thread. This is the main thread, which also receives adopted processes."""
 _WAKEUP_READ_BYTES: Final = 4_096
 _SET_CHILD_SUBREAPER: Final = 36
-"""prctl(2): descendants of this process become its children when their parent ends."""
+"""The prctl(2) option that makes this process adopt its orphaned descendants."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommandExit:
-    """The end of a command.
+    """The result of running a command.
 
     Attributes:
-        status: the exit status as in a shell: 128 plus the signal's number if a signal ended the command.
-        left: whether processes that it started still run, and may write. This is not checked if the command failed.
+        status: the exit status as a shell reports it, which is 128 plus the signal number if a signal killed the
+            command.
+        has_leftovers: whether processes that the command started are still running and may write. This isn't checked if
+            the command failed.
     """
 
     status: int
@@ -65,22 +69,22 @@ def run_command(
     notify: Callable[[str], None],
     output: int | None = None,
 ) -> CommandExit:
-    """Run a command, and wait at most `LEFTOVER_WAIT_S` for processes that it leaves running.
+    """Run a command, then wait up to `LEFTOVER_WAIT_S` for any processes that it leaves running.
 
-    This process may have replaced a shell with `exec`, and still have the shell's children. They do not belong to the
-    command.
+    If this process replaced a shell through `exec`, it may have inherited the shell's children. Those children don't
+    count as part of the command.
 
     Args:
-        variables: added to the environment of the command.
-        say: gets a line if this waits for processes that are left.
-        output: file descriptor for the standard output of the command, if it is not that of this process.
+        variables: variables to add to the command's environment.
+        notify: called with a message when this function waits for leftover processes.
+        output: the file descriptor for the command's standard output. Defaults to that of this process.
     """
     is_subreaper = _try_become_subreaper()
     with (
         _forward_signals() as forwarder,
         _track_leftover_processes(is_subreaper=is_subreaper) as (inherited_fds, check_leftovers),
     ):
-        process = subprocess.Popen(  # noqa: S603  the command is what the caller asks for
+        process = subprocess.Popen(  # noqa: S603  runs the caller's own command
             list(command), env={**os.environ, **variables}, stdout=output, pass_fds=inherited_fds
         )
         forwarder.attach_process(process)
@@ -97,7 +101,7 @@ def run_command(
 def _has_leftovers_after_wait(
     check_leftovers: Callable[[], bool], forwarder: _SignalForwarder, wait_s: float
 ) -> bool:
-    """Whether processes are still left when the time is up, or when a signal ends the wait."""
+    """Wait for leftover processes to exit, and return whether any remain after the timeout or a signal."""
     deadline = time.monotonic() + wait_s
     while check_leftovers():
         if forwarder.has_late_signal or time.monotonic() > deadline:
@@ -110,7 +114,7 @@ def _has_leftovers_after_wait(
 def _track_leftover_processes(
     *, is_subreaper: bool
 ) -> Generator[tuple[tuple[int, ...], Callable[[], bool]], None, None]:
-    """The file descriptors that the command must inherit, and a check whether it left processes running."""
+    """Yield the file descriptors for the command to inherit, and a function that checks for leftover processes."""
     if is_subreaper:
         yield (), _has_children
         return
@@ -121,7 +125,7 @@ def _track_leftover_processes(
         if write_fd >= 0:
             os.close(write_fd)
             write_fd = -1
-        # Nobody writes to the pipe. It becomes readable when its other end is closed everywhere.
+        # Nothing is ever written to the pipe, so it becomes readable only when every copy of the write end is closed.
         return not select.select([read_fd], [], [], 0)[0]
 
     try:
@@ -133,7 +137,10 @@ def _track_leftover_processes(
 
 
 def _try_become_subreaper() -> bool:
-    """Have this process adopt descendants whose parent ends. Returns whether it does, and has no other children."""
+    """Try to make this process adopt its orphaned descendants, and return whether that succeeded.
+
+    This works only on Linux, and is attempted only if the process has no other children.
+    """
     if sys.platform != "linux" or not _CHILDREN_FILE.exists() or _has_children():
         return False
     result: int = ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
@@ -143,9 +150,9 @@ def _try_become_subreaper() -> bool:
 def _wait_for_exit(
     process: subprocess.Popen[bytes], forwarder: _SignalForwarder, *, is_subreaper: bool
 ) -> int:
-    """Wait for a command, and return its exit status.
+    """Wait for a command to exit, and return its exit status.
 
-    Adopted processes that end before it are reaped. Otherwise a command that waits for one of them to disappear would
+    Adopted processes that exit first are reaped. Otherwise, a command that waits for one of them to disappear would
     wait forever.
     """
     while process.poll() is None:
@@ -158,22 +165,23 @@ def _wait_for_exit(
 
 
 def _has_children() -> bool:
-    """Whether a child of this process in its session still runs."""
+    """Reap exited children, then check whether any child process is still running in this process's session."""
     try:
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass
     except ChildProcessError:
         return False
-    # None of them disappears meanwhile, because nobody else reaps them.
+    # No child can disappear during this check, because nothing else reaps them.
     return any(os.getsid(int(child)) == os.getsid(0) for child in _CHILDREN_FILE.read_text().split())
 
 
 @dataclass(slots=True)
 class _SignalForwarder:
-    """Passes signals on to the command. Signals that arrive before it starts are passed on when it has started.
+    """A signal handler that forwards signals to the command, queuing any that arrive before the command starts.
 
-    `late`: a signal arrived when the command had ended. `woken`: a file descriptor that becomes readable when a signal
-    has arrived, or a child has ended.
+    Attributes:
+        wakeup_fd: a file descriptor that becomes readable when a signal arrives or a child exits.
+        has_late_signal: whether a signal arrived after the command had exited.
     """
 
     wakeup_fd: int
@@ -187,9 +195,10 @@ class _SignalForwarder:
             self._forward_signal(process, signum)
 
     def wait_for_signal(self) -> None:
-        """Wait for a signal that has arrived since the last call.
+        """Block until at least one signal has arrived since the previous call.
 
-        This does not wait for a child: a signal that arrives just before such a call would be noticed only after it.
+        This avoids a blocking wait for the child, because a signal that arrived just before such a wait wouldn't be
+        handled until the wait returned.
         """
         select.select([self.wakeup_fd], [], [])
         os.read(self.wakeup_fd, _WAKEUP_READ_BYTES)
@@ -209,15 +218,15 @@ class _SignalForwarder:
         try:
             os.kill(process.pid, signum)
         except ProcessLookupError:
-            # The command has ended. Its exit status will be read next.
+            # The command has already exited. Its exit status is read next.
             self.has_late_signal = True
         except PermissionError:
-            # The command runs as another user, as with `sudo`. It ends by itself.
+            # The command runs as another user, for example under `sudo`, so it has to exit on its own.
             return
 
 
 def _handle_sigchld(_signum: int, _frame: FrameType | None) -> None:
-    """Do nothing: `woken` becomes readable when the signal arrives."""
+    """Do nothing. Having a `SIGCHLD` handler is enough to make the signal wake up the main loop."""
 
 
 @contextmanager
@@ -225,12 +234,12 @@ def _forward_signals() -> Generator[_SignalForwarder, None, None]:
     wakeup_read_fd, wakeup_write_fd = os.pipe()
     os.set_blocking(wakeup_write_fd, False)
     forwarder = _SignalForwarder(wakeup_read_fd)
-    # Signals that are ignored, as under nohup, stay ignored in the command.
+    # Signals that are already ignored, for example under `nohup`, remain ignored in the command.
     handled_signals = [
         signum for signum in _FORWARDED_SIGNALS if signal.getsignal(signum) is not signal.SIG_IGN
     ]
     previous_handlers = {signum: signal.signal(signum, forwarder.handle_signal) for signum in handled_signals}
-    # Some programs start others with SIGCHLD ignored. Then the system would report no exit status of the command.
+    # Some programs start their children with `SIGCHLD` ignored, which would discard the command's exit status.
     previous_handlers[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, _handle_sigchld)
     previous_wakeup_fd = signal.set_wakeup_fd(wakeup_write_fd, warn_on_full_buffer=False)
     try:

@@ -1,6 +1,6 @@
-"""Hashes the command and the `code` files of `comity exec`, for its intent and for code reviews.
+"""Hashes the command line and `code` files of `comity exec`, for its intent and for code reviews.
 
-If the command is the Python of this environment, the distributions that it can import are measured, too.
+If the command is this environment's Python interpreter, the distributions that it can import are measured too.
 docs/spec/evidence.md specifies the encoding.
 """
 
@@ -29,17 +29,20 @@ PROCESS_DOMAIN: Final = "comity process v1"
 
 @dataclass(frozen=True, slots=True)
 class ProcessMeasurement:
-    """The digest (hex) of command and files. `context` is None if it is not known what the command loads."""
+    """The hex digest of a command line and its code files.
+
+    `context` describes the Python environment. It is `None` if Comity can't tell what the command loads.
+    """
 
     digest: str
     files: int
     context: StepMeasurement | None
     source: list[dict[str, str]]
-    """As `hash_command_source` gives it."""
+    """The digests for code review, as returned by `hash_command_source`."""
 
 
 def resolve_executable(command: Sequence[str]) -> Path:
-    """The file that a command starts. Raises `ConfigError` if there is none."""
+    """Return the path of a command's executable, or raise `ConfigError` if it isn't found."""
     program = shutil.which(command[0])
     if program is None:
         raise ConfigError(f"{command[0]}: Command not found or not executable.")
@@ -47,7 +50,11 @@ def resolve_executable(command: Sequence[str]) -> Path:
 
 
 def measure_process(command: Sequence[str], folder: Path, code_paths: Sequence[str]) -> ProcessMeasurement:
-    """Measure a command and the files and folders that are named as its code. Raises as `hash_code_files`."""
+    """Hash a command line together with the files and directories that are listed as its code.
+
+    Raises:
+        `ConfigError`: if a file is missing or can't be read, or there are too many files or bytes.
+    """
     paths = (path for name in code_paths for path in _iter_code_files(folder / name))
     hashed_entries = hash_code_files(
         paths, folder, f"the code ({', '.join(code_paths)})", "List only source files in `code`."
@@ -67,7 +74,11 @@ def measure_process(command: Sequence[str], folder: Path, code_paths: Sequence[s
 def hash_command_source(
     command: Sequence[str], folder: Path, code_paths: Sequence[str]
 ) -> list[dict[str, str]]:
-    """The lists that reviews name: the digest of a command's words, and the files of its code. Raises `ConfigError`."""
+    """Return what a code review of a command covers: the digest of its arguments and those of its code files.
+
+    Raises:
+        `ConfigError`: if a code file is missing or can't be read.
+    """
     command_digest = sha256(encode([arg.encode("utf-8", "surrogateescape") for arg in command]))
     try:
         paths = (path for name in code_paths for path in _iter_code_files(folder / name))
@@ -78,9 +89,9 @@ def hash_command_source(
 
 
 def explain_unreviewable_source(command: Sequence[str], folder: Path, source: list[dict[str, str]]) -> str:
-    """Why a source evidently lacks the script that its command runs; otherwise an empty text."""
+    """Return a message if the listed code clearly omits the script that the command runs, or else an empty string."""
     args = command[1:] if "/" not in command[0] or Path(command[0]).parent.name == "bin" else command
-    scripts = [arg for arg in args if os.path.isfile(arg)]  # noqa: PTH113  # a word can be too long for a path
+    scripts = [arg for arg in args if os.path.isfile(arg)]  # noqa: PTH113  # an argument can be too long for a path
     code = {os.path.realpath(folder / name) for name in source[1]}
     if not code or (scripts and code.isdisjoint(map(os.path.realpath, scripts))):
         return f"`code` in the intent file does not list {scripts[0] if scripts else 'any files'}"
@@ -88,7 +99,11 @@ def explain_unreviewable_source(command: Sequence[str], folder: Path, source: li
 
 
 def hash_source_for_review(intent_file: Path, command: Sequence[str]) -> list[dict[str, str]]:
-    """As `hash_command_source`, for a reviewer. An intent file that names no code raises `ConfigError`."""
+    """Hash a command line and the code files that its intent file lists, for use by a reviewer.
+
+    Raises:
+        `ConfigError`: if the intent file is invalid or lists no code.
+    """
     try:
         code_paths = msgspec.convert(
             tomllib.loads(intent_file.read_text("utf-8-sig")).get("code", []), list[str]
@@ -101,10 +116,11 @@ def hash_source_for_review(intent_file: Path, command: Sequence[str]) -> list[di
 
 
 def is_current_interpreter(program: Path) -> bool:
-    """Whether a program is the Python that runs this, so that both can import the same distributions.
+    """Check whether a program is the running Python interpreter, and so can import the same distributions.
 
-    The folder counts, because the interpreter of an environment is a link to one that other environments use, too.
-    So does the folder above, in which Python looks for its environment. A link to a whole environment changes nothing.
+    The directories must match too, because a virtual environment's interpreter is a symlink to an interpreter that
+    other environments share. So must their parent directories, where Python looks for its environment. A symlink to an
+    entire environment still counts as the same interpreter.
     """
     interpreter = Path(sys.executable)
     pairs = (
@@ -118,7 +134,7 @@ def is_current_interpreter(program: Path) -> bool:
 
 
 def _iter_code_files(path: Path) -> Iterator[Path]:
-    """The file with this name, or all regular files below this folder, without hidden folders and caches."""
+    """Yield `path` if it is a file, or else all regular files under it, skipping hidden directories and caches."""
     if path.is_file():
         yield path
         return

@@ -1,7 +1,7 @@
-"""`comity exec`: asks for a permit, gives the command its inputs and variables, and promotes or discards its outputs.
+"""Runs a `comity exec` step: requests a permit, runs the command, and commits or discards its outputs.
 
-The intent, starts, reads and actuations are the same as those of a step of Dagster. The command can be a program in any
-language. Environment variables tell it where its inputs are, and where to write its outputs.
+The intent, start records, reads, and materialization records are the same as for a Dagster step. The command can be
+written in any language. Environment variables tell it where its inputs are and where to write its outputs.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ NotifyCallback: TypeAlias = Callable[[str], None]
 
 @dataclass(slots=True)
 class OutputReport:
-    """The result for one output."""
+    """The reported result for one output of a `comity exec` command."""
 
     asset: str
     file: str
@@ -101,7 +101,7 @@ class OutputReport:
 
 @dataclass(slots=True)
 class ProcessReport:
-    """The report of a process. `status` is the exit status of the command; None if it was not started."""
+    """The report of a `comity exec` run. `status` is the command's exit status, or `None` if it wasn't started."""
 
     outcome: StepOutcome
     intent: str
@@ -113,21 +113,21 @@ class ProcessReport:
     needs: list[CodedReason] = field(default_factory=list[CodedReason])
     votes: dict[str, str] = field(default_factory=dict[str, str])
     inputs: dict[str, str] = field(default_factory=dict[str, str])
-    """By name: the actuation that vouches for the input."""
+    """The materialization record of each input, keyed by input name."""
     outputs: dict[str, OutputReport] = field(default_factory=dict[str, OutputReport])
 
 
 def run_process(intent: TomlDocument, say: NotifyCallback) -> ExecReport:
-    """Run a process as its intent file says. This is the entry point for `comity exec`.
+    """Run the command described by an intent file as a governed step. This is the entry point for `comity exec`.
 
     Args:
-        intent: the intent file. Its values include those of the command line (`ProcessPlan`).
-        say: gets a line whenever the process begins to wait.
+        intent: the intent file, merged with the values from the command line (see `ProcessPlan`).
+        notify: called with a message whenever the process starts waiting.
 
     Raises:
-        ConfigError: the plan is invalid, or there is no such program or node.
-        FileError: a file cannot be read or written.
-        NodeError: the node gives no usable answer.
+        `ConfigError`: if the plan is invalid, or the program or the node isn't found.
+        `FileError`: if a file can't be read or written.
+        `NodeError`: if the node returns no usable response.
     """
     plan = read_plan(intent)
     validate_plan_assets(plan, intent)
@@ -139,7 +139,7 @@ def run_process(intent: TomlDocument, say: NotifyCallback) -> ExecReport:
 
 
 def validate_plan_assets(plan: ProcessPlan, document: TomlDocument) -> None:
-    """Raises: ConfigError: the name of an asset is wrong, or its file is another asset according to its records."""
+    """Raise `ConfigError` if an asset name is invalid, or if a file's records show that it is another asset."""
     governed = read_governed_assets(find_configured_node(plan.home))
     for kind, files in (("inputs", plan.inputs), ("outputs", plan.outputs)):
         for name, entry in files.items():
@@ -154,14 +154,17 @@ def validate_plan_assets(plan: ProcessPlan, document: TomlDocument) -> None:
 
 @dataclass(slots=True, kw_only=True)
 class _CommandLifecycle(StepLifecycle):
-    """The course of a command. Its code is the command with the files that the plan names."""
+    """The step lifecycle of a `comity exec` command, whose code is the command line and the files in the plan."""
 
     plan: ProcessPlan
     measurement: ProcessMeasurement
     _is_code_unchanged: bool | None = None
 
     def require_code_unchanged(self) -> None:
-        """Check once that code and packages are as in the intent. Code that cannot be measured counts as changed."""
+        """Raise `UnwritableError` if the code or the installed packages no longer match the intent.
+
+        The comparison runs once and its result is cached. Code that can't be measured counts as changed.
+        """
         if self._is_code_unchanged is None:
             self._is_code_unchanged = False
             with contextlib.suppress(ConfigError):
@@ -183,7 +186,7 @@ class _CommandLifecycle(StepLifecycle):
 
 @dataclass(slots=True)
 class _ProcessRunner:
-    """One process, from its intent to its outputs."""
+    """The driver of one `comity exec` run, from submitting the intent to committing the outputs."""
 
     plan: ProcessPlan
     client: RetryingClient
@@ -234,7 +237,7 @@ class _ProcessRunner:
                 lifecycle.report_stop(str(exc), exc.codes)
             if exc.node_error is not None:
                 raise exc.node_error from exc
-            # This machine does not start the command, although the members permit something.
+            # The members granted a permit, but this machine won't start the command.
             report.outcome, report.causes = "defer" if isinstance(exc, StepDeferred) else "refuse", exc.causes
             report.intent, report.needs = exc.intent or report.intent, exc.needs
         lifecycle.exports.report_blocking_personal_columns(
@@ -243,10 +246,10 @@ class _ProcessRunner:
         return report
 
     def _run_and_commit(self, lifecycle: StepLifecycle, report: ProcessReport) -> None:
-        """Run the command, and settle its outputs.
+        """Run the command, then commit or discard each of its outputs.
 
         Raises:
-            StepError, UnwritableError: the command is not started, or a copy of a column stops all outputs.
+            `StepError`, `UnwritableError`: if the command can't be started, or a copied column blocks all outputs.
         """
         plan, permitted = self.plan, self._get_permitted_outputs(lifecycle)
         lifecycle.sealable_assets.update(output.asset for output in permitted.values())
@@ -290,7 +293,7 @@ class _ProcessRunner:
                 )
                 for name, work_path in work_paths.items()
             ]
-            # A copy of a column needs its decision before anything is stored.
+            # If an output contains a copy of an input column, the copy must be decided on before anything is stored.
             for output in outputs:
                 output.check_for_copied_columns(lifecycle)
             report.outcome, report.causes = lifecycle.response.outcome, list(lifecycle.response.causes)
@@ -303,13 +306,13 @@ class _ProcessRunner:
                     else:
                         output.save_ungoverned(entry)
                 except FileError as exc:
-                    # The other outputs are still settled and reported.
+                    # Continue, so that the other outputs are still processed and reported.
                     entry.causes.append(_to_cause(exc))
         if codes := [cause.code for entry in report.outputs.values() for cause in entry.causes]:
             lifecycle.report_failure(codes)
 
     def _build_initial_report(self, response: StepResponse) -> ProcessReport:
-        """The report before the command is started."""
+        """Build the report from the node's decision, before the command is started."""
         plan = self.plan
         return ProcessReport(
             outcome=response.outcome,
@@ -369,7 +372,10 @@ class _ProcessRunner:
         self.notify(f"intent {response.intent[:16]} is waiting for {needs}")
 
     def _get_permitted_outputs(self, lifecycle: StepLifecycle) -> dict[str, PermittedOutput]:
-        """Each output's permitted part, by its name in the plan. Raises if any is excluded or unenforceable."""
+        """Return what the permit allows for each output, keyed by the output's name in the intent file.
+
+        Raise an error if the permit excludes an output or can't be enforced on it.
+        """
         permitted = dict(zip(self.plan.outputs, lifecycle.require_all_outputs_permitted(), strict=False))
         for name, output in permitted.items():
             if self.plan.outputs[name].format == "file" and output.has_allowlist:
@@ -386,7 +392,10 @@ class _ProcessRunner:
     def _copy_inputs(
         self, get_work_folder: Callable[[bool], Path], lifecycle: StepLifecycle, report: ProcessReport
     ) -> dict[str, str]:
-        """Verify the inputs, and copy each into `folder(is_sealed)`. Returns the variables with their paths."""
+        """Verify the inputs, copy them to the work directory, and return environment variables with their paths.
+
+        `get_work_folder` takes a flag that says whether the input is sealed.
+        """
         variables: dict[str, str] = {}
         for name, planned in self.plan.inputs.items():
             store = self.plan.create_store(planned)
@@ -411,7 +420,7 @@ class _ProcessRunner:
     def _build_permit_variables(
         self, response: StepResponse, permitted: Mapping[str, PermittedOutput]
     ) -> dict[str, str]:
-        """The environment variables that describe the permit."""
+        """Return the environment variables that describe the permit to the command."""
         allowed = {
             name: {
                 "mode": output.mode,
@@ -434,7 +443,10 @@ class _ProcessRunner:
 
 @dataclass(frozen=True, slots=True)
 class _CommandOutput:
-    """One output, which the command was to write to `place`. `left`: whether its processes may still write."""
+    """One output that the command was expected to write to `work_path`.
+
+    `has_leftovers` is true if processes started by the command may still be writing.
+    """
 
     name: str
     planned: PlannedOutput
@@ -443,7 +455,10 @@ class _CommandOutput:
     has_leftovers: bool
 
     def check_for_copied_columns(self, lifecycle: StepLifecycle) -> None:
-        """Look at the values of a table. Raises as `StepLifecycle.check_column_copies`."""
+        """Search a tabular output for values that were copied from the step's classified input columns.
+
+        Raises the same errors as `StepLifecycle.check_column_copies`.
+        """
         if self.has_leftovers or self.planned.format == "file":
             return
         written = self.planned.to_written_file(self.work_path)
@@ -458,7 +473,11 @@ class _CommandOutput:
         lifecycle.check_column_copies(self.planned.asset, written, self.store.resolve_written_tables)
 
     def save_ungoverned(self, report: OutputReport) -> None:
-        """Put an ungoverned output in place, without a record. Raises `FileError`, also if it may be unfinished."""
+        """Write an ungoverned output to its destination, without creating a record.
+
+        Raises:
+            `FileError`: if the file can't be read or written, or may be incomplete.
+        """
         self._require_finished()
         file = read_file(self.work_path)
         if file is None:
@@ -468,7 +487,10 @@ class _CommandOutput:
         report.became = "ungoverned"
 
     def commit_or_discard(self, lifecycle: StepLifecycle, report: OutputReport) -> None:
-        """Check, record and promote an output. `report` says what became of it, also after a `FileError`."""
+        """Check an output against the permit, record it, and commit it if it is allowed.
+
+        `report` is updated with the result, even if a `FileError` is raised.
+        """
         permitted = lifecycle.require_permitted_output(self.planned.asset, self.planned.partition)
         if not (self.has_leftovers or os.path.lexists(self.work_path)):
             report.causes.append(self._build_missing_output_cause(permitted.asset))
@@ -482,7 +504,8 @@ class _CommandOutput:
             report.causes.append(exc.cause)
             return
         except FileError as exc:
-            # A folder, a link, a pipe, or a file that may still grow: it is not copied, and the record names no bytes.
+            # The output is a directory, a symlink, a pipe, or a file that may still grow. It isn't copied, and its
+            # record describes empty content.
             report.became, report.causes = "discarded", [_to_cause(exc)]
             empty_version = MeasuredVersion(
                 hashlib.sha256().hexdigest(), 0, self.planned.declared_media_type, 0, ()
@@ -513,7 +536,10 @@ class _CommandOutput:
             )
 
     def _build_missing_output_cause(self, asset: str) -> CodedReason:
-        """The cause if the command wrote no output. It also helps if the command writes to `file` directly."""
+        """Build the cause for an output that the command didn't write.
+
+        The message also helps if the command wrote directly to the destination in `file`.
+        """
         message = (
             f"The command did not write {asset}. It must write to the path in the environment variable"
             f" {_get_output_variable_name(self.name)}, and Comity then moves the file to {self.store.file}."
@@ -522,7 +548,7 @@ class _CommandOutput:
 
 
 class _WrittenOutput(StagedOutput):
-    """The file that a command has written."""
+    """A staged output whose content is a file that the command wrote."""
 
     checks_whole_table = True
 
@@ -541,7 +567,7 @@ class _WrittenOutput(StagedOutput):
 
 
 def _read_input_table(path: Path) -> object:
-    """The table in the copy of an input, whatever its name; None if it is neither Parquet nor CSV."""
+    """Read the copy of an input as a table, whatever its extension, or return `None` if it isn't Parquet or CSV."""
     from comity.steps.tables.arrow import parse_written_table
 
     with path.open("rb") as file:
@@ -549,7 +575,7 @@ def _read_input_table(path: Path) -> object:
     table = Files(path.parent, format="parquet" if is_parquet else "csv").resolve_written_tables(
         WrittenFile(path)
     )
-    # A store's own CSV has one reading, even if its names could be taken for values.
+    # CSV written by a Comity store has a fixed format, so it is unambiguous even if its header looks like data.
     with contextlib.suppress(UnwritableError):
         return parse_written_table(path.read_bytes(), "csv") if table is None and not is_parquet else table
     return None
@@ -558,7 +584,7 @@ def _read_input_table(path: Path) -> object:
 def _describe_changes(
     restricted: RestrictedTable, permitted: PermittedOutput, planned: PlannedOutput
 ) -> list[str]:
-    """A sentence for each change that Comity has made to a table, with its reason. No sentence shows a value."""
+    """Return a message for each change that Comity made to a table, with the reason. No message contains data values."""
     asset, unlisted = planned.asset, find_undecided_columns(restricted.columns_withheld, permitted)
     dropped = [name for name in restricted.columns_withheld if name not in unlisted]
     undeclared = [name for name in dropped if planned.columns is not None and name not in planned.columns]

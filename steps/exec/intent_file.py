@@ -1,4 +1,4 @@
-"""Parses and validates the intent file of `comity exec`: its command, inputs and outputs."""
+"""Parses and validates the intent file for `comity exec`, including its command, inputs, and outputs."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from comity.steps.storage.store import DEFAULT_RETAINED_VERSIONS, VERSIONS_MAX
 from comity.steps.tables.formats import FORMATS, MEDIA_TYPES
 
 FILES_MAX: Final = 64
-"""Inputs, or outputs, of one process. Split a process that needs more into several steps."""
+"""The limit on inputs, and separately on outputs, for one process. Split a larger process into several steps."""
 TEXT_MAX: Final = 255
 PATH_MAX: Final = 4_096
-"""Bytes of a path, as on Linux."""
+"""The maximum length of a path in bytes, as on Linux."""
 COLUMNS_MAX: Final = 2_000
 WAIT_S_MAX: Final = 7 * 24 * 3_600
-"""An intent stays open for this time."""
+"""The longest allowed wait, which is how long an intent stays open."""
 FILE_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - 64
-"""Bytes of a file's name. Files that are written beside it have longer names."""
+"""The limit on a file name's length in bytes. It leaves room for the longer names of files written alongside."""
 COMMAND_LINE: Final = frozenset({"home", "folder", "run", "command", "ticket", "wait_s", "quiet_output"})
-"""The fields of a plan that are not keys of an intent file."""
+"""The fields of `ProcessPlan` that come from the command line instead of the intent file."""
 
 _NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,40}")
 _EXPECTED_VALUES: Final = {
@@ -51,13 +51,13 @@ _EXPECTED_VALUES: Final = {
     "units": "true or false",
     "versions": f"an integer from 0 to {VERSIONS_MAX}",
 }
-"""The values of keys. The others are text of at most 255 characters, as the schema says itself."""
+"""A description of each key's valid values, for error messages. Other keys take strings of up to 255 characters."""
 
 ShortText: TypeAlias = Annotated[str, msgspec.Meta(max_length=TEXT_MAX)]
 NonEmptyText: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=TEXT_MAX)]
 PathText: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=PATH_MAX)]
 FileFormat: TypeAlias = Literal["parquet", "csv", "file"]
-"""`file`: bytes that Comity does not read as a table. Such an output is made whole or not at all."""
+"""`file` is opaque content that Comity doesn't read as a table. Such an output is written whole or not at all."""
 
 
 class PlannedInput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -76,7 +76,7 @@ class PlannedInput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def is_from_partner(self) -> bool:
-        """Whether a partner made the input. An own asset is named without a member."""
+        """Whether a partner wrote the input. Your own organization's assets have no member prefix in their names."""
         return has_member_prefix(self.asset)
 
 
@@ -120,17 +120,21 @@ class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def should_restrict(self) -> bool:
-        """Whether a table beyond its permit is restricted, instead of discarded."""
+        """Whether a table that exceeds its permit is restricted instead of discarded."""
         return self.beyond_permit == "restrict" and self.format != "file"
 
     @property
     def declared_media_type(self) -> str:
-        """The media type in the intent."""
+        """The media type that the intent declares for this output."""
         table_format = FORMATS.get(self.format)
         return self.media_type or (MEDIA_TYPES[table_format] if table_format is not None else "")
 
     def to_written_file(self, path: Path) -> WrittenFile:
-        """The file that the command has written, with its CSV settings. An invalid setting raises `ConfigError`."""
+        """Return a `WrittenFile` for the command's output at `path`, with this output's CSV settings.
+
+        Raises:
+            `ConfigError`: if a CSV setting is invalid.
+        """
         return WrittenFile(
             path,
             separator=self.separator,
@@ -177,14 +181,14 @@ class ProcessPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ticket: str = ""
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=WAIT_S_MAX)] = 0.0
     quiet_output: bool = False
-    """Send the output of the command to the error output, because another program reads the output."""
+    """Whether to redirect the command's stdout to stderr, because another program is reading stdout."""
 
     def resolve_path(self, file: str) -> Path:
-        """The path of a file that the intent file names."""
+        """Resolve a path from the intent file relative to the directory that contains the intent file."""
         return Path(self.folder, parse_local_path("file", file))
 
     def create_store(self, planned: PlannedInput | PlannedOutput) -> NamedFileStore:
-        """The store of an input or an output. An input is never parsed, so its format does not matter."""
+        """Create the file store for an input or output. Inputs have no format, because the store never parses them."""
         file = self.resolve_path(planned.file)
         store = NamedFileStore(file.parent, name=file.name)
         if isinstance(planned, PlannedInput):
@@ -196,7 +200,11 @@ class ProcessPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def read_plan(document: TomlDocument) -> ProcessPlan:
-    """Read an intent file that includes the command line's values. A `ConfigError` names file, line and key."""
+    """Parse and validate an intent file that has been merged with the values from the command line.
+
+    Raises:
+        `ConfigError`: if a value is invalid. The message reports the file, line, and key.
+    """
     plan = document.convert(ProcessPlan, _EXPECTED_VALUES)
     for kind, files in (("outputs", plan.outputs), ("inputs", plan.inputs)):
         for name, entry in files.items():
@@ -246,7 +254,7 @@ def _validate_csv_settings(output: PlannedOutput, document: TomlDocument, name: 
 
 
 def _require_distinct_output_paths(plan: ProcessPlan, document: TomlDocument) -> None:
-    """Check that no output replaces another output, or an input that is another asset."""
+    """Check that no output would overwrite another output, or an input that is a different asset."""
     inputs_by_path: dict[Path, set[tuple[str, str]]] = {}
     for entry in plan.inputs.values():
         for path in _resolve_file_and_sidecar(plan.resolve_path(entry.file)):
@@ -274,7 +282,7 @@ def _require_distinct_output_paths(plan: ProcessPlan, document: TomlDocument) ->
 
 
 def _resolve_file_and_sidecar(path: Path) -> set[Path]:
-    """The paths of a file and its sidecar, without links in their folder."""
+    """Return the paths of a file and of its sidecar, with the symlinks in their directory resolved."""
     real = Path(os.path.realpath(path.parent), path.name)
     return {real, get_sidecar_path(real)}
 

@@ -1,13 +1,13 @@
-"""Creates and cleans up the work folder of `comity exec`, with copies of the verified inputs, and the outputs.
+"""Creates and cleans up the work directory in which `comity exec` stages inputs and outputs.
 
-    <folder of the first output>/.next/work-<random>/inputs/<name>/<file>      the verified bytes of an input
-    <folder of the first output>/.next/work-<random>/outputs/<name>/<file>     an output of the process
+    <first output's directory>/.next/work-<random>/inputs/<name>/<file>     a verified copy of an input
+    <first output's directory>/.next/work-<random>/outputs/<name>/<file>    an output of the command
 
-The process reads copies, so that it reads the verified bytes even if the files change meanwhile. The work folder is on
-the disk of the first output, and only its owner can read it. The process that made it holds a lock on it, and deletes
-it at the end. The next process deletes folders that are not locked.
+The command reads copies, so that it sees the verified bytes even if the original files change. The work directory is on
+the same disk as the first output, and only its owner can read it. The process that created it holds a lock on it and
+deletes it at the end. The next process deletes any work directories that aren't locked.
 
-Sealed inputs and their outputs get a work folder in memory instead.
+Sealed inputs and their outputs use an in-memory work directory instead.
 """
 
 from __future__ import annotations
@@ -34,7 +34,11 @@ _READ_ONLY: Final = 0o400
 def prepare_file(
     folder: Path, kind: str, name: str, file: Path, content: InMemoryFile | LargeFile | None = None
 ) -> Path:
-    """Make the folder of an input or output, copy an input there, and return the file's path. Raises `FileError`."""
+    """Create the work subdirectory for an input or output, write `content` if given, and return the file's path.
+
+    Raises:
+        `FileError`: if the directory or the file can't be written.
+    """
     path = folder / kind / name / file.name
     try:
         path.parent.mkdir(PRIVATE_MODES.folder, parents=True)
@@ -48,18 +52,18 @@ def prepare_file(
 
 @contextlib.contextmanager
 def open_work_folder(output_file: Path | None) -> Generator[Path]:
-    """A work folder on the disk of a file, or else in memory, for as long as the context lasts.
+    """Yield a temporary work directory on the same disk as `output_file`, or in memory if that is `None`.
 
     Raises:
-        FileError: the disk refuses.
-        ConfigError: there is no folder in memory.
+        `FileError`: if the directory can't be created.
+        `ConfigError`: if no in-memory directory is available.
     """
     root = output_file.parent / STAGING_FOLDER if output_file is not None else prepare_memory_folder()
     path = root / f"{_WORK_PREFIX}{secrets.token_hex(16)}"
     try:
         root.mkdir(PRIVATE_MODES.folder, parents=True, exist_ok=True)
         for old_folder in root.glob(f"{_WORK_PREFIX}*"):
-            # The process that made the folder holds this lock until it ends.
+            # The process that created a work directory holds this lock until it exits.
             if is_lock_abandoned(old_folder / _LOCK_FILE):
                 shutil.rmtree(old_folder, ignore_errors=True)
         path.mkdir(PRIVATE_MODES.folder)

@@ -1,9 +1,17 @@
-"""Tables of Delta and Iceberg, which the project's own code writes. A record binds the files of a snapshot.
+"""Support for Delta and Iceberg tables that a project's own code writes.
 
-`snapshot.py` is a snapshot with its digest, and `delta.py` and `iceberg.py` read one. `partitions.py` selects the rows of
-a key. `writing.py` checks a table before and after a write, and `hidden_columns.py` what only its files show.
-`history.py` removes old snapshots, with `delta_history.py` and `iceberg_history.py`. `searching.py` searches the rest.
-Importing one of these modules imports pandas and pyarrow.
+A materialization record covers the files of one table snapshot.
+
+- `steps/lakes/snapshot.py` defines a snapshot and its digest, and `steps/lakes/delta.py` and `steps/lakes/iceberg.py`
+  implement it.
+- `steps/lakes/partitions.py` selects the rows for a partition key.
+- `steps/lakes/writing.py` checks a table before and after a write, and `steps/lakes/hidden_columns.py` checks values
+  that are visible only in its files.
+- `steps/lakes/history.py` removes old snapshots, with `steps/lakes/delta_history.py` and
+  `steps/lakes/iceberg_history.py`.
+- `steps/lakes/searching.py` searches the remaining files for withheld values.
+
+Importing any of these modules imports pandas and pyarrow.
 """
 
 from __future__ import annotations
@@ -21,7 +29,7 @@ _LIBRARIES: Final = ("deltalake", "pyiceberg")
 
 
 def is_lake_library_imported() -> bool:
-    """Whether this program has imported the library of a lake format."""
+    """Check whether this process has imported `deltalake` or `pyiceberg`."""
     return any(name in sys.modules for name in _LIBRARIES)
 
 
@@ -32,13 +40,16 @@ def can_import_lake_library() -> bool:
 def load_lake_snapshot(
     value: Any, where: PartitionSelector, *, use_loaded_version: bool = False
 ) -> LakeSnapshot | None:
-    """The newest snapshot of a `DeltaTable` or of a table of pyiceberg, or its own; None for any other value."""
+    """Return the latest snapshot of a `DeltaTable` or a pyiceberg table, or `None` for any other value.
+
+    With `use_loaded_version`, return the snapshot that the table object has loaded instead of the latest.
+    """
     libraries = {base.__module__.partition(".")[0] for base in value.__class__.__mro__}
     if "deltalake" in libraries and hasattr(value, "table_uri"):
         from comity.steps.lakes.delta import load_delta_snapshot
 
         version = value.version() if use_loaded_version else None
-        return load_delta_snapshot(value.table_uri, value._storage_options, where, version)  # noqa: SLF001  # it has no public name
+        return load_delta_snapshot(value.table_uri, value._storage_options, where, version)  # noqa: SLF001  # there is no public accessor
     if "pyiceberg" in libraries and hasattr(value, "metadata_location"):
         from comity.steps.lakes.iceberg import IcebergSnapshot, load_iceberg_snapshot
 

@@ -1,4 +1,4 @@
-"""A snapshot of a Delta table, read with `deltalake`."""
+"""Reads a snapshot of a Delta table with the `deltalake` library."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from comity.steps.tables.parquet_reader import ParquetReader, build_microsecond_
 
 DELTA_LOG_DIR: Final = "_delta_log"
 VERSION_MIN: Final = (1, 7)
-"""Earlier releases of `deltalake` read mapped columns as empty. Those before 1.2 misname the files of partitions."""
+"""Older `deltalake` releases read mapped columns as empty, and those before 1.2 report wrong partition file names."""
 _LOG_FILE: Final = re.compile(rf"{DELTA_LOG_DIR}/(\d{{20}}|_sidecars/).*\.(json|parquet)")
 _ORIGINAL_NAMES_FILE: Final = "_comity/first_names.json"
 _RANDOM_NAME: Final = re.compile(r"col-[0-9a-f-]{36}")
 
 
 def import_deltalake() -> Any:
-    """The module `deltalake`. Raises: UnwritableError: it is too old."""
+    """Import and return the `deltalake` module, or raise `UnwritableError` if the installed version is too old."""
     library: Any = import_module("deltalake")
     if tuple(map(int, re.findall(r"\d+", library.__version__)[:3])) < VERSION_MIN:
         min_version = ".".join(map(str, VERSION_MIN))
@@ -42,7 +42,7 @@ def import_deltalake() -> Any:
 def load_delta_snapshot(
     uri: str, options: Mapping[str, str] | None, where: PartitionSelector, version: int | None = None
 ) -> LakeSnapshot | None:
-    """The newest snapshot of a table, or another version; None if there is no table."""
+    """Return the latest snapshot of a Delta table, or the given `version`, or `None` if the table doesn't exist."""
     library = import_deltalake()
     if not library.DeltaTable.is_deltatable(uri, options or None):
         return None
@@ -64,7 +64,7 @@ class DeltaSnapshot(LakeSnapshot):
         ]
         self._logical_names = _map_physical_to_logical_names(table.schema().to_json())
         self._partitions: dict[str, dict[str, Any]] = {}
-        # A partition can only be told apart if the table keeps it in files of its own.
+        # Files can be attributed to a partition only if the table is physically partitioned by that column.
         columns, self._partition_filter = table.metadata().partition_columns, pc.scalar(True)
         self.file_selector = {name: key for name, key in where.items() if name in columns}
         for name, key in self.file_selector.items():
@@ -73,7 +73,7 @@ class DeltaSnapshot(LakeSnapshot):
         self.files = frozenset(self._iter_data_files(columns))
 
     def _iter_data_files(self, columns: Sequence[str]) -> Iterator[DataFile]:
-        # The library cannot flatten the list itself if only some files have a deletion vector.
+        # Flatten with Arrow, because `deltalake` can't flatten the list if only some files have a deletion vector.
         added = pa.table(self._table.get_add_actions()).flatten()
         added = added.rename_columns(
             [re.sub(r"^partition_values\.", "partition.", name) for name in added.column_names]
@@ -99,7 +99,7 @@ class DeltaSnapshot(LakeSnapshot):
             )
 
     def _hash_deletion_vectors(self) -> dict[str, list[str]]:
-        """The hashes of the deletion vectors, by the last part of their data file's name."""
+        """Return the SHA-256 hashes of the table's deletion vectors, keyed by the base name of their data file."""
         hashes: dict[str, list[str]] = {}
         if "deletionVectors" in (self._table.protocol().reader_features or ()):
             for batch in pa.RecordBatchReader.from_stream(self._table.deletion_vectors()):
@@ -118,7 +118,7 @@ class DeltaSnapshot(LakeSnapshot):
             dataset = self._table.to_pyarrow_dataset(parquet_read_options=build_microsecond_read_options())
             fragments = {part.path: part for part in dataset.get_fragments()}
         except import_module("deltalake.exceptions").DeltaProtocolError:
-            # Only the library's own engine knows deletion vectors and renamed columns. It reads all files.
+            # Only the library's own engine supports deletion vectors and renamed columns. It reads all files.
             scan = self._table.scan(list(dict.fromkeys([*names, *self.where])))
             if file_names:
                 for batch in pa.RecordBatchReader.from_stream(scan):
@@ -147,7 +147,10 @@ class DeltaSnapshot(LakeSnapshot):
 
     @cached_property
     def _original_column_names(self) -> dict[str, dict[str, str]]:
-        """By file, the names that its columns had when the log first names it. Only mapped columns can be renamed."""
+        """The column names that each data file had when it was first added to the log, keyed by file.
+
+        This is empty unless the table uses column mapping, because only mapped columns can be renamed.
+        """
         by_file, names = dict[str, dict[str, str]](), dict[str, str]()
         if self._table.metadata().configuration.get("delta.columnMapping.mode", "none") == "none":
             return by_file
@@ -161,7 +164,7 @@ class DeltaSnapshot(LakeSnapshot):
         return by_file
 
     def save_original_column_names(self) -> None:
-        """Keep the names of dropped and renamed columns, before the log loses them."""
+        """Save the original names of dropped and renamed columns, before pruning removes them from the Delta log."""
         current = {
             file: names for file, names in self._original_column_names.items() if file in self._partitions
         }
@@ -176,7 +179,7 @@ class DeltaSnapshot(LakeSnapshot):
                 yield self.schema.field(name).with_name(physical), self._partitions[file][name]
 
     def is_file_missing(self, file: str) -> bool:
-        # The table's connection reaches only its own folder.
+        # The table's storage handler can access only the table's own directory.
         if "://" in file:
             return False
         return not Path(file).exists() if file.startswith("/") else super().is_file_missing(file)
@@ -188,18 +191,18 @@ class DeltaSnapshot(LakeSnapshot):
 
     def _open_file(self, name: str, *, to_write: bool = False) -> Any:
         if to_write:
-            # The library's public stream does not take the buffers that Arrow gives it.
+            # The library's public stream doesn't accept the buffers that Arrow passes to it.
             return closing(self._store._handler.open_output_stream(name))  # noqa: SLF001
         return self._store.open_input_file(name)
 
 
 def get_storage_handler(table: Any, options: Mapping[str, str] | None = None) -> Any:
-    """The files of a table, through the table's own connection."""
+    """Return a storage handler that accesses a Delta table's files through the table's own connection."""
     return import_module("deltalake.fs").DeltaStorageHandler.from_table(table._table, options)  # noqa: SLF001
 
 
 def iter_log_actions(store: Any) -> Iterator[tuple[str, dict[str, list[Any]]]]:
-    """Yield the commits and checkpoints of a table, the oldest first, with their actions on schemas and files."""
+    """Yield the name and the schema and file actions of each Delta commit and checkpoint file, oldest first."""
     file_infos = store.get_file_info_selector(
         import_module("pyarrow.fs").FileSelector(DELTA_LOG_DIR, recursive=True)
     )
@@ -221,5 +224,5 @@ def _map_physical_to_logical_names(schema: str) -> dict[str, str]:
 
 
 def _get_column_mapping(metadata: Mapping[str, object]) -> list[object]:
-    """The id and the name under which files keep a renamed column."""
+    """Return the column mapping ID and the physical name under which data files store a Delta column."""
     return [metadata.get(f"delta.columnMapping.{key}") for key in ("id", "physicalName")]

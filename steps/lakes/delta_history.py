@@ -1,4 +1,4 @@
-"""Finds and expires the old versions and log files of a Delta table, for `comity node prune --snapshots`."""
+"""Finds and expires a Delta table's old versions and log files, for `comity node prune --snapshots`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,12 @@ _VERSIONED_LOG_FILE: Final = re.compile(rf"{DELTA_LOG_DIR}/(\d{{20}})\.[^/]*")
 
 
 class DeltaHistory(TableHistory):
-    """Raises: ConfigError: there is no table. UnwritableError: the library is too old."""
+    """The old versions and files of a Delta table, for pruning.
+
+    Raises:
+        `ConfigError`: if there is no Delta table at the URI.
+        `UnwritableError`: if the installed `deltalake` is too old.
+    """
 
     def __init__(self, uri: str) -> None:
         library, handler = import_deltalake(), import_module("deltalake.fs").DeltaStorageHandler
@@ -45,7 +50,7 @@ class DeltaHistory(TableHistory):
             has_commits |= log.endswith(".json")
         logs = [log for log in map(_VERSIONED_LOG_FILE.fullmatch, self.modified_times) if log is not None]
         has_old_files = bool(self.referenced_files - self.find_needed_files())
-        # The two commits of the last pruning are no old snapshots.
+        # The two commits from the previous pruning don't count as old snapshots.
         self.old_snapshot_count = len({log[1] for log in logs}) - 1 if has_commits or has_old_files else 0
         if self.old_snapshot_count or has_old_files:
             self.referenced_files.update(log[0] for log in logs)
@@ -53,7 +58,7 @@ class DeltaHistory(TableHistory):
                 name for name in self.modified_times if name.startswith(f"{DELTA_LOG_DIR}/_sidecars/")
             )
         if self._folder is not None:
-            # A table does not know its shallow clones.
+            # A table has no record of its shallow clones, so look for them in nearby directories.
             nearby_paths = {
                 *self._folder.parent.iterdir(),
                 *(self._folder / name for name in self.excluded_paths),
@@ -102,7 +107,7 @@ class DeltaHistory(TableHistory):
             raise self._build_table_changed_error()
         DeltaSnapshot(self._table, None, {}).save_original_column_names()
         retention = self._table.metadata().configuration.get(_RETENTION_PROPERTY, "interval 1 week")
-        # A checkpoint would name the removed files, with the values of their partitions.
+        # With a nonzero retention, the checkpoint would list the removed files along with their partition values.
         self._table.alter.set_table_properties({_RETENTION_PROPERTY: "interval 0 seconds"})
         try:
             self._table.create_checkpoint()
@@ -111,7 +116,7 @@ class DeltaHistory(TableHistory):
 
 
 def _iter_file_actions(store: Any) -> Iterator[tuple[str, str, Any]]:
-    """Yield each action on a file, after the names of its log file and of that file."""
+    """Yield (log file, data file, action) for each `add`, `remove`, and `cdc` action in a Delta log."""
     for log, actions in iter_log_actions(store):
         for action in (*actions["add"], *actions["remove"], *actions["cdc"]):
             yield log, unquote(action["path"]), action

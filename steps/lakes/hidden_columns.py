@@ -1,6 +1,7 @@
-"""Checks the values that only a lake's files show against a permit: dropped and renamed columns, names of folders.
+"""Checks values that are visible only in a Delta or Iceberg table's files against a permit.
 
-A record hashes these files, so such a column is held to the permit like any other.
+These values are in dropped columns, renamed columns, and directory names. A materialization record hashes the files, so
+the permit applies to these columns like any others.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ from comity.steps.tables.pandas_types import STRING_TYPES
 def iter_permit_violations(
     columns: Iterable[FileColumn], permitted: PermittedOutput, declared_columns: Collection[str]
 ) -> Iterator[tuple[FileColumn, UnwritableError]]:
-    """Yield the columns whose values a permit does not allow, with the refusal. No groups are counted."""
+    """Yield each file column whose values violate the permit, together with the error.
+
+    Minimum group sizes aren't checked.
+    """
     value_obligations = [
         obligation for obligation in permitted.obligations if obligation.code in VALUE_OBLIGATIONS
     ]
@@ -48,7 +52,7 @@ def iter_permit_violations(
 def _is_column_restricted(
     column: FileColumn, permitted: PermittedOutput, declared_columns: Collection[str]
 ) -> bool:
-    """Whether a permit says anything about a column. Other columns are not read."""
+    """Check whether the permit restricts a column in any way. Unrestricted columns don't need to be read."""
     if column.origin == "unnamed":
         return bool(permitted.obligations) or not permitted.all_columns
     if find_allowed_columns([column.name], permitted, fold_case):
@@ -61,7 +65,8 @@ def _is_column_restricted(
         return True
     if not permitted.columns:
         return True
-    # A list of columns has no former names. Only those count that a policy or the definition knows.
+    # An allowlist doesn't contain former names, so a former name counts only if a policy or the asset's definition
+    # mentions it.
     if find_matching_columns([*permitted.ended, *declared_columns], column.name):
         return True
     classified_keys = "".join(keys.read + keys.made for keys in permitted.classed)

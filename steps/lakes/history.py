@@ -1,7 +1,7 @@
-"""Chooses and deletes the files that only old snapshots of a Delta or Iceberg table need, and abandoned files.
+"""Finds and deletes abandoned files and files that only old snapshots of a Delta or Iceberg table need.
 
-The libraries' own ways do not serve. pyiceberg deletes no file, and a full `VACUUM` also deletes tables in subfolders
-and the files of a writer that has not committed yet.
+The libraries' own cleanup isn't suitable. pyiceberg doesn't delete files, and a full `VACUUM` also deletes tables in
+subdirectories and the files of a writer that hasn't committed yet.
 """
 
 from __future__ import annotations
@@ -25,28 +25,30 @@ from comity.steps.tables.formats import pluralize
 ProgressCallback: TypeAlias = Callable[[str, int, int], object]
 
 UNCOMMITTED_GRACE_S: Final = 7 * 86_400
-"""A younger file that no snapshot names may be a running writer's. Delta's `VACUUM` waits as long."""
+"""An unreferenced file younger than this may belong to a running writer. Delta's `VACUUM` waits equally long."""
 _WRITER_PATH: Final = re.compile(
     r"((data|metadata|_change_data|\w\w|[01]+|[^/]*=[^/]*)/)*[^/]+\.(parquet|avro)"
 )
-"""The places in which writers put their files. Other folders are somebody's own."""
+"""Matches the paths at which table writers create files. Other directories are assumed to belong to someone else."""
 _LOG_FILE: Final = re.compile(r"(|.*/)(_delta_log/.*|metadata/[^/]*\.metadata\.json(?:\.gz)?)")
 _POINTER_FILE: Final = re.compile(r".*/(_comity/\w+\.json|_last_checkpoint|version-hint\.text)")
-"""Files that each write replaces. They hold no values."""
+"""Matches the bookkeeping files that every write overwrites. They contain no data values."""
 _UNVERSIONED_SCHEMES: Final = ("hdfs", "viewfs")
-"""Remote stores without object versions."""
+"""The URI schemes of remote stores that have no object versioning."""
 
 
 class TableHistory(ABC):
-    """A table with all files of its folder, by their names in it. The methods raise the errors of its library.
+    """An inventory of all files in a Delta or Iceberg table's directory, for pruning old snapshots.
+
+    File names are relative to the table's directory. Methods may raise the errors of the table format's library.
 
     Attributes:
-        modified: the time of each file, without those of tables in subfolders.
-        apart: the links and the tables in the folder. Comity neither deletes nor searches there.
-        named: the files that a snapshot of the table names, or has named.
-        shared: the files that a branch or another table needs, each with that branch or table.
-        snapshots: the number of old snapshots.
-        further_folders: the folders in which the table's settings put new files.
+        modified_times: the modification time of each file, excluding files of tables in subdirectories.
+        excluded_paths: the symlinks and nested tables in the directory, which Comity neither deletes nor searches.
+        referenced_files: the files that any current or past snapshot of the table references.
+        shared_files: the files that a branch or another table needs, each with a description of that branch or table.
+        old_snapshot_count: the number of old snapshots.
+        extra_folders: the directories in which the table's settings place new files.
     """
 
     old_snapshot_count: int
@@ -75,25 +77,31 @@ class TableHistory(ABC):
 
     @abstractmethod
     def find_needed_files(self) -> set[str]:
-        """The files that the table needs without its old snapshots."""
+        """Return the files that the table will still need after its old snapshots have expired."""
 
     @abstractmethod
     def iter_file_statistics(self) -> Iterator[tuple[str, str, Collection[str]]]:
-        """Yield each entry of the log: its file, its data file, and the columns of which it holds values."""
+        """Yield (log file, data file, columns) for each entry of the table's log.
+
+        The columns are those for which the entry stores values, such as min/max statistics or partition values.
+        """
 
     @abstractmethod
     def _expire_snapshots(self) -> None:
-        """Commit to the table, so that it needs none of its old files."""
+        """Commit a change that expires the old snapshots, so that the table no longer needs their files."""
 
     @abstractmethod
     def _create_s3_filesystem(self) -> Any:
-        """The table's store in s3fs. The formats' own libraries list no object versions."""
+        """Return an s3fs file system for the table's store, because the table libraries can't list object versions."""
 
     def find_obsolete_files(self) -> list[str]:
-        """The files to delete. Each comes before the files that name it, so a second attempt finds the rest.
+        """Return the files to delete, ordered so that each file comes before the files that reference it.
+
+        With this order, a retry after an interruption can still find the remaining files.
 
         Raises:
-            ConfigError: the listing lacks a current file, so that any listed file could be that one.
+            `ConfigError`: if a current file isn't in the directory listing, because any listed file could then be that
+                file under another name.
         """
         unlisted = sorted(self.find_needed_files().difference(self.modified_times))
         if missing := list(filter(self.lake.is_file_missing, unlisted)):
@@ -108,7 +116,7 @@ class TableHistory(ABC):
                 f" different name in the directory listing: {_summarize_files(unlisted)}. Nothing was deleted or"
                 " scanned. Prune the table with the engine that writes it."
             )
-        # Another table may spell a file differently, too.
+        # Another table may also spell a file's path differently.
         users = {self._normalize_for_comparison(name): user for name, user in self.shared_files.items()}
         self.shared_files |= {
             name: users[key]
@@ -134,7 +142,10 @@ class TableHistory(ABC):
         )
 
     def prune_snapshots(self, progress: ProgressCallback) -> list[str]:
-        """Expire the old snapshots, and delete their files. Returns these. Raises as `find_obsolete_files`."""
+        """Expire the old snapshots, delete the obsolete files, and return the names of those files.
+
+        Raises the same errors as `find_obsolete_files`.
+        """
         self.find_obsolete_files()
         self._expire_snapshots()
         obsolete_files = self._list_unneeded_files()
@@ -147,7 +158,7 @@ class TableHistory(ABC):
         return obsolete_files
 
     def find_old_external_files(self) -> list[str]:
-        """The old files that exist outside of the folder. Only the old snapshots lead to them."""
+        """Return the old files that exist outside the table's directory, to which only old snapshots refer."""
         listed_paths = set(map(self._normalize_for_comparison, self.modified_times))
         links = [(self._folder / name).resolve() for name in self.excluded_paths] if self._folder else []
         names = (
@@ -159,14 +170,14 @@ class TableHistory(ABC):
         return sorted(name for name in unlinked if not self.lake.is_file_missing(name))
 
     def describe_unsearched_locations(self) -> list[str]:
-        """The further places that may keep the table's old values, in words. Comity searches none of them."""
+        """Return descriptions of other locations that may contain the table's old values. Comity doesn't search them."""
         folders = (self.to_relative_name(f"{folder.rstrip('/')}/_") for folder in self.extra_folders)
         locations = [f"the directory {name.removesuffix('/_')}" for name in folders if _is_absolute(name)]
         scheme, _, path = self.lake.location.partition("://")
         if self._folder is not None or scheme in _UNVERSIONED_SCHEMES:
             return locations
         remedy = "Delete them with your storage provider's tools"
-        # Without s3fs, or without the right to list versions, nobody knows.
+        # Without s3fs or the permission to list versions, the number of versions is unknown.
         with contextlib.suppress(Exception):
             if scheme.startswith("s3"):
                 noncurrent_versions = (
@@ -189,17 +200,20 @@ class TableHistory(ABC):
         ]
 
     def _normalize_for_comparison(self, name: str) -> str:
-        """The path of a file without its scheme, its host, its letter case and its form of Unicode."""
+        """Return a file's path without its scheme and host, case-folded and Unicode-normalized for comparison."""
         path = name if _is_absolute(name) else f"{self._folder or self.lake.location}/{name}"
         return unicodedata.normalize("NFC", re.sub(r"^\w+://[^/]*", "", path)).casefold()
 
     def to_relative_name(self, path: str) -> str:
-        """The name of a file in the folder, however a log spells it. Other files keep an absolute name."""
+        """Convert a path from the table's log to a name relative to the table's directory.
+
+        A file outside that directory keeps an absolute name.
+        """
         if not _is_absolute(path):
             path = f"{self.lake.location}/{path}"
         if (local := _to_local_path(path)) is not None:
             return str(local).removeprefix(f"{self._folder}/")
-        # One bucket has several schemes, such as s3 and s3a.
+        # The same bucket can be addressed with several schemes, such as `s3` and `s3a`.
         rest, folder = path.partition(":")[2], f"{self.lake.location.partition(':')[2]}/"
         return rest.removeprefix(folder) if rest.startswith(folder) else path
 
@@ -210,7 +224,7 @@ class TableHistory(ABC):
             )
             yield from ((info.path, info.mtime.timestamp()) for info in file_infos if info.is_file)
             return
-        # Arrow's listing would follow links.
+        # Use `os.walk`, because Arrow's listing would follow symlinks.
         for folder, folders, files in os.walk(
             self._folder, onerror=lambda exc: self.excluded_paths.add(str(exc.filename))
         ):
@@ -246,7 +260,7 @@ def _to_local_path(location: str) -> Path | None:
 
 
 def _clean_up_after_delete(folder: Path, deleted: Path) -> None:
-    """Remove Hadoop's checksum of a file, and empty folders: their names hold the values of partitions."""
+    """Remove a deleted file's Hadoop checksum and its empty parent directories, whose names contain partition values."""
     with contextlib.suppress(OSError):
         (folder / deleted.with_name(f".{deleted.name}.crc")).unlink(missing_ok=True)
         for parent in deleted.parents[:-1]:

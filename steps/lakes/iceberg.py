@@ -1,4 +1,4 @@
-"""A snapshot of an Iceberg table, read with `pyiceberg`."""
+"""Reads a snapshot of an Iceberg table with the `pyiceberg` library."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from comity.steps.tables.arrow import Table, pa
 def load_iceberg_snapshot(
     catalog: Any, name: str | Sequence[str], where: PartitionSelector
 ) -> LakeSnapshot | None:
-    """The current snapshot of a table; None if there is no table."""
+    """Return the current snapshot of an Iceberg table, or `None` if the table doesn't exist."""
     try:
         return IcebergSnapshot(catalog.load_table(name), where)
     except import_module("pyiceberg.exceptions").NoSuchTableError:
@@ -53,7 +53,7 @@ class IcebergSnapshot(LakeSnapshot):
         for name, key in where.items():
             with guard_key_conversion(key, name, self.schema) as kind:
                 row_filter = _build_partition_filter(name, kind, interpret_partition_key(key, kind))
-                # A table without rows would not try the key.
+                # Bind the filter explicitly, because scanning an empty table wouldn't validate the key.
                 import_module("pyiceberg.expressions.visitors").bind(
                     table.schema(), row_filter, case_sensitive=True
                 )
@@ -99,7 +99,7 @@ class IcebergSnapshot(LakeSnapshot):
         if not field_id:
             mapping: Any = self._table.name_mapping() or ()
             field_id = next((mapped.field_id for mapped in mapping if field.name in mapped.names), 0)
-        # Files spell other characters than letters and digits as `_x2D`.
+        # Data files escape characters other than letters and digits in column names, for example `-` as `_x2D`.
         sanitize_name = import_module("pyiceberg.schema").make_compatible_name
         former_names = {schema.find_column_name(field_id) for schema in self._table.metadata.schemas} - {None}
         original_names = {name for name in former_names if sanitize_name(name) == field.name} or {field.name}

@@ -1,4 +1,4 @@
-"""Opens an Iceberg catalog, and expires a table's old snapshots and tags, for `comity node prune --snapshots`."""
+"""Opens an Iceberg catalog and expires a table's old snapshots and tags, for `comity node prune --snapshots`."""
 
 from __future__ import annotations
 
@@ -17,11 +17,15 @@ _PATH_PROPERTIES: Final = (
     "write.folder-storage.path",
     "write.object-storage.path",
 )
-"""The properties of a table that put its files anywhere."""
+"""The table properties that can place files outside the table's directory."""
 
 
 class IcebergHistory(TableHistory):
-    """Raises: ConfigError: there is no such catalog or table, or the table may not be pruned."""
+    """The old snapshots, tags, and files of an Iceberg table, for pruning.
+
+    Raises:
+        `ConfigError`: if the catalog or the table isn't found, or the table has garbage collection disabled.
+    """
 
     def __init__(self, catalog: str, name: str) -> None:
         table = self._table = _load_prunable_table(catalog, name)
@@ -43,7 +47,7 @@ class IcebergHistory(TableHistory):
             for manifest in (current.manifests(table.io) if current else ())
             if not (manifest.has_added_files() or manifest.has_existing_files())
         }
-        """Manifests of deleted files keep their minima and maxima. The next snapshot drops them."""
+        """Manifests that list only deleted files. They retain min/max statistics until the next snapshot drops them."""
         self._superseded_files = (
             {*self._dead_manifests, self.to_relative_name(current.manifest_list)}
             if self._dead_manifests
@@ -60,12 +64,12 @@ class IcebergHistory(TableHistory):
         self._read_earlier_metadata()
 
     def _is_snapshot_staged(self, snapshot: Any) -> bool:
-        """Whether a snapshot may still wait for its audit, as in Spark's write-audit-publish."""
+        """Check whether a snapshot may still be awaiting its audit, as in Spark's write-audit-publish workflow."""
         is_recent = snapshot.timestamp_ms / 1000 > self._abandoned_before
         return is_recent and bool(snapshot.summary and snapshot.summary.get("wap.id"))
 
     def _read_earlier_metadata(self) -> None:
-        """Earlier metadata name the files of expired snapshots, and reveal other tables in the folder."""
+        """Read older metadata files to find the files of expired snapshots and any other tables in the directory."""
         table, static = self._table, import_module("pyiceberg.table").StaticTable
         snapshots = {snapshot.snapshot_id: snapshot for snapshot in table.snapshots()}
         committed = {
@@ -173,7 +177,7 @@ class IcebergHistory(TableHistory):
                 updates.AssertRefSnapshotId(ref=name, snapshot_id=ref.snapshot_id)
                 for name, ref in refs.items()
             )
-            transaction._apply(tuple(removals), tuple(ref_assertions))  # noqa: SLF001  # the public ways need a commit each
+            transaction._apply(tuple(removals), tuple(ref_assertions))  # noqa: SLF001  # the public API needs one commit per change
 
 
 def _load_prunable_table(catalog: str, name: str) -> Any:

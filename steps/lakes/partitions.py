@@ -1,4 +1,4 @@
-"""Turns the key of a partition into a condition on the rows of a lake table, or of a value that is to go into it."""
+"""Converts a partition key to a row filter for a Delta or Iceberg table, or for data to be written to one."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ from comity.steps.tables.formats import build_unwritable_error
 
 PartitionKey: TypeAlias = str | tuple[datetime, datetime]
 PartitionSelector: TypeAlias = Mapping[str, PartitionKey]
-"""The rows of a partition: by column, a value or a window of time without a zone."""
+"""Selects a partition's rows by mapping each column to a value or to a time window without a time zone."""
 
 
 def interpret_partition_key(key: PartitionKey, kind: Any) -> PartitionKey:
-    """In a column of dates or times, the key of a day, a month or a year means that period, in UTC."""
+    """Interpret a partition key for a column of type `kind`, returning either a value or a time window.
+
+    In a date or timestamp column, a key that specifies a day, month, or year means that whole period in UTC.
+    """
     if not isinstance(key, str) or not (pa.types.is_date(kind) or pa.types.is_timestamp(kind)):
         return key
     if not isinstance(period := parse_partition_period(key), str):
@@ -30,7 +33,7 @@ def interpret_partition_key(key: PartitionKey, kind: Any) -> PartitionKey:
 
 
 def build_partition_filter(name: str, kind: Any, key: PartitionKey) -> Any:
-    """The expression of Arrow that is true for the rows of a partition."""
+    """Build an Arrow expression that is true for the rows that belong to a partition."""
     resolved_key = interpret_partition_key(key, kind)
     if isinstance(resolved_key, str):
         return pc.field(name) == pa.scalar(resolved_key).cast(kind)
@@ -40,7 +43,11 @@ def build_partition_filter(name: str, kind: Any, key: PartitionKey) -> Any:
 
 @contextlib.contextmanager
 def guard_key_conversion(key: PartitionKey, name: str, schema: Any) -> Generator[Any]:
-    """Give the type of a column, to convert a key. Raises: UnwritableError: the column is missing, or the key unfit."""
+    """Yield a partition column's type, and translate errors from converting the partition key to that type.
+
+    Raises:
+        `UnwritableError`: if the column is missing, or the key isn't compatible with its type.
+    """
     if name not in schema.names:
         raise build_unwritable_error(
             "partitions_not_mapped", f"The partition column {name!r} is missing from the table."
@@ -58,8 +65,11 @@ def guard_key_conversion(key: PartitionKey, name: str, schema: Any) -> Generator
 
 
 def filter_partition_rows(rows: Any, where: PartitionSelector, schema: Any) -> Any:
-    """The rows of a partition, in the types of a table's schema. A column that is hard to compare excludes no row."""
-    # Polars gives texts as views, from which Arrow cannot take rows.
+    """Return the rows that belong to a partition, comparing values in the types of the table's schema.
+
+    A partition column that can't be compared reliably doesn't exclude any rows.
+    """
+    # Polars exports strings as views, which Arrow's `take` doesn't support.
     rows = rows.cast(pa.schema(normalize_fields(rows.schema)))
     for name, key in where.items():
         kind = schema.field(name).type if name in schema.names else rows[name].type
@@ -74,7 +84,7 @@ def filter_partition_rows(rows: Any, where: PartitionSelector, schema: Any) -> A
             continue
         with guard_key_conversion(key, name, pa.schema([(name, kind)])):
             row_filter = build_partition_filter(name, kind, key)
-        # The writer may convert values that Arrow cannot.
+        # The table's writer may be able to convert values that Arrow can't.
         with contextlib.suppress(pa.ArrowException):
             typed = pa.table({name: rows[name].cast(kind, safe=False), "": range(len(rows))})
             rows = rows.take(typed.filter(row_filter)[""])

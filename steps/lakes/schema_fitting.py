@@ -1,4 +1,4 @@
-"""Makes restricted rows fit into a lake table that exists: it keeps its columns, and their types."""
+"""Adapts restricted rows to an existing Delta or Iceberg table, whose columns and types stay unchanged."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from comity.steps.tables.table_inspection import find_column_names
 
 
 def explain_schema_mismatch(schema: Any, permitted: PermittedOutput) -> str:
-    """Why a table with these columns cannot take rows under a permit; empty if it can."""
+    """Explain why a table with this schema can't store the rows that a permit allows, or return "" if it can."""
     allowed = find_allowed_columns(schema.names, permitted, fold_case)
     changes = resolve_column_obligations(allowed, permitted)
     null_columns = {change.column for change in changes if change.code == FIXED and not change.option}
@@ -42,7 +42,10 @@ def explain_schema_mismatch(schema: Any, permitted: PermittedOutput) -> str:
 
 @redact_errors
 def conform_to_schema(value: Any, schema: Any, withheld: Collection[str], replaced: Collection[str]) -> Any:
-    """A restricted table in its class, with the types of a table's columns. Withheld columns have missing values."""
+    """Return restricted data with the column order and types of an existing table's schema.
+
+    The result is the same kind of object as `value`. Withheld columns are filled with nulls.
+    """
     if is_batch_reader(value):
         return conform_to_schema(value.read_all(), schema, withheld, replaced).to_reader()
     if is_lazy_frame(value):
@@ -57,7 +60,7 @@ def conform_to_schema(value: Any, schema: Any, withheld: Collection[str], replac
         value, {name: None if name in null_columns else name for name in (*order, *names)}
     )
     for at, name in enumerate(dict.fromkeys((*order, *names))):
-        # pandas does not know the type of a column of objects without values.
+        # pandas can't infer the type of an `object` column that contains only nulls.
         is_empty = is_pandas and value[name].dtype == object and value[name].isna().all()
         field = schema.field(name) if name in order else pa.field(name, pa.string())
         if not is_empty and not (name in order and (name in null_columns or name in replaced)):

@@ -1,4 +1,7 @@
-"""Searches all files in a lake table's folder for withheld values, for `comity node prune --snapshots`."""
+"""Searches all files in a Delta or Iceberg table's directory for withheld values.
+
+`comity node prune --snapshots` runs this search.
+"""
 
 from __future__ import annotations
 
@@ -21,19 +24,21 @@ from comity.steps.lakes.snapshot import FileColumn
 from comity.steps.tables.arrow import pa
 
 _METADATA_FILE: Final = re.compile(
-    r"_comity/\w+\.json|_delta_log/(\d{20}\..*|_last_checkpoint)|metadata/(snap-.*|.*\.metadata\.json|version-hint\.text)"
+    r"_comity/\w+\.json|_delta_log/(\d{20}\..*|_last_checkpoint)|metadata/(snap-.*|.*\.metadata\.json"
+    r"|version-hint\.text)"
     r"|(.*/)?(\.[^/]*\.crc|deletion_vector_[^/]*\.bin|_SUCCESS)"
 )
-"""Files with hashes, schemas, names of files and positions of rows."""
+"""Matches files that contain only hashes, schemas, file names, or row positions."""
 
 
 @dataclass(frozen=True, slots=True)
 class WithheldDataFinding:
-    """A file with withheld data.
+    """A file that contains withheld data.
 
     Attributes:
-        columns: empty if the file tells of deleted rows, which a row filter may have to leave out.
-        remedy: for a current file, the statement that rewrites it.
+        columns: the affected columns. Empty if the file only retains deleted rows, which a row filter may have to
+            exclude.
+        remedy: how to remove the data. For a current file, this is the statement that rewrites the file.
     """
 
     file: str
@@ -44,7 +49,12 @@ class WithheldDataFinding:
 
 @dataclass
 class WithheldDataSearch:
-    """One search. `declared` are columns that the asset is known to have had, and `skipped` files that are to go."""
+    """A search of one table's files for values that its permits don't allow.
+
+    Attributes:
+        declared: the columns that the asset is known to have had.
+        skipped: the files that are going to be deleted, which aren't searched.
+    """
 
     history: TableHistory
     permits: Sequence[PermittedOutput]
@@ -88,7 +98,7 @@ class WithheldDataSearch:
         return findings
 
     def list_unsearched_files(self) -> list[str]:
-        """Links, other tables, and files that are neither Parquet nor a part of the log."""
+        """Return the paths that weren't searched: symlinks, other tables, and files that are neither Parquet nor logs."""
         current = {
             self.history.to_relative_name(data_file.file.name) for data_file in self.history.lake.files
         }
@@ -108,7 +118,7 @@ class WithheldDataSearch:
                 disallowed = set(columns_with_values).difference(
                     find_allowed_columns(list(columns_with_values), permitted, fold_case)
                 )
-                # Logs cut long values, so only a current file can show that they were replaced.
+                # Logs truncate long values, so only a current data file can show that its values were replaced.
                 if file not in current:
                     disallowed.update(
                         columns_with_values
@@ -134,7 +144,10 @@ class WithheldDataSearch:
         )
 
     def _build_rewrite_remedy(self, disallowed: Sequence[FileColumn]) -> str:
-        """The statement for a current file. It empties a column only if readers get values that are not permitted."""
+        """Return the instructions for rewriting a current file that contains disallowed columns.
+
+        A column is cleared only if the table's readers can see values in it that aren't permitted.
+        """
         lake, columns_to_clear, prefix = self.history.lake, set[str](), ""
         for column in (column for column in disallowed if column.current_name):
             if self._is_flag_column(column.name):
@@ -159,7 +172,10 @@ class WithheldDataSearch:
         return self._visible_violation_cache[name]
 
     def _find_disallowed_columns(self, columns: Sequence[FileColumn]) -> list[FileColumn]:
-        """The columns that break a permit. Only a step gets the entries of lists."""
+        """Return the columns that violate any of the permits.
+
+        Filter lists aren't checked, because only a running step has access to their entries.
+        """
         disallowed: list[FileColumn] = []
         for permitted in self.permits:
             obligations = [

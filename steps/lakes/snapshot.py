@@ -1,4 +1,7 @@
-"""The base class of Delta and Iceberg snapshots: hashes a table's or partition's files, and lists their columns."""
+"""The base class for Delta and Iceberg snapshots, which hashes their files and lists the columns in them.
+
+A snapshot covers either a whole table or one partition.
+"""
 
 from __future__ import annotations
 
@@ -24,20 +27,23 @@ from comity.steps.tables.parquet_reader import ParquetReader
 from comity.steps.tables.table_inspection import InspectedTable
 
 FileHashes: TypeAlias = dict[str, tuple[str, int]]
-"""The SHA-256 (hex) and the size of files, by their marks."""
+"""The hex SHA-256 and the size of each file, keyed by `TableFile.cache_key`."""
 
 _HASH_CACHE_DIR: Final = "_comity"
-"""The folder in a table with the hashes of its files. `VACUUM` leaves folders with an underscore alone."""
+"""The table subdirectory that caches file hashes. `VACUUM` ignores directories that start with an underscore."""
 FIELD_ID: Final = b"PARQUET:field_id"
 _POSITION_DELETE_FIELD_ID: Final = 2_147_483_546
-"""The id that Iceberg reserves for the first field of a file with the positions of deleted rows."""
+"""The field ID that Iceberg reserves for the first field of a position delete file."""
 _NULL_PARTITION_VALUES: Final = ("null", "__HIVE_DEFAULT_PARTITION__")
-"""A missing value in the name of a folder."""
+"""The strings that represent null in the name of a partition directory."""
 
 
 @dataclass(frozen=True, slots=True)
 class TableFile:
-    """A file below a table. Its `mark` changes with its name and size, and on a local disk with each write."""
+    """A file of a Delta or Iceberg table.
+
+    `cache_key` changes with the file's name and size and, on a local disk, with every write.
+    """
 
     name: str
     cache_key: str
@@ -45,13 +51,13 @@ class TableFile:
 
 @dataclass(frozen=True, slots=True)
 class DataFile:
-    """A data file of a snapshot.
+    """A data file in a table snapshot.
 
     Attributes:
-        rows: the number of its rows; 0 if they have to be counted.
-        facts: the data about its rows that the log holds: partition values, and the hash of a deletion vector.
-        deletes: the files that delete some of its rows.
-        hides_rows: whether it keeps rows that are marked as deleted.
+        rows: the number of rows, or 0 if they have to be counted.
+        log_metadata: what the table's log records about the rows: partition values and the hash of any deletion vector.
+        deletes: the delete files that apply to this file.
+        has_deleted_rows: whether the file still contains rows that are marked as deleted.
     """
 
     file: TableFile
@@ -63,11 +69,12 @@ class DataFile:
 
 @dataclass(frozen=True, slots=True)
 class FileColumn:
-    """The values of a column in one file, deleted rows included, under one of its names.
+    """One column of one data file, including deleted rows, under one of the column's current or former names.
 
     Attributes:
-        origin: an `alias` is a former name, a folder's name or a writer's own column. `unnamed` is dropped, too.
-        shown_as: its name in the table's schema; empty if it has none.
+        origin: `shown` for a current column. `alias` for a former name, a directory name, or a writer's internal
+            column. `dropped` for a dropped column, or `unnamed` if its name is also lost.
+        current_name: the column's name in the table's schema, or an empty string if it isn't in the schema.
     """
 
     name: str
@@ -78,14 +85,16 @@ class FileColumn:
 
 
 class LakeSnapshot(ABC):
-    """A snapshot. The methods raise the errors of the format's library.
+    """A snapshot of a Delta or Iceberg table, or of one of its partitions.
+
+    Methods may raise the errors of the table format's library.
 
     Attributes:
-        name: the table in a sentence.
-        schema: its columns, as a schema of Arrow.
-        fields: each column as the digest names it.
-        selected: the part of `where` by which it tells files apart.
-        other_snapshots: the snapshots that have never been the current one, such as those of a branch.
+        name: a phrase that identifies the table in messages.
+        schema: the table's columns, as an Arrow schema.
+        fields: the serialized description of each column that goes into the digest.
+        file_selector: the part of `where` that can be used to select files.
+        other_snapshots: the IDs of snapshots that have never been current, such as those on a branch.
     """
 
     format: str
@@ -101,41 +110,53 @@ class LakeSnapshot(ABC):
 
     @abstractmethod
     def iter_batches(self, names: Sequence[str], files: Collection[DataFile]) -> Iterator[Table]:
-        """Some columns of some files, without deleted rows. Rows of the snapshot's other files may be among them."""
+        """Yield the given columns of the given data files as Arrow tables, without deleted rows.
+
+        The result may also include rows from the snapshot's other files.
+        """
 
     @abstractmethod
     def iter_earlier_snapshots(self) -> Iterator[LakeSnapshot]:
-        """The snapshots before this one, the newest first."""
+        """Yield the snapshots that precede this one, newest first."""
 
     @abstractmethod
     def _open_file(self, name: str, *, to_write: bool = False) -> Any: ...
 
     @abstractmethod
     def format_rewrite_statement(self, columns_to_clear: Sequence[str] = ()) -> str:
-        """The statement that writes the visible rows into new files, without the values of some columns."""
+        """Return Python code that a user can run to rewrite the visible rows into new files.
+
+        The code omits the values of `columns_to_clear`.
+        """
 
     @abstractmethod
     def resolve_column_names(self, file: str, field: Any) -> tuple[str, Collection[str]]:
-        """The name that the schema gives to a field of a file, or an empty one, and the names that it had there."""
+        """Return the current name of a data file's field, and the names that the field had in that file.
+
+        The current name is empty if the field isn't in the table's schema.
+        """
 
     @abstractmethod
     def _iter_partition_values(self, file: str) -> Iterator[tuple[Any, Any]]:
-        """The fields of a file's partition, each with its value."""
+        """Yield each partition field of a data file together with its value."""
 
     def is_file_missing(self, file: str) -> bool:
-        """Whether a file is known to be gone."""
+        """Check whether one of the table's files is known not to exist."""
         with contextlib.suppress(FileNotFoundError), self._open_file(file):
             return False
         return True
 
     def iter_file_columns(self, file: str) -> Iterator[FileColumn]:
-        """All columns of a Parquet file, of its partition and of its path. Only the file's footer is read."""
+        """Yield the columns stored in a Parquet file, in its partition values, and in its directory names.
+
+        Only the file's footer is read.
+        """
         with self._open_file(file) as stream:
             footer = ParquetReader(stream)
         schema, rows = footer.footer_schema, footer.rows
         fields = [(field, partial(self._read_column, file, field.name)) for field in schema]
         if any(get_field_id(field) == _POSITION_DELETE_FIELD_ID for field in schema):
-            # A delete file of Iceberg may repeat the rows that it deletes.
+            # An Iceberg delete file may contain copies of the rows that it deletes.
             inner = [field for row in list(schema)[2:] for field in row.type]
             fields = [(field, partial(self._read_column, file, "row", field.name)) for field in inner]
         fields += [
@@ -162,7 +183,7 @@ class LakeSnapshot(ABC):
         return pc.struct_field(cells, [inner]) if inner else cells
 
     def as_table_view_with_deleted_rows(self) -> InspectedTable:
-        """The table as its files have it."""
+        """Return a lazy view of all rows in the table's data files, including rows that are marked as deleted."""
 
         def iter_batches(names: Sequence[str]) -> Iterator[Table]:
             schema = pa.schema(self.schema.field(name).with_nullable(True) for name in names)
@@ -200,7 +221,7 @@ class LakeSnapshot(ABC):
         return sum(map(len, self.iter_batches(self.schema.names[:1], files)))
 
     def is_column_empty(self, name: str) -> bool:
-        """Whether a column has no value."""
+        """Check whether a column contains only nulls."""
         return all(part[name].null_count == len(part) for part in self.iter_batches([name], self.files))
 
     def as_table_view(self, files: Collection[DataFile]) -> InspectedTable:
@@ -212,20 +233,23 @@ class LakeSnapshot(ABC):
         )
 
     def read_table(self, names: Sequence[str] | None = None) -> Table:
-        """All rows, of all columns or of some."""
+        """Read all rows into an Arrow table, with either all columns or only those in `names`."""
         schema = pa.schema([self.schema.field(name) for name in names or self.schema.names])
         parts = (part.cast(schema) for part in self.iter_batches(schema.names, self.files))
         return pa.concat_tables([schema.empty_table(), *parts])
 
     def has_same_content(self, other: LakeSnapshot | None) -> bool:
-        """Whether another look at the table finds the same files and fields. Other partitions may have changed."""
+        """Check whether another snapshot has the same files and fields. Changes to other partitions are ignored."""
         return other is not None and (other.files, other._list_digest_fields()) == (
             self.files,
             self._list_digest_fields(),
         )  # noqa: SLF001
 
     def measure_content(self, hashes: FileHashes | None = None) -> MeasuredVersion:
-        """The digest of the schema and the files. Files that `hashes` lacks are read, and added to it."""
+        """Compute the snapshot's digest, size, and row count from its schema and files.
+
+        Files that aren't in the `hashes` cache are read, and their hashes are added to the cache.
+        """
         known_hashes: FileHashes = {} if hashes is None else hashes
 
         def hash_file(file: TableFile) -> list[str]:
@@ -253,7 +277,10 @@ class LakeSnapshot(ABC):
         )
 
     def _list_digest_fields(self) -> list[str]:
-        """The fields in the digest. A partition goes without the columns that the write of another one has added."""
+        """Return the column descriptions that the digest covers.
+
+        A partition's digest excludes columns that were added by a write to another partition.
+        """
         if not self.where or not self.files:
             return sorted(self.fields)
         with self._open_file(min(data_file.file.name for data_file in self.files)) as stream:
@@ -268,13 +295,16 @@ class LakeSnapshot(ABC):
         return {file.cache_key for data_file in self.files for file in (data_file.file, *data_file.deletes)}
 
     def load_hash_cache(self) -> FileHashes:
-        """The hashes that the last write has noted. Anybody can change them: trust them only if a record agrees."""
+        """Return the file hashes that the last write cached, or an empty dictionary if they can't be read.
+
+        Anyone can modify the cache, so trust it only if the resulting digest matches a record.
+        """
         with contextlib.suppress(Exception), self._open_file(self._get_hash_cache_name()) as stream:
             return msgspec.json.decode(stream.read(), type=FileHashes)
         return {}
 
     def save_hash_cache(self, hashes: FileHashes) -> None:
-        """Keep the hashes for the next write. If that fails, the next write hashes all files."""
+        """Cache the file hashes for the next write. Errors are ignored, and the next write then hashes all files."""
         with (
             contextlib.suppress(Exception),
             self._open_file(self._get_hash_cache_name(), to_write=True) as stream,
@@ -288,7 +318,7 @@ class LakeSnapshot(ABC):
 
 
 def get_field_id(field: Any) -> int:
-    """The id of a field of a Parquet file; 0 if it has none."""
+    """Return the ID of a Parquet field, or 0 if it has none."""
     return int(field.metadata.get(FIELD_ID, 0)) if field.metadata else 0
 
 

@@ -1,7 +1,8 @@
-"""Checks appends, merges and compactions of Delta and Iceberg tables: old rows before the work, new files after.
+"""Checks appends, merges, and compactions of Delta and Iceberg tables against the permit.
 
-An append neither hashes nor reads old files if the previous record covers exactly these files. The media type of that
-record names the restrictions that its rows and its files have met.
+Existing rows are checked before the write, and new files after it. An append neither hashes nor reads the existing
+files if the previous record covers exactly those files. That record's media type contains tags that identify the
+restrictions that its rows and files satisfied.
 """
 
 from __future__ import annotations
@@ -56,22 +57,22 @@ from comity.steps.tables.formats import UnwritableError, build_unwritable_error,
 from comity.steps.tables.table_inspection import InspectedTable, inspect_table_value
 
 SNAPSHOTS_MAX: Final = 100
-"""Snapshots that are searched for the one before a compaction. Each costs a look at the table's log."""
+"""The number of earlier snapshots to search for the one before a compaction. Each requires reading the table's log."""
 DROP_TABLE_ADVICE: Final = (
     "Drop the table, which deletes its existing rows, and then materialize all partitions of the asset again."
 )
 _TAG_HASH_BYTES: Final = 16
-"""Bytes of the hash of the restrictions in a media type, which has to stay short."""
+"""The length of the restrictions hash in a media type. It is truncated because a media type must stay short."""
 
 
 @dataclass(frozen=True, slots=True)
 class WriteMode:
-    """The way in which a table is written, as its writer declares it. The check afterwards does not rely on it.
+    """How a writer declares that it will write to a table. The check after the write doesn't rely on this.
 
     Attributes:
-        rebuild: tells the user how to replace the rows of the table.
-        retype: tells the user how to give the table other columns.
-        partition_columns: the columns by which the writer finds the rows of a partition.
+        rebuild_advice: instructions for the user on how to replace the table's rows.
+        retype_advice: instructions for the user on how to change the table's columns.
+        partition_columns: the columns that the writer uses to find a partition's rows.
     """
 
     rebuild_advice: str
@@ -83,10 +84,10 @@ class WriteMode:
 
 
 class LakeOutput:
-    """One partition of an output whose work has begun.
+    """The permit checks for one partition of a Delta or Iceberg output that a step has started to write.
 
-    The partitions in `together` share one value, and `where` selects the rows of this one.
-    The methods raise `UnwritableError`.
+    The partitions in `sibling_partitions` are written from one shared value, and `where` selects this partition's rows.
+    Methods raise `UnwritableError` if a check fails.
     """
 
     def __init__(
@@ -102,21 +103,21 @@ class LakeOutput:
         self._mode: WriteMode | None = None
         self._snapshot_before: LakeSnapshot | None = None
         self._replaced_snapshot: LakeSnapshot | None = None
-        """The snapshot before a write that replaces the schema."""
+        """The snapshot from before a write that replaces the schema."""
         self._verified_files = frozenset[DataFile]()
-        """The files whose rows are known to meet the permit."""
+        """The existing files whose rows are known to satisfy the permit."""
         self._empty_columns: set[str] = set()
-        """The columns in which old rows were seen to have no value, so that they have no class to keep."""
+        """The columns that are null in all existing rows, and so have no earlier class to carry over."""
         self._hashes: FileHashes = {}
 
     def validate_before_write(self, mode: WriteMode) -> None:
-        """Check that the table can take rows under the permit, and that the rows which stay meet it."""
+        """Check that the table's schema can store the permitted rows, and that any retained rows satisfy the permit."""
         if mode == self._mode:
             return
         self._mode, permitted = mode, self._output.permitted
         _require_key_columns_unchanged(mode, permitted)
         with translate_lake_errors():
-            # Such a write may mend a table that cannot be read.
+            # Ignore errors, because a write that replaces the schema may repair an unreadable table.
             with contextlib.suppress(Exception):
                 self._replaced_snapshot = self._load_snapshot() if mode.replaces_schema else None
             lake = self._snapshot_before = None if mode.replaces_schema else self._load_snapshot()
@@ -165,7 +166,10 @@ class LakeOutput:
 
     @redact_errors
     def require_no_flagged_existing_rows(self, unrestricted_value: Any) -> None:
-        """Check that a merge filters out no row that has an old one. That would stay, as if nobody had flagged it."""
+        """Check that a merge doesn't filter out a flagged row whose key already exists in the table.
+
+        Otherwise the existing version of the row would remain, as if it had never been flagged.
+        """
         lake, keys = self._snapshot_before, list(self._mode.merge_on) if self._mode else []
         flags = [
             obligation
@@ -200,7 +204,10 @@ class LakeOutput:
                     raise build_unwritable_error("staged_values_not_permitted", problem, column=name)
 
     def conform_to_table(self, value: Any, restricted: RestrictedTable | None) -> Any:
-        """The restricted value as the table takes it."""
+        """Return the restricted data converted to the existing table's column order and types.
+
+        For a merge, also check that no group would fall below the minimum size.
+        """
         if (
             restricted is None
             or not has_output_constraints(self._output.permitted)
@@ -221,7 +228,10 @@ class LakeOutput:
         return value
 
     def verify_after_write(self, summary: ValueSummary, lake: LakeSnapshot | None = None) -> MeasuredVersion:
-        """The content after the write, of this snapshot or the newest. Only the new files are hashed and read."""
+        """Check a completed write against the permit, and return the measurement of the table's new content.
+
+        Use the snapshot `lake`, or the latest snapshot by default. Only the new files are hashed and read.
+        """
         if self._output.location is not None and self._output.requires_inspection:
             check_declared_location_if_written(self._output, summary, requires_inspection=False)
         with translate_lake_errors():
@@ -234,7 +244,7 @@ class LakeOutput:
                 self._verified_files - lake.files,
             )
             self._require_new_rows(lake, summary, content)
-            # A merge writes old rows into new files.
+            # A merge rewrites existing rows into new files.
             moved_rows = (
                 self._snapshot_before.count_rows(removed_files) if self._snapshot_before is not None else 0
             )
@@ -255,7 +265,7 @@ class LakeOutput:
                 self._require_hidden_data_permitted(
                     lake, new_files if self._has_all_previous_fields(lake) else lake.files
                 )
-                # A merge can take rows out of a group, and so can the bounds of a partition.
+                # A merge can remove rows from a group, and so can the boundaries of a partition.
                 if self._get_group_size_obligations() and (
                     removed_files or lake.count_rows(new_files) < summary.rows
                 ):
@@ -275,7 +285,10 @@ class LakeOutput:
         return mark_older_rows(content, has_older_rows=has_old)
 
     def verify_existing_table(self, lake: LakeSnapshot, measurement: MeasuredVersion) -> MeasuredVersion:
-        """The content of a table as it is, as after a compaction. All its rows have to meet the permit."""
+        """Check that all of an existing table's rows satisfy the permit, and return the table's measurement.
+
+        This is for a table that is recorded as it stands, for example after a compaction.
+        """
         previous, permitted = self._compare_with_record(UNBOUND), self._output.permitted
         tag = (
             _extract_restrictions_tag(previous)
@@ -305,10 +318,14 @@ class LakeOutput:
 
     @redact_errors
     def validate_partition_rows(self, value: Any) -> None:
-        """Check before the write that some rows belong to the run's partitions, and that these cut no group."""
+        """Check before a write that some rows belong to the run's partitions, and that no group becomes too small.
+
+        A group can shrink when its rows are split across partitions.
+        """
         if not self._where or get_table_kind_for_class(value.__class__) is None:
             return
-        # A stream cannot be read twice, and `save` may add a partition's column.
+        # Skip the check if the value is a stream, which can't be read twice, or lacks a partition column, which `save`
+        # may add later.
         view = None if is_batch_reader(value) or is_lazy_frame(value) else inspect_table_value(value)
         if view is None or not set(self._where) <= set(view.names):
             return
@@ -353,7 +370,10 @@ class LakeOutput:
             raise build_unwritable_error(exc.cause.code, problem, **exc.cause.parameters) from None
 
     def _build_group_size_permit(self) -> PermittedOutput:
-        """The permit's obligations about groups. Their check has to know if the ids of persons are replaced."""
+        """Return a copy of the output's permit with only the obligations that the group size check needs.
+
+        If groups count people, replacements are included, because the check must know whether their IDs are replaced.
+        """
         permitted = self._output.permitted
         codes = (MIN_GROUP_ROWS, *(REPLACEMENTS if has_person_count_obligation(permitted) else ()))
         return replace(
@@ -362,10 +382,10 @@ class LakeOutput:
         )
 
     def _require_new_rows(self, lake: LakeSnapshot, summary: ValueSummary, content: MeasuredVersion) -> None:
-        """If the step has given rows, this partition or one that shares its value must have taken some."""
+        """Check that, if the step produced rows, this partition or a sibling partition received some of them."""
         if summary.is_counted and not summary.rows:
             return
-        # Without a look before the write, only the last record shows that nothing has changed.
+        # If the table wasn't inspected before the write, only the last record can show that nothing changed.
         is_unchanged = self._mode is None and self._compare_with_record(content).admitted
         if not is_unchanged and self._has_received_rows(lake):
             return
@@ -385,7 +405,7 @@ class LakeOutput:
         raise build_unwritable_error("output_not_bound", problem, asset=self._output.permitted.asset)
 
     def _count_lazy_rows(self, lake: LakeSnapshot, summary: ValueSummary) -> int:
-        """The rows of a lazy value. Counting may run its query again, so it comes last."""
+        """Count the rows of a lazy value. This is a last resort, because counting may rerun the value's query."""
         if summary.count is None:
             problem = (
                 f"There are no new files in {lake.name}, and Comity cannot count the rows that the step"
@@ -402,7 +422,7 @@ class LakeOutput:
             return True
         if self._has_new_branch_snapshots(lake):
             return False
-        # A merge of rows that the table has already writes no file.
+        # Merging rows that the table already contains doesn't write a file.
         return bool(self._mode and self._mode.merge_on)
 
     def _has_new_branch_snapshots(self, lake: LakeSnapshot) -> bool:
@@ -410,11 +430,11 @@ class LakeOutput:
         return before is not None and bool(lake.other_snapshots - before.other_snapshots)
 
     def _has_all_previous_fields(self, lake: LakeSnapshot) -> bool:
-        """Whether the write has left the columns of old files under the names by which they were checked."""
+        """Check whether the write kept all existing columns under the names with which their files were checked."""
         return self._snapshot_before is None or set(self._snapshot_before.fields) <= set(lake.fields)
 
     def _require_hidden_data_permitted(self, lake: LakeSnapshot, files: Collection[DataFile]) -> None:
-        """Check the values that some files keep beside the rows and columns which a reader gets."""
+        """Check the data that files contain but readers don't see, such as dropped columns and deleted rows."""
         if not self._output.is_strict:
             return
         checked = {data_file.file for data_file in self._verified_files}
@@ -467,7 +487,7 @@ class LakeOutput:
         permitted: PermittedOutput | None = None,
         view: InspectedTable | None = None,
     ) -> MeasuredVersion:
-        """The content with its permitted columns, after a look at all rows."""
+        """Check all of the table's rows against the permit, and return the measurement with its permitted columns."""
         output = replace(self._output, permitted=permitted or self._output.permitted)
         summary = ValueSummary(
             names=list(find_allowed_columns(lake.schema.names, output.permitted, fold_case)), had_data=True
@@ -475,16 +495,19 @@ class LakeOutput:
         return verify_stored_table(measurement, view or lake.as_table_view(lake.files), output, summary)
 
     def _require_existing_rows_permitted(self, lake: LakeSnapshot, *, has_same_restrictions: bool) -> None:
-        """Old rows must pass the permit's checks, or be a compaction of a version with the same restrictions."""
+        """Check that the existing rows satisfy the permit, or are a compaction of a version with the same restrictions."""
         try:
             self._check_all_rows(UNBOUND, lake)
         except UnwritableError:
-            # The comparison needs all rows in memory, so it comes last.
+            # Detecting a compaction loads all rows into memory, so it is tried last.
             if not (has_same_restrictions and self._was_compacted(lake)):
                 raise
 
     def _was_compacted(self, lake: LakeSnapshot) -> bool:
-        """Whether an earlier snapshot is the recorded one, and has the same rows. Rows cannot show every obligation."""
+        """Check whether the table has the same rows as an earlier snapshot that matches the latest record.
+
+        This is needed because not every obligation can be verified from the rows alone.
+        """
         rows, hashes = lake.count_rows(lake.files), dict(self._hashes)
         # Earlier snapshots may have expired.
         with contextlib.suppress(Exception):
@@ -503,9 +526,10 @@ class LakeOutput:
     def _require_same_pseudonym_keys(
         self, previous: ReadResponse, *, require_recorded_keys: bool = False
     ) -> None:
-        """Refuse pseudonyms under another key than the previous record names.
+        """Raise `UnwritableError` if new pseudonyms would use a different key than the previous record lists.
 
-        One set of keys has to contain the other. A record without keys passes, unless `must_know`.
+        One set of keys must contain the other. A record that lists no keys passes, unless `require_recorded_keys` is
+        set.
         """
         current_keys, previous_keys = (
             self._lifecycle.get_started_output(self._output.permitted).list_pseudonym_key_ids(),
@@ -526,7 +550,7 @@ class LakeOutput:
             )
 
     def _compute_restrictions_tag(self, lake: LakeSnapshot) -> str:
-        """The part of a media type that names the restrictions, with the entries of their lists."""
+        """Return the media type parameter that hashes the permit's restrictions, including the entries of filter lists."""
         permitted = self._output.permitted
         allowed = find_allowed_columns(lake.schema.names, permitted, fold_case)
         obligations = sorted(
@@ -552,7 +576,11 @@ class LakeOutput:
         return f"; met={hashing.digest()[:_TAG_HASH_BYTES].hex()}"
 
     def _compute_file_restrictions_tag(self, lake: LakeSnapshot) -> str:
-        """As `_compute_restrictions_tag`, for files, which can have columns beyond the schema. Earlier releases wrote none."""
+        """Return the media type parameter that hashes the restrictions on the table's files.
+
+        It is separate from `_compute_restrictions_tag`, because files can contain columns that aren't in the schema.
+        Records written by older Comity releases don't have this parameter.
+        """
         permitted = self._output.permitted
         tag_inputs = [
             self._compute_restrictions_tag(lake),
@@ -572,7 +600,7 @@ class LakeOutput:
 
     @redact_errors
     def _require_group_sizes_after_merge(self, lake: LakeSnapshot, value: Any, keys: list[str]) -> None:
-        """Check before a merge that it leaves no small group behind: it can move rows to other groups."""
+        """Check before a merge that no group will fall below the minimum size, as a merge can move rows between groups."""
         view, permitted = (
             inspect_table_value(value),
             replace(self._output.permitted, obligations=self._get_group_size_obligations()),
@@ -593,7 +621,7 @@ class LakeOutput:
 def compare_with_record(
     lifecycle: StepLifecycle, permitted: PermittedOutput, content: MeasuredVersion
 ) -> ReadResponse:
-    """The node's comparison of a content with the newest record of an output."""
+    """Request the node's comparison of measured content with the latest record of an output."""
     realm = lifecycle.response.apart
     request = ReadRequest("", permitted.asset, content.digest, content.size, permitted.partition, realm=realm)
     try:
@@ -605,7 +633,7 @@ def compare_with_record(
 
 
 def _require_key_columns_unchanged(mode: WriteMode, permitted: PermittedOutput) -> None:
-    """Check that the permit leaves alone the columns by which a writer finds old rows."""
+    """Check that the permit neither masks nor withholds the merge keys or partition columns that identify rows."""
     merge_remedy = (
         "Overwrite the table on each run, or merge on a column that the permit leaves unchanged."
         f" {mode.rebuild_advice}"
@@ -656,12 +684,15 @@ def _extract_restrictions_tag(previous: ReadResponse) -> str:
 
 @contextlib.contextmanager
 def translate_lake_errors() -> Generator[None]:
-    """Turn the errors of a format's library into `UnwritableError`. Their text may hold values."""
+    """Convert errors from the Delta or Iceberg library into `UnwritableError`.
+
+    The original message is dropped, because it may contain data values.
+    """
     try:
         yield
     except (UnwritableError, StepError):
         raise
-    except Exception as exc:  # noqa: BLE001  # each library has errors of its own
+    except Exception as exc:  # noqa: BLE001  # each library has its own exception types
         problem = (
             f"Cannot read the asset's Delta or Iceberg table ({type(exc).__name__}). Check the table's log"
             " and data files."

@@ -1,8 +1,8 @@
-"""Decides which copied columns of an output need a second decision, warns of copies, and refuses mixed columns.
+"""Detects output columns that are copies of classified input columns.
 
-It compares a step's outputs with the inputs that Comity has loaded for it.
-
-No table library is imported unless an input has a classed column. The node gets names, and never a value or a hash.
+It compares a step's outputs with the inputs that Comity loaded for the step. It determines which copies need a second
+decision, warns about copies, and rejects columns that mix classified values with other values. No table library is
+imported unless an input has a classified column. The node receives only column names, and never a value or a hash.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 
 class ColumnCopyDetector:
-    """The classed columns of a permitted step's inputs, and their values."""
+    """A detector that tracks the classified columns of a step's inputs and finds copies of them in its outputs."""
 
     def __init__(self, client: RetryingClient, answer: StepResponse, *, are_inputs_recorded: bool) -> None:
         self._client, self._are_inputs_recorded = client, are_inputs_recorded
@@ -53,12 +53,16 @@ class ColumnCopyDetector:
         self.refresh(answer)
 
     def refresh(self, response: StepResponse) -> None:
-        """Take the classes from the intent of an answer. Raises: StepError: the node does not give them."""
+        """Fetch the column classes for the intent in `response` from the node.
+
+        Raises:
+            `StepError`: if the node doesn't return the classes.
+        """
         self.copies = response.column_copies
         try:
             self._compared = self._client.get_compared_columns(response.intent)
         except NotFoundError:
-            # A node of an earlier release knows no copies.
+            # Older releases of the node don't support detecting column copies.
             self._compared = ComparedColumns()
         except NodeError as exc:
             raise translate_node_error(
@@ -67,11 +71,11 @@ class ColumnCopyDetector:
 
     @property
     def has_classified_inputs(self) -> bool:
-        """Whether an input may have a classed column."""
+        """Whether any of the step's inputs may have a classified column."""
         return self._compared.is_in_inputs if self._are_inputs_recorded else bool(self._compared.classes)
 
     def track_input(self, asset: str, value: object, part: object) -> None:
-        """Remember the values of a loaded input, unless this `part` of it was loaded before."""
+        """Remember the values of a loaded input for later comparison, unless the same `part` was already loaded."""
         if not self.has_classified_inputs or (asset, part) in self._tracked_parts:
             return
         from comity.steps.enforcement.copy_matching import LoadedColumns
@@ -101,17 +105,19 @@ class ColumnCopyDetector:
         return list(self._loaded.columns.values()) if self._loaded else []
 
     def needs_comparison(self, asset: str) -> bool:
-        """Whether an output has to be compared, because it could get a class from a loaded column."""
+        """Check whether an output must be scanned for copies because it could inherit a class from a loaded column."""
         return bool(self._get_classified_sources(asset))
 
     def find_new_copies(self, output: PermittedOutput, spec: OutputSpec, table: object) -> list[ColumnCopy]:
-        """The copies that need a second decision: permitted columns with classed values that the voters did not judge.
+        """Return the copied columns in an output that need a second decision.
 
-        It warns of each copy, of columns that may be copies, and of copies that a coalition's edition does not count.
+        These are permitted columns that contain classified values which the voters didn't take into account. A warning
+        is issued for each copy, for each column that may be a copy, and for each copy that a coalition's protocol
+        edition ignores.
 
         Raises:
-            UnwritableError: `column_copied`, if an unnamed index is a copy, a column's name is a classed value, or
-                a column mixes other values with values that the permit withholds or replaces.
+            `UnwritableError`: `column_copied`, if an unnamed index is a copy, a column's name is a classified value, or
+                a column mixes other values with values that the permit withholds or masks.
         """
         from comity.steps.tables.column_values import UNNAMED_INDEX
 
@@ -132,9 +138,10 @@ class ColumnCopyDetector:
         return copies
 
     def _find_copies(self, output: PermittedOutput, spec: OutputSpec, table: object) -> list[ColumnCopy]:
-        """The copies of loaded columns that give a permitted column a class or mask which the voters did not judge.
+        """Find the permitted columns that copy an input column whose class or mask the voters didn't take into account.
 
-        Known copies, doubtful matches and columns listed as plain do not count. Matches with the same names merge.
+        Known copies, doubtful matches, and columns that the policy lists as `plain` are excluded. Matches that have the
+        same column name and source name are merged.
         """
         from comity.steps.enforcement.copy_matching import find_copied_columns
         from comity.steps.tables.column_values import UNNAMED_INDEX, iter_computed_columns
@@ -169,7 +176,10 @@ class ColumnCopyDetector:
             return sources
 
         def find_previously_copied_sources(name: str) -> list[InputColumn]:
-            """The unjudged sources that this column copied whole in recent runs. A small table cannot show that."""
+            """Return the input columns that recent runs copied in full into this column and that voters haven't seen.
+
+            This history is needed because a small table has too few values to reveal a copy.
+            """
             whole = (copy for copy in self._compared.earlier if copy.is_whole)
             names = [copy.source for copy in whole if (copy.asset, copy.column) == (output.asset, name)]
             return [source for source in find_unevaluated_sources(name) if source.name in names]
@@ -193,10 +203,10 @@ class ColumnCopyDetector:
     def _build_copy_or_warn(
         self, asset: str, match: CopyMatch, classes: Sequence[ComparedClass]
     ) -> ColumnCopy | None:
-        """The copy that a match stands for, with the classes that need a decision.
+        """Convert a match between an input column and an output column to a copy with the classes that need a decision.
 
-        Returns None, and at most warns, in three cases: the policy lists the column as plain, the match may be chance,
-        or all classes belong to coalitions whose edition knows no copies.
+        Return `None`, possibly after a warning, if the policy lists the column as `plain`, if the match may be a
+        coincidence, or if all of the classes belong to coalitions whose protocol edition doesn't support copies.
         """
         classes = [compared for compared in classes if _compute_exact_key(match.column) not in compared.plain]
         enforced_classes = sorted({compared.column_class for compared in classes if not compared.upgrade})
@@ -229,10 +239,10 @@ class ColumnCopyDetector:
 def _is_copy_source_candidate(
     column: InputColumn, classified: Mapping[InputColumn, Sequence[ComparedClass]]
 ) -> bool:
-    """Whether copies of an input column are searched for.
+    """Check whether outputs should be searched for copies of an input column.
 
-    A replacement names a column without its input, so it matches that name in all inputs. If some of these columns
-    have a class, only they count. Otherwise all of them count.
+    A masking obligation identifies a column by name only, so it matches that name in every input. If some of the
+    columns with that name have a class, only those columns are candidates. Otherwise, all of them are.
     """
     same_name = [other for other in classified if fold_case(other.name) == fold_case(column.name)]
     with_class = [
@@ -242,7 +252,7 @@ def _is_copy_source_candidate(
 
 
 def _compute_matching_keys(name: str) -> set[str]:
-    """The keys, in hex, of a column's name, of that name without a join's ending, and of matching wildcards."""
+    """Return the hex lookup keys for a column's name, for that name without a join suffix, and for matching wildcards."""
     return {key.hex() for key in compute_matching_keys(escape_column_name(name))}
 
 
@@ -251,7 +261,10 @@ def _compute_exact_key(name: str) -> str:
 
 
 def _get_input_column_classes(asset: str, name: str, classes: Iterable[ComparedClass]) -> list[ComparedClass]:
-    """The classes that a column of an input has. An own input is named without its member."""
+    """Return the classes that apply to a column of an input asset.
+
+    The name of one of this organization's own assets can omit the member prefix.
+    """
     asset = escape_asset_name(asset)
     column_classes: list[ComparedClass] = []
     for compared in classes:
@@ -265,16 +278,17 @@ def _get_input_column_classes(asset: str, name: str, classes: Iterable[ComparedC
 def _iter_unevaluated_classes(
     name: str, declared: Sequence[str], source: str, classes: Iterable[ComparedClass]
 ) -> Iterator[ComparedClass]:
-    """The classes of a source that the voters have not considered for a column with this name and declared sources."""
+    """Yield the classes of a source column that the voters didn't consider for the output column `name`.
+
+    `declared` lists the sources that the step declared for the output column.
+    """
     voters_know_source = any(
         _compute_exact_key(source) in _compute_matching_keys(origin) for origin in (name, *declared)
     )
     for compared in classes:
-        if (
-            _compute_exact_key(name) in compared.settled
-        ):  # It has the class already, or a policy lists it as plain.
+        if _compute_exact_key(name) in compared.settled:  # Already has the class, or is listed as `plain`.
             continue
-        # A replacement follows neither a declared source nor the ending that a join adds.
+        # Masking doesn't carry over to a column through a declared source or through the suffix that a join adds.
         if compared.column_class == REPLACED:
             is_source_replaced = _compute_exact_key(source) in compared.read[ANY_INPUT]
             if is_source_replaced and _compute_exact_key(source) != _compute_exact_key(name):
@@ -286,20 +300,21 @@ def _iter_unevaluated_classes(
 def reject_mixed_columns(
     output: PermittedOutput, copies: Iterable[ColumnCopy], *, by_source: bool = False
 ) -> None:
-    """Refuse a column that mixes classed and other values, if a permit withholds or replaces the classed values.
+    """Reject a column that mixes classified and other values, if the permit withholds or masks the classified values.
 
     Args:
-        by_source: whether the permit knows only the source's name, and not the column's.
+        by_source: Whether the permit refers to the values only by the source column's name, instead of the output
+            column's name.
 
     Raises:
-        UnwritableError: `column_copied`.
+        `UnwritableError`: `column_copied`.
     """
     for copy in copies:
         is_partial_copy = copy.asset == output.asset and not copy.is_whole
         if not is_partial_copy:
             continue
         name = copy.source if by_source else copy.column
-        # A permit's list has only the output's columns. A source that it lacks may still be allowed.
+        # A permit's allowlist contains only output columns, so a source that is missing from it may still be allowed.
         can_tell_by_name = not (by_source and output.columns)
         is_withheld = not find_allowed_columns([name], output, fold_case) and can_tell_by_name
         if is_withheld or find_replaced_columns([name], output):

@@ -1,4 +1,7 @@
-"""The base class of outputs in an engine: Comity writes the rows of a query, or checks the table that a step wrote."""
+"""The base class for outputs in a database engine, such as a warehouse or Spark.
+
+Comity either writes the rows of a query, or checks the table that the step wrote.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +19,20 @@ if TYPE_CHECKING:
 
 
 class EngineOutput(InPlaceOutputWriter):
-    """A table in an engine. `value` is a query or a frame of Spark, unless the step has written the table itself."""
+    """An output that is a table in a database engine.
+
+    `value` is a query or a Spark DataFrame, unless the step has written the table itself.
+    """
 
     _published: PublishResult | None = None
 
     @abstractmethod
     def publish(self) -> PublishResult:
-        """Apply the permit, check the rows and hash them, in one transaction of the engine."""
+        """Apply the permit, then write, check, and hash the rows, all in one database transaction."""
 
     @abstractmethod
     def inspect_written_table(self) -> Mapping[str, MeasuredVersion]:
-        """Check and hash the table that the step has written."""
+        """Check the table that the step wrote against its permit, and return the hashed content of each partition."""
 
     def apply_permit(self) -> None:
         if isinstance(self.value, Query) or is_spark_batch_frame(self.value):

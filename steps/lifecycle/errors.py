@@ -1,4 +1,4 @@
-"""The errors that end a step, such as `StepRefused`: their stable codes, their sentences, and which are retryable."""
+"""The errors that stop a step, such as `StepRefused`, with their stable codes, messages, and retry rules."""
 
 from __future__ import annotations
 
@@ -23,25 +23,25 @@ from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.formats import UnwritableError
 
 DENIAL_ERRORS: Final = (NotPermittedError, InvalidRequestError, NotFoundError)
-"""Errors by which the node denies a request. After any other error it may have acted on it."""
+"""The errors with which the node denies a request. After any other error, the node may have acted on the request."""
 APPENDED_ROWS_NOTE: Final = (
     "The rows may already have been written, and a retry would append them again. Check the table before"
     " retrying."
 )
-"""The note on an error that is not retryable for this reason."""
+"""The note that is added to an error to mark it as not retryable because rows were already appended."""
 _OUTAGE_ERRNOS: Final = (
     errno.EDQUOT, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.EIO, errno.ENOSPC, errno.ENOTCONN, errno.ESTALE,
     errno.ETIMEDOUT,
 )  # fmt: skip
-"""A disk is full, a network file system is away, or another process holds a lock."""
+"""The error numbers for a full disk, an unreachable network file system, or a lock that another process holds."""
 
 
 class StepError(ComityError):
     """The base class for errors that are raised when Comity stops a step. These errors can be pickled.
 
     Attributes:
-        causes: The reasons why the step was stopped. Each cause has a stable `code`, `parameters`, a `rule`, and an
-            `in_words()` method that returns a human-readable message.
+        causes: The reasons why the step was stopped. Each cause has a stable `code`, `parameters`, and a `rule`. Its
+            `CodedReason.describe` method returns a human-readable message.
         answer: The node's most recent response about the step, or None if there is no response.
         is_local: Whether the step was stopped by its own process, in which case the node doesn't know about it yet.
         details: Additional information keyed by name, such as the digest of a rejected input.
@@ -58,7 +58,7 @@ class StepError(ComityError):
         details: Mapping[str, str] | None = None,
         node_error: NodeError | None = None,
     ) -> None:
-        # A copy of a column may be the only reason for a restriction that stops the step.
+        # Mention copied columns, because a copy may be the only reason for the restriction that stops the step.
         copies = (copy.describe() for copy in (answer.column_copies if answer is not None else ()))
         super().__init__(
             message
@@ -86,7 +86,8 @@ class StepError(ComityError):
             return True
         if self.node_error is None and self.outcome != "refuse":
             return True
-        # A denial by the node comes first, and the decision's causes explain it.
+        # If the node denied a request, the first cause is that denial, and the decision's causes that follow explain
+        # it.
         causes = self.causes[1:] if self.node_error is not None else self.causes
         declared = set(map(_get_cause_retryability, causes))
         return True in declared and False not in declared
@@ -160,31 +161,31 @@ def _get_cause_retryability(cause: CodedReason) -> bool | None:
     from comity.node.client.retries import get_retry_flag
 
     if cause.rule:
-        # The author of a policy may give a rule any reason.
+        # A policy's author can give a rule any reason code, so the code says nothing about retries.
         return None
     if cause.code == "lineage_of_another":
-        # The store has another generation: the input was replaced, or its copy has not arrived yet.
+        # The store has a different generation, because the input was replaced or its copy hasn't arrived yet.
         return "found" in cause.parameters
     return get_retry_flag(cause.code, "bridge", "cause", "node")
 
 
 def _is_outage(error: BaseException | None) -> bool:
-    """Whether an error of a store, or the error that it reports, may go away by itself."""
+    """Check whether a store error, or the error that caused it, is a temporary outage."""
     if isinstance(error, ComityError):
         return error.retryable or _is_outage(error.__cause__)
     return isinstance(error, OSError) and error.errno in _OUTAGE_ERRNOS
 
 
 def build_input_missing_error(message: str, asset: str) -> InputMissing:
-    """The error for an input whose file is missing."""
+    """Build the error for an input whose file is missing."""
     return InputMissing(message, [CodedReason("file_missing", {"asset": asset})], is_local=False)
 
 
 def build_store_error(error_class: type[StepRefused], what: str, error: ComityError) -> StepRefused:
-    """The error for a file, a database or a setting of a store that cannot be used."""
+    """Build the step error for a store whose file, database, or configuration can't be used."""
     text, causes = f"{what}: {error}", [CodedReason("file_unusable", message=str(error))]
     details = {"outcome": "unavailable"} if _is_outage(error) else {}
-    # Local errors are reported to the node, which must not get an engine's error text.
+    # Local errors are reported to the node, which must not receive a database engine's error text.
     return error_class(text, causes, is_local=not isinstance(error, EngineFailedError), details=details)
 
 
@@ -192,7 +193,7 @@ def build_store_error(error_class: type[StepRefused], what: str, error: ComityEr
 def translate_store_errors(
     error_class: type[StepRefused], what: str, response: StepResponse | None
 ) -> Generator[None]:
-    """Turn the errors of tables and stores into an error of the step; `what` says what they prevent."""
+    """Convert table and store errors in the block to `error_class`, prefixing the message with `what` failed."""
     what = unescape_asset_names(what)
     try:
         yield
@@ -205,7 +206,10 @@ def translate_store_errors(
 def translate_node_error(
     error_class: type[StepRefused], what: str, error: NodeError, answer: StepResponse | None = None
 ) -> StepError:
-    """The error for a request to the node: of `kind` if the node denied it, otherwise `NodeUnavailable`."""
+    """Convert a failed node request to a step error.
+
+    The result is an `error_class` if the node denied the request, and `NodeUnavailable` otherwise.
+    """
     if not isinstance(error, DENIAL_ERRORS):
         return build_node_unavailable_error(what, error)
     causes = [CodedReason(error.code, message=format_clause(error.message))]
@@ -216,7 +220,7 @@ def translate_node_error(
 
 
 def build_node_unavailable_error(what: str, error: ComityError) -> NodeUnavailable:
-    """The error of a step whose node could not be asked; `what` says what that prevents."""
+    """Build the error for a step that couldn't reach its node. `what` describes the action that failed."""
     node_error = error if isinstance(error, NodeError) else None
     cause = CodedReason(node_error.code if node_error is not None else "config_wrong", message=str(error))
     details = {"hint": node_error.hint if node_error is not None else ""}

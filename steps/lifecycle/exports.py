@@ -1,6 +1,7 @@
-"""A step's part in its exports: notes their columns for the review, warns of own writes, and permits unseen results.
+"""Handles a step's exports: reports their columns, warns about direct writes, and allows uninspected results.
 
-`enforcement/export_checks.py` has the checks of an export's table.
+The column reports are used by `comity policy review`. The checks on an export's table are in
+`steps/enforcement/export_checks.py`.
 """
 
 from __future__ import annotations
@@ -41,19 +42,22 @@ if TYPE_CHECKING:
 
 _UNINSPECTED_TERMS: Final = ExportTerms("open", is_unseen=True)
 _UPLOAD_CALL_PREFIXES: Final = ("upload", "put")
-"""The beginnings of the calls that send a file to another service."""
+"""The name prefixes of calls that send a file to another service."""
 
 
 @dataclass(frozen=True, slots=True)
 class _LocalPolicySettings:
-    """The lines of an entry that are never published."""
+    """The settings of a policy entry that steps read from the local file, and that are never published."""
 
     harmless: list[str]
     own_writes: list[str]
 
 
 class StepExports:
-    """The exports among the outputs of one step. `project` is the folder of its code, if that is known."""
+    """The export checks and column reports for the outputs of one step.
+
+    `project` is the directory of the step's code, if it is known.
+    """
 
     def __init__(self, client: RetryingClient, form: StepRequest, project: Path | None) -> None:
         self._client, self._request, self._project = client, form, project
@@ -63,7 +67,10 @@ class StepExports:
         self._uninspected: set[str] = set()
 
     def apply_local_settings(self, output: PermittedOutput) -> PermittedOutput:
-        """An output with its harmless values. If its result is sent unseen, nothing is taken out of it."""
+        """Return a permitted output with the values that the local policy file exempts from the PII scan (`harmless`).
+
+        If the output is exported without Comity inspecting it, the returned output allows every column instead.
+        """
         if output.export is None:
             return output
         if output.asset in self._uninspected:
@@ -76,14 +83,14 @@ class StepExports:
             output, export=replace(output.export, harmless=self._get_local_settings(output.asset).harmless)
         )
 
-    # The lines in the project's policy
+    # Settings from the project's policy files
 
     @cached_property
     def _policies(self) -> list[dict[str, Any]]:
         policies: list[dict[str, Any]] = []
         if self._project is not None:
             for texts in read_project_policies(self._project):
-                # The node has said what is wrong with such a file.
+                # The node has already reported what is wrong with a malformed file.
                 with contextlib.suppress(KeyError, ValueError, RecursionError):
                     policies.append(tomllib.loads(texts.files[texts.path].removeprefix("\ufeff")))
         return policies
@@ -105,12 +112,12 @@ class StepExports:
             )
         return self._local_settings[asset]
 
-    # Steps that ship data themselves
+    # Steps that send data directly
 
     def warn_about_direct_writes(
         self, output: PermittedOutput, scan: Callable[[], Sequence[DirectWrite]]
     ) -> None:
-        """Warn of the calls by which an export's code writes or uploads data, unless its entry accepts them."""
+        """Warn about calls in an export's code that write or upload data, unless its policy entry accepts them."""
         if output.export is None or output.asset in self._own_writes:
             return
         call_sites, line = self._find_unaccepted_writes(output, map(_format_call_site, scan()))
@@ -131,11 +138,12 @@ class StepExports:
         *,
         is_unread: bool = False,
     ) -> None:
-        """Under a closed policy, warn if an asset that is no export seems to send its data somewhere.
+        """Under a closed policy, warn if an asset that is not an export appears to send its data elsewhere.
 
         Args:
-            manager: the key of its IO manager, if others may read there.
-            is_unread: whether no other asset reads it. Otherwise its files may be for that one, and only uploads count.
+            manager: The key of the asset's IO manager, if other parties may be able to read what it stores.
+            is_unread: Whether no other asset reads this asset. If another asset does, the files that are written may be
+                meant for that asset, so only uploads trigger a warning.
         """
         if output.export is not None or output.asset in self._own_writes:
             return
@@ -158,7 +166,7 @@ class StepExports:
             )
 
     def warn_if_location_suggests_export(self, output: PermittedOutput, reason: str) -> None:
-        """Under a closed policy, warn if an asset's location suggests an export and no entry acknowledges that."""
+        """Under a closed policy, warn if an asset's location suggests an export and no policy entry acknowledges it."""
         if not reason or output.export is not None or not self.is_closed:
             return
         patterns = (
@@ -175,7 +183,12 @@ class StepExports:
     def _find_unaccepted_writes(
         self, output: PermittedOutput, writes: Iterable[tuple[str, str]]
     ) -> tuple[str, str]:
-        """The places of the calls that an asset's entry does not accept, and the line that would accept all."""
+        """Find the direct writes that an asset's policy entry doesn't accept.
+
+        Returns:
+            Their call sites as one string, and the `own_writes` line that would accept all of them. Both are empty if
+                there are no such writes.
+        """
         accepted = self._get_local_settings(output.asset).own_writes
         others = [(call, call_site) for call, call_site in writes if call not in accepted]
         self._own_writes[output.asset] = call_sites = [call_site for _, call_site in others]
@@ -189,10 +202,13 @@ class StepExports:
     def require_uninspected_export_allowed(
         self, output: PermittedOutput, response: StepResponse, what: str
     ) -> None:
-        """Check that an export with a list may have a result that Comity cannot see, as `what` describes it.
+        """Check that an export with an allowlist may produce a result that Comity can't inspect.
+
+        `what` describes why the result can't be inspected, for use in the error message.
 
         Raises:
-            UnwritableError: the step has no input, or one that is no closed export. Or the permit asks for more.
+            `UnwritableError`: if the step has no inputs, has an input that is not a closed export, or has a permit that
+                masks or withholds some of the data.
         """
         export, name = output.export, get_asset_path(output)
         if export is None:
@@ -221,13 +237,19 @@ class StepExports:
         raise build_unwritable_error("export_unseen", text, asset=output.asset)
 
     def mark_export_uninspected(self, output: PermittedOutput, response: StepResponse, what: str) -> None:
-        """As `require_uninspected_export_allowed`. From now on nothing is taken out of the output, and its record has no columns."""
+        """Mark an export as uninspected, so that nothing is removed from it and its record lists no columns.
+
+        `require_uninspected_export_allowed` is called first, and its errors propagate.
+        """
         self.require_uninspected_export_allowed(output, response, what)
         self._uninspected.add(output.asset)
         self.report_columns(ReturnedColumns(output.asset, [], is_unseen=True))
 
     def _list_non_closed_inputs(self, response: StepResponse) -> list[str]:
-        """The inputs that are no closed exports. A form names an own asset without its member."""
+        """Return the names of the step's inputs that are not closed exports.
+
+        Names are matched with and without the member prefix, because a request omits it for this organization's assets.
+        """
         member = AssetName.from_id(response.outputs[0].asset).member
         names = {entry.asset for entry in self._request.inputs}
         closed = {
@@ -236,7 +258,7 @@ class StepExports:
         }
         return sorted(name for name in names if escape_asset_name(name) not in closed)
 
-    # Notes for the review
+    # Column reports for the policy review
 
     def report_columns(self, returned: ReturnedColumns) -> None:
         self._reported_columns[returned.asset] = replace(
@@ -245,16 +267,16 @@ class StepExports:
         send_column_report(self._client, self._request, self._reported_columns[returned.asset])
 
     def report_unread_columns(self, output: PermittedOutput, value: object) -> None:
-        """Report the columns of an asset that nothing reads, because its store may not show them to Comity."""
+        """Report the columns of an asset that nothing reads, because its store may not expose them to Comity."""
         name = AssetName.from_id(output.asset).path
         is_unread = any(spec.has_reader is False and spec.asset == name for spec in self._request.outputs)
         if is_unread and output.export is None and self.is_closed:
-            # The value's own class may raise anything.
+            # The value's own class may raise any exception.
             with contextlib.suppress(Exception):
                 self.report_columns(ReturnedColumns(output.asset, _list_column_names(value)))
 
     def warn_about_unreached_exports(self, outputs: Iterable[PermittedOutput]) -> None:
-        """After a step has stopped at an export without an allowlist, list the others that also need one."""
+        """After a step has stopped at an export without an allowlist, warn about the other exports that need one."""
         unlisted = (output for output in outputs if output.has_allowlist and not output.columns)
         if names := sorted(
             {get_asset_path(output) for output in unlisted if output.asset not in self._reported_columns}
@@ -267,7 +289,7 @@ class StepExports:
             )
 
     def report_blocking_personal_columns(self, causes: Iterable[CodedReason]) -> None:
-        """Note the kept columns for which the step has stopped, so that the review asks about them."""
+        """Report the allowlisted personal columns that stopped the step, so that the policy review asks about them."""
         for cause in (cause for cause in causes if cause.code == "personal_kept"):
             if returned := self._reported_columns.get(str(cause.parameters.get("asset"))):
                 personal = filter_listed_columns(
@@ -284,10 +306,12 @@ def _format_call_site(write: DirectWrite) -> tuple[str, str]:
 def report_table_columns(
     output: PermittedOutput, value: object, describe: Callable[[object], object], report: ColumnReporter
 ) -> object:
-    """Note the columns of a result, with the shapes that the node lacks. An engine notes those of a query.
+    """Report a result's columns for the policy review, with the column profiles that the node doesn't have yet.
+
+    A `Query` is skipped, because its columns are reported when it runs in its database engine.
 
     Returns:
-        The value, or an equal one if it can be read only once.
+        The value itself, or an equal replacement if the value can be read only once.
     """
     if isinstance(value, Query):
         return value
@@ -295,7 +319,7 @@ def report_table_columns(
     from comity.steps.tables.column_values import tee_table
 
     table, names = value, list[str]()
-    # The check of the result says what is wrong with it.
+    # Ignore errors here. The later check of the result reports what is wrong with it.
     with contextlib.suppress(ComityError):
         names = _list_column_names(table := describe(value))
     if not names:
@@ -309,7 +333,7 @@ def report_table_columns(
 
 
 def _list_column_names(table: object) -> list[str]:
-    """The columns of a table, of one that a store has shown, or of several."""
+    """Return the column names of a table, of a store's description of a table, or of a mapping of tables."""
     from comity.steps.tables.table_inspection import InspectedTable, find_column_names
 
     if isinstance(table, InspectedTable):
@@ -322,7 +346,10 @@ def _list_column_names(table: object) -> list[str]:
 
 
 def build_audit_mode_export(response: StepResponse, name: str) -> PermittedOutput | None:
-    """An output in audit mode that is an export or seems to be, as if all of it were permitted; None for others."""
+    """Return an unrestricted stand-in permit for an audit-mode output that is, or appears to be, an export.
+
+    Return `None` for any other output.
+    """
     for asset in response.exports:
         if AssetName.from_id(asset).path == escape_asset_name(name):
             return PermittedOutput(asset, "", "execute", [], all_columns=True, export=ExportTerms("open"))
@@ -332,9 +359,9 @@ def build_audit_mode_export(response: StepResponse, name: str) -> PermittedOutpu
 def report_audit_mode_output(
     client: NodeClient, request: StepRequest, response: StepResponse, name: str, table: Callable[[], object]
 ) -> None:
-    """Tell the node which columns of an output in audit mode look personal, and note those of an export.
+    """Report which columns of an audit-mode output look like PII and, for an export, report all of its columns.
 
-    Nothing here stops the step, and nothing is computed that could be read only once.
+    This function never stops the step, and never consumes a value that can be read only once.
     """
     with contextlib.suppress(Exception):
         from comity.steps.tables.column_shapes import compute_column_shapes
@@ -353,7 +380,10 @@ def report_audit_mode_output(
 
 
 def send_audit_column_report(client: NodeClient, request: StepRequest, returned: ReturnedColumns) -> None:
-    """Call `send_column_report` and log the node's warnings. Outside audit mode, they arrive with the record instead."""
+    """Report an export's columns in audit mode, and log the node's warnings.
+
+    Outside audit mode, the warnings arrive with the materialization record instead.
+    """
     step_client = client if isinstance(client, RetryingClient) else RetryingClient(client, 0.0)
     for text in send_column_report(client, request, returned):
         step_client.warn(text)
@@ -383,7 +413,10 @@ def send_column_report(client: NodeClient, request: StepRequest, returned: Retur
 
 
 def _find_policy_entry(policy: dict[str, Any], asset: str) -> dict[str, Any]:
-    """The first entry of a policy file that matches an asset. A malformed file has none."""
+    """Return the first entry in a policy file that matches an asset.
+
+    The result is empty if no entry matches or the file is malformed.
+    """
     with contextlib.suppress(TypeError, KeyError, AttributeError):
         for entry in policy.get("assets", ()):
             if matches_pattern(escape_asset_pattern(entry["pattern"]), asset):

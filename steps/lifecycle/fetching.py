@@ -1,6 +1,6 @@
-"""Fetches the files of a partner's shared asset for a permitted step, in ranges, and waits for an absent writer.
+"""Downloads the files of a partner's shared asset in byte ranges, and waits for the writer if it is offline.
 
-A file is whole in memory before anybody hashes it, so a step never sees a part of a table.
+A file is completely in memory before it is hashed, so a step never sees a partial table.
 
 Spec: docs/spec/sharing.md.
 """
@@ -47,12 +47,12 @@ if TYPE_CHECKING:
     from comity.steps.node_access.retrying_client import RetryingClient
 
 CONCURRENT_RANGES: Final = 3
-"""Requests of one file that are open together, so that the link is busy during a round trip."""
+"""The number of concurrent range requests for one file, which keeps the connection busy during a round trip."""
 PREFETCH_BYTES_MAX: Final = 16 * FILE_RANGE_BYTES
-"""Bytes of small partitions that have come with others, and that the step has not read yet."""
+"""The maximum total size of the small partitions that were prefetched and that the step hasn't read yet."""
 SEAL_OVERHEAD_FACTOR: Final = 1.01
 SEAL_OVERHEAD_BYTES: Final = 8_192
-"""A sealed file is larger than its plaintext by less than this factor, and then so many bytes."""
+"""A sealed file is at most `SEAL_OVERHEAD_FACTOR` times the size of its plaintext, plus this many bytes."""
 PROGRESS_EVERY_S: Final = 5.0
 _MB: Final = 1_000_000
 
@@ -60,7 +60,7 @@ T = TypeVar("T")
 
 
 class FetchingStep(Protocol):
-    """The part of a `StepLifecycle` that a fetch needs."""
+    """The part of the `StepLifecycle` interface that fetching a shared asset needs."""
 
     client: RetryingClient
     response: StepResponse
@@ -74,10 +74,10 @@ class FetchingStep(Protocol):
 
 @dataclass
 class SharedInput:
-    """A partner's asset that its writer's node sends, under the step's present intent. Implements `InputAsset`.
+    """An `InputAsset` that downloads a partner's asset from its writer's node under the step's current intent.
 
     Attributes:
-        bytes_max: the largest file that is fetched.
+        bytes_max: The size of the largest file that may be fetched.
     """
 
     lifecycle: FetchingStep
@@ -85,7 +85,7 @@ class SharedInput:
     bytes_max: int
     partners: bool = True
     _prefetched: dict[str, tuple[int, bytes]] = field(default_factory=dict[str, tuple[int, bytes]])
-    """By partition: the size of its file, and the first range."""
+    """The file size and the first byte range of each prefetched partition."""
     _requested_partitions: set[str] = field(default_factory=set[str])
     _fetched_bytes: int = 0
     _progress_logged_at: float | None = None
@@ -109,7 +109,10 @@ class SharedInput:
         return {file.partition: file for file in files}
 
     def prefetch(self, partition: str) -> None:
-        """Fetch the first range of a partition, with the small partitions that follow it. Raises as `find`."""
+        """Fetch the first byte range of a partition, together with the small partitions that follow it.
+
+        Raises the same errors as `find`.
+        """
         if partition in self._prefetched or partition not in self._files:
             return
         files = list(self._iter_prefetch_files(partition))
@@ -146,7 +149,12 @@ class SharedInput:
             yield file
 
     def read_current(self, partition: str) -> StoredVersion[FormattedFile]:
-        """Raises: StepError: the writer gives no file. FileError, UnwritableError: it is too large, or malformed."""
+        """Download the permitted version of a partition from the writer's node.
+
+        Raises:
+            `StepError`: if the writer doesn't provide the file.
+            `FileError`, `UnwritableError`: if the file is too large or malformed.
+        """
         self.prefetch(partition)
         label, file = describe_asset_partition(self.name, partition), self._files.get(partition)
         if file is None:
@@ -205,7 +213,10 @@ class SharedInput:
         return response.sizes, data
 
     def _call_with_retries(self, request: Callable[[], T]) -> T:
-        """Repeat a request while the writer is absent, for `wait_max_s`, and after a lapsed permit is renewed."""
+        """Call `request`, retrying for up to `wait_max_s` while the writer is offline.
+
+        If the permit has expired, it is renewed and the request is retried.
+        """
         lifecycle, client, what = self.lifecycle, self.lifecycle.client, f"Cannot fetch {self.name}"
         deadline, renewals = None, 0
         while True:
@@ -243,7 +254,7 @@ class SharedInput:
             client.pause(PAUSE_S)
 
     def _build_retryable_error(self, code: str, text: str) -> ReadRefused:
-        """An error against which a retry may help, as against a store that is down."""
+        """Build a read error that is marked as retryable, like the error for a store that is down."""
         cause = CodedReason(code, {"member": self._writer}, message=text)
         return ReadRefused(text, [cause], self.lifecycle.response, details={"outcome": "unavailable"})
 

@@ -1,4 +1,7 @@
-"""Fetches and unwraps a step's keys for sealed assets, and waits for offline writers. The keys stay in memory."""
+"""Fetches and unwraps a step's keys for sealed assets, waiting for writers that are offline.
+
+The keys are kept only in memory.
+"""
 
 from __future__ import annotations
 
@@ -15,18 +18,18 @@ from comity.steps.lifecycle.errors import ReadRefused, StepDeferred, StepRefused
 from comity.steps.node_access.retrying_client import RetryingClient
 
 PAUSE_S: Final = 1.0
-"""Pause between two requests for keys. A node asks for one intent at most once a second."""
+"""The pause between requests for keys. A node requests the keys for an intent at most once per second."""
 RENEWALS_MAX: Final = 5
-"""Decisions that are asked for again because a permit has lapsed before the keys came."""
+"""The maximum number of times to request a new decision because the permit expired before the keys arrived."""
 
 
 @dataclass
 class Keyring:
-    """The keys of one step.
+    """The keys that one step has received for sealed data.
 
     Attributes:
-        wait_max_s: how long the step waits for a writer.
-        renew: waits for the new decision on an intent whose permit has lapsed.
+        wait_max_s: How long the step waits for a writer to provide its keys.
+        renew_permit: A callback that waits for a new decision after the step's permit has expired.
     """
 
     client: RetryingClient
@@ -42,12 +45,16 @@ class Keyring:
             raise StepRefused(str(exc), [CodedReason("sealing_unready", message=str(exc))]) from exc
 
     def build_recipient(self) -> Recipient:
-        """The key for which the node wraps keys. Raises: StepRefused: `cryptography` is too old."""
+        """Return the step's public key, in the form that the node needs in order to wrap keys for this step.
+
+        Raises:
+            `StepRefused`: if the installed `cryptography` package is too old.
+        """
         key = self._unwrapper.public
         return Recipient(key, self.client.sign_statement(encode_recipient_statement(key)))
 
     def unwrap(self, wrapped: bytes) -> KeysByHeader:
-        """Raises: StepRefused: the keys cannot be unwrapped."""
+        """Decrypt keys that were wrapped for this step, or raise `StepRefused` if that fails."""
         try:
             return self._unwrapper.unwrap(wrapped)
         except ConfigError as exc:
@@ -62,13 +69,13 @@ class Keyring:
         for_intermediates: bool = False,
         same_bytes_in: str | None = None,
     ) -> KeysByHeader:
-        """Ask the node for keys, and add them to `keys`. Returns the keys of this request.
+        """Request keys from the node, add them to `keys`, and return the keys that this request obtained.
 
-        `under` is the decision that permits the read; its permit is renewed if it lapses during the wait for a writer.
-        `KeysRequest` explains the other arguments.
+        `decision` is the response that permits the read. Its permit is renewed if it expires while the step waits for a
+        writer. The other arguments are described in `KeysRequest`.
 
         Raises:
-            StepError: a key is refused, or a writer has not answered in time.
+            `StepError`: if a key is refused, or a writer doesn't respond in time.
         """
         client, what = self.client, f"Cannot get the key for {', '.join(assets) or 'intermediate op outputs'}"
         intent, permit = (under.intent, under.permit) if under is not None else ("", "")

@@ -1,4 +1,4 @@
-"""The base class of all outputs: hand over, check, record. Each kind of store implements it, and steps only call it."""
+"""The base class that prepares, checks, and records an output. Each kind of store implements it for steps to call."""
 
 from __future__ import annotations
 
@@ -16,14 +16,15 @@ if TYPE_CHECKING:
 
 
 class OutputWriter(ABC):
-    """Some partitions of one asset, on their way from a step's result to their records.
+    """The base class for turning a step's result into recorded versions of some partitions of one asset.
 
-    A step calls `prepare_result`, `check` and `record`, in this order. They raise `UnwritableError` for data beyond the
-    permit, `FileError` if the store refuses, and `StepError` if the node does.
+    A step calls `prepare_result`, `check`, and `record`, in that order. These methods raise `UnwritableError` if the
+    data violates the permit, `FileError` if the store fails, and `StepError` if the node refuses.
 
     Attributes:
-        value: the result of the step.
-        versions: from `prepare_result` on, a version for each slot. It says what became of the slot, also after an error.
+        value: The step's result.
+        versions: One version for each partition, set by `prepare_result`. Each version tracks what happened to its
+            partition, even after an error.
     """
 
     def __init__(self, course: StepLifecycle, slots: Iterable[AssetPartition], value: object = None) -> None:
@@ -36,7 +37,10 @@ class OutputWriter(ABC):
 
     @final
     def prepare_result(self) -> None:
-        """Compare the result with the step's inputs, which may narrow the permit, and then apply the permit."""
+        """Scan the result for copies of classified input columns, and then apply the permit to the result.
+
+        Finding a copy may narrow the permit.
+        """
         lifecycle, name = self.lifecycle, self.slots[0].name
         if name not in lifecycle.precompared_outputs:
             self.value = lifecycle.check_column_copies(name, self.value, self.get_comparable_tables)
@@ -50,24 +54,27 @@ class OutputWriter(ABC):
         self.apply_permit()
 
     def get_comparable_tables(self, value: object) -> object:
-        """The tables to compare with the inputs, as `iter_computed_columns` takes them. By default, the result itself."""
+        """Return the tables to compare with the inputs, in a form that `iter_computed_columns` accepts.
+
+        The default is the result itself.
+        """
         return value
 
     @abstractmethod
     def apply_permit(self) -> None:
-        """Take out of the result what the permit withholds, before the store gets it."""
+        """Remove what the permit withholds from the result, before the store receives it."""
 
     @abstractmethod
     def check(self) -> None:
-        """Check what the store holds against the permit, and hash it."""
+        """Check the stored data against the permit, and hash the data."""
 
     @abstractmethod
     def record(self) -> None:
-        """Have the node sign a record of each checked version."""
+        """Have the node sign a materialization record for each checked version."""
 
     @final
     def write(self) -> list[NewVersion]:
-        """Hand over, check and record, for a caller that has nothing to do in between."""
+        """Prepare, check, and record the output in one call, and return the new versions."""
         self.prepare_result()
         self.check()
         self.record()
@@ -75,20 +82,25 @@ class OutputWriter(ABC):
 
 
 class InPlaceOutputWriter(OutputWriter):
-    """An output in a store that cannot stage. If it gets no record, the data stay, and no governed step accepts them.
+    """An output writer for a store that can't stage data, so the data is in place before it is recorded.
+
+    If recording fails, the data remains in the store, but no governed step accepts it.
 
     Attributes:
-        restricted: what Comity has taken out.
+        restricted: What Comity removed from the data.
     """
 
     restricted: RestrictedTable | None = None
 
     def apply_permit(self) -> None:
-        """Do nothing by default: the step has stored the data already, so they can only be checked."""
+        """Do nothing by default, because the step has already stored the data, which can now only be checked."""
 
     @abstractmethod
     def measure_stored_partitions(self) -> Mapping[str, MeasuredVersion]:
-        """The content of each partition, after `require_within_permit` has passed it with all older rows."""
+        """Return the hashed content of each stored partition, after checking it against the permit.
+
+        The check uses `require_within_permit` and includes all rows from earlier runs.
+        """
 
     def check(self) -> None:
         contents = self.measure_stored_partitions()

@@ -1,4 +1,4 @@
-"""Asks the node for a step's decision, waits up to `wait_max_s`, and words and reports a refusal or a deferral."""
+"""Requests a step's decision from the node, waits for it, and describes and reports refusals and deferrals."""
 
 from __future__ import annotations
 
@@ -24,24 +24,27 @@ from comity.steps.node_access.retrying_client import RetryingClient
 PERMITTED_OUTCOMES: Final = ("execute", "restrict")
 UNDECIDED_OUTCOMES: Final = ("defer", "held")
 RUNNABLE_OUTCOMES: Final = (*PERMITTED_OUTCOMES, "ungoverned")
-"""The outcomes under which the work is done."""
+"""The outcomes that allow the step to run."""
 INTENT_ID_CHARS: Final = 16
-"""Characters of an intent's id that a sentence shows."""
+"""The number of characters of an intent ID to show in a message."""
 WAIT_MAX_S: Final = 3_600.0
-"""Longest `wait_max_s`. A step that waits longer only blocks a worker: run it again later."""
+"""The largest allowed `wait_max_s`. A step that waits longer only blocks a worker, and should be rerun later instead.
+"""
 WAIT_SLICE_S: Final = 20.0
-"""Longest wait of one request to the node. It is short so that an interrupted run ends soon."""
+"""The longest wait in a single request to the node. It is short so that an interrupted run stops promptly."""
 FIRST_WAIT_S: Final = 5.0
-"""Longest wait for the first answer. Members that are online have voted by then."""
+"""The longest wait for the first response. The members that are online will have voted by then."""
 PAUSE_S_MIN: Final = 0.25
 PAUSE_S_MAX: Final = 5.0
-"""Pauses between two requests about an undecided intent, if the node answers at once instead of waiting."""
+"""The bounds on the pause between polls of an undecided intent, used if the node responds immediately instead of
+waiting.
+"""
 _NEEDS_PREVIEW: Final = "tier"
-"""A need that does not go away while a step waits: its code has to pass a preview first."""
+"""The need that waiting can't resolve, because the step's code has to pass a preview first."""
 
 
 def validate_wait_max(wait_max_s: float) -> None:
-    """Raises: ConfigError: the time is negative, or longer than `WAIT_MAX_S`."""
+    """Raise `ConfigError` if `wait_max_s` is negative or greater than `WAIT_MAX_S`."""
     if not 0.0 <= wait_max_s <= WAIT_MAX_S:
         raise ConfigError(f"wait_max_s must be between 0 and {WAIT_MAX_S:g} seconds, got {wait_max_s:g}.")
 
@@ -53,18 +56,23 @@ def request_decision(
     on_waiting: Callable[[StepResponse, str, float], None],
     code: Path | None = None,
 ) -> StepResponse:
-    """Submit an intent, wait at most `wait_max_s`, and return the last answer, even if it refuses or is undecided.
+    """Submit an intent, wait up to `wait_max_s` seconds for a decision, and return the node's last response.
 
-    Waiting cannot help if the step needs a higher trust tier or, in a coalition of one, fresh evidence.
-    `tell` is called with the answer, what it waits for, and the seconds left: at first, and when the needs change.
-    With `code`, the folder of the step's code, the node compares the rules of that project with those in force.
+    The response is returned even if the step is refused or still undecided. The wait ends early if the step needs a
+    higher trust tier or, in a single-member coalition, fresh evidence, because waiting can't provide either.
+
+    Args:
+        on_waiting: Called with the response, a description of what the step is waiting for, and the remaining seconds.
+            It is called when the wait begins and whenever the description changes.
+        code: The directory of the step's code. If it is set, the node compares that project's rules with the rules in
+            force.
 
     Raises:
-        NodeError: the node gives no answer.
+        `NodeError`: if the request to the node fails.
     """
     policies = read_project_policies(code) if code is not None else []
     deadline = client.clock() + wait_max_s
-    # The first wait is short, so that people soon read what the work waits for.
+    # Keep the first wait short, so that users soon see what the step is waiting for.
     response = client.submit_step(
         replace(request, wait_s=min(request.wait_s, FIRST_WAIT_S), policies=policies)
     )
@@ -95,7 +103,11 @@ def request_decision(
 
 
 def request_new_permit(client: RetryingClient, request: StepRequest, wait_max_s: float) -> StepResponse:
-    """A permit for a step whose inputs have newer versions than its last one names. Raises: StepError: it gets none."""
+    """Request a new permit for a step whose inputs have newer versions than its previous permit lists.
+
+    Raises:
+        `StepError`: if the step doesn't get a permit.
+    """
     started_at = client.clock()
 
     def warn_waiting(_: StepResponse, needs: str, remaining_s: float) -> None:
@@ -120,14 +132,14 @@ def _can_waiting_help(response: StepResponse) -> bool:
         return True
     if response.outcome != "defer":
         return False
-    # In a coalition of one, no evidence becomes fresh by waiting.
+    # In a single-member coalition, waiting never produces fresh evidence.
     is_only_member = len(response.votes) == 1
     lasting_needs = (_NEEDS_PREVIEW, "fresh") if is_only_member else (_NEEDS_PREVIEW,)
     return all(need.code not in lasting_needs for need in response.needs)
 
 
 def describe_pending_needs(response: StepResponse) -> str:
-    """The needs of an undecided step, in words."""
+    """Return a phrase that describes what an undecided step is waiting for."""
     if response.outcome == "held":
         silent = sorted(member for member, vote in response.votes.items() if vote == "silent")
         return "a quorum of members to become reachable" + (
@@ -137,12 +149,12 @@ def describe_pending_needs(response: StepResponse) -> str:
 
 
 def format_reasons(reasons: Sequence[CodedReason]) -> str:
-    """Causes or needs in words, joined into one sentence."""
+    """Join the messages of several causes or needs into one semicolon-separated string."""
     return "; ".join(reason.describe().removesuffix(".") for reason in reasons) or "no reason given"
 
 
 def build_submission_error(step: str, error: NodeError) -> StepError:
-    """The error of a step whose intent the node has not taken."""
+    """Build the error for a step whose intent could not be submitted to the node."""
     what = f"Cannot request a permit for step {step}"
     if error.code == "input_without_lineage":
         return InputMissing(
@@ -152,7 +164,10 @@ def build_submission_error(step: str, error: NodeError) -> StepError:
 
 
 def build_not_permitted_error(step: str, response: StepResponse, waited_s: float, advice: str) -> StepError:
-    """The error of a step that was refused, or is still deferred. `advice` says how to run a deferred step again."""
+    """Build the error for a step that was refused or is still deferred.
+
+    `advice` tells the user how to rerun a deferred step.
+    """
     intent = response.intent[:INTENT_ID_CHARS]
     if response.outcome == "refuse":
         text = f"Step {step} was refused: {format_reasons(response.causes)}" + (
@@ -169,11 +184,12 @@ def build_not_permitted_error(step: str, response: StepResponse, waited_s: float
 
 
 def report_refusal(client: NodeClient, request: RefusalRequest) -> Sequence[str]:
-    """Tell the node what this process has refused or could not finish, for `comity why`.
+    """Report to the node that this process refused a step or couldn't finish it, so that `comity why` can show it.
 
-    Returns a sentence for each of the form's inputs from which something was withheld.
+    Returns:
+        A message for each of the request's inputs from which data was withheld.
     """
-    # An earlier release of the node does not know this request.
+    # Older releases of the node don't support this request.
     with contextlib.suppress(NodeError):
         return client.report_refusal(request).withheld
     return ()

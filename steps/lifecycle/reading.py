@@ -1,4 +1,4 @@
-"""Reads an input's version once, has the node verify it, and decrypts it if it is sealed. Only then is it parsed."""
+"""Reads an input version once, has the node verify it, and decrypts it if it is sealed, all before it is parsed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from comity.steps.storage.samples_and_previews import IN_PLACE, get_output_folde
 
 C = TypeVar("C")
 KeyLookup: TypeAlias = Callable[[SealedFileHeader], bytes | None]
-"""Gives the key of a sealed file; None if the reader gets none."""
+"""A callback that returns the key for a sealed file, or `None` if the reader isn't given a key."""
 
 
 def read_verified_version(
@@ -28,17 +28,19 @@ def read_verified_version(
     *,
     to_check: bool = False,
 ) -> StoredVersion[C]:
-    """The stored version of one partition that the node admits by its record. A sealed one still has to be `opened`.
+    """Return the stored version of a partition, after the node has verified it against its record.
+
+    A sealed version must still be passed to `decrypt_version`.
 
     Args:
-        client: gives the client, when there is a version to ask about.
-        answer: the decision on the step that reads; None for a read outside of any step.
-        to_check: whether only a check reads it. A check may read a version whose check has failed.
+        client: Returns the node client. It is called only once there is a version to verify.
+        response: The decision for the reading step, or `None` for a read outside of any step.
+        to_check: Whether only a data check reads the version. A check may read a version that has failed a check.
 
     Raises:
-        ReadRefused: the node admits no version, or denies the request.
-        NodeUnavailable: the node gives no answer, or the settings to reach it are wrong.
-        FileError: there is no version, or there are several.
+        `ReadRefused`: if the node accepts no version, or denies the request.
+        `NodeUnavailable`: if the node doesn't respond, or the connection settings are invalid.
+        `FileError`: if there is no version, or there are several.
     """
 
     def verify_with_node(version: StoredVersion[C]) -> ReadResponse:
@@ -73,11 +75,14 @@ def read_verified_version(
 
 
 def decrypt_version(version: StoredVersion[C], get_key: KeyLookup | None = None) -> StoredVersion[C]:
-    """An admitted version, ready to be parsed. A sealed one is decrypted, and compared with the admitted digest.
+    """Return a verified version that is ready to parse, decrypting it if it is sealed.
+
+    The decrypted data is compared with the digest that the node verified. A reader that has no permit passes no
+    `get_key`.
 
     Raises:
-        StepError: the reader gets no key. A reader without a permit has no `key_of`.
-        FileError: the file is cut or changed.
+        `StepError`: if the reader can't get a key.
+        `FileError`: if the file is truncated or has been modified.
     """
     if version.sealed is None:
         return version

@@ -1,4 +1,7 @@
-"""Notes whether a store kept older rows, for outputs that a Dagster IO manager or `save` of `comity.Asset` stores."""
+"""Handles outputs that are stored by a Dagster IO manager or by the `save` function of a `comity.Asset`.
+
+It also determines whether the store has kept rows from earlier runs.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ if TYPE_CHECKING:
 
 @contextmanager
 def mark_errors_after_append(lifecycle: StepLifecycle) -> Generator[None]:
-    """Note on an error that the step has appended rows, so that nobody retries it."""
+    """Add a note to any Comity error in the block if the step has appended rows, so that the step isn't retried."""
     try:
         yield
     except ComityError as exc:
@@ -34,13 +37,16 @@ def mark_errors_after_append(lifecycle: StepLifecycle) -> Generator[None]:
 
 
 class SavedOutput(InPlaceOutputWriter):
-    """The step has the project save `value` between `prepare_result` and `check`. The store may add it to older rows.
+    """An output that the project's own code saves, possibly by appending it to older rows.
+
+    The step saves `value` after `OutputWriter.prepare_result` and before `check`.
 
     Attributes:
-        held: the output under its permit. `apply` sets it.
-        given: describes the value that the store has got; None if the step has stored its data by itself.
-        subjects: the subjects in each partition of that value.
-        appends: whether the store is told to add the value to its older rows.
+        under_permit: The output paired with its permit, as set by `OutputWriter.apply_permit`.
+        value_summary: A description of the value that the store received, or `None` if the step stored its data
+            directly.
+        subjects: The data subjects in each partition of that value.
+        appends: Whether the store is instructed to append the value to its older rows.
     """
 
     under_permit: OutputUnderPermit
@@ -51,16 +57,18 @@ class SavedOutput(InPlaceOutputWriter):
 
     @abstractmethod
     def measure_partition(self, under_permit: OutputUnderPermit) -> MeasuredVersion:
-        """The content of one partition as the store holds it now, checked against the permit."""
+        """Check one partition against the permit as it is currently stored, and return its hashed content."""
 
     def upload_shared_files(self, get_table: Callable[[str], object]) -> None:
-        """Give the node the file of each shared partition, before the store gets the value. Call it last in `apply`.
+        """Upload the file of each shared partition to the node, before the store receives the value.
+
+        Call this method last in `OutputWriter.apply_permit`.
 
         Args:
-            table_of: gives the permitted table of a partition; None if the value has none.
+            get_table: Returns the permitted table for a partition, or `None` if the value has no table for it.
 
         Raises:
-            UnwritableError: the node does not take a file.
+            `UnwritableError`: if the node doesn't accept a file.
         """
         shared = [version for version in self.versions if version.output.is_shared]
         if not shared:
@@ -83,7 +91,7 @@ class SavedOutput(InPlaceOutputWriter):
             self.lifecycle.client.warn(f"{shared[0].slot.name} will not be available to partners: {exc}")
 
     def may_have_older_rows(self) -> bool:
-        """Whether the table may have rows of earlier runs, if no numbers of rows can be compared."""
+        """Check whether the table may contain rows from earlier runs. This is used if row counts can't be compared."""
         return True
 
     def check(self) -> None:
@@ -108,7 +116,7 @@ class SavedOutput(InPlaceOutputWriter):
         }
 
     def _with_subjects_and_shared_file(self, partition: str, content: MeasuredVersion) -> MeasuredVersion:
-        """Add the subjects to a content, and the file for partners if that is the whole stored table."""
+        """Return `content` with its data subjects and, if the uploaded file is the whole stored table, that file."""
         content, sent = replace(content, subjects=self.subjects.get(partition)), self._sent.get(partition)
         may_have_older_rows = content.media_type.endswith(OLDER_ROWS_SUFFIX) or (
             not content.media_type and self.may_have_older_rows()
@@ -118,10 +126,11 @@ class SavedOutput(InPlaceOutputWriter):
         return replace(content, shared=(sent.digest, sent.size))
 
     def _with_older_rows(self, content: MeasuredVersion, rows: int) -> MeasuredVersion:
-        """Mark in `content` whether the store has kept rows of earlier runs. A lake's files show that already.
+        """Return `content` marked with whether the store has kept rows from earlier runs.
 
-        `rows` is the number of stored rows in all partitions of this output.
-        A single counted partition has older rows if the store has more rows than it got. Otherwise `may_have_older_rows` decides.
+        `rows` is the number of stored rows in all partitions of this output. A single partition whose rows were counted
+        has older rows if the store contains more rows than it received. Otherwise, `may_have_older_rows` decides. A
+        lake table is returned unchanged, because its files already show whether it has older rows.
         """
         saved_table = self.value_summary
         if content.media_type.startswith(LAKE_TABLE_MEDIA_TYPE):

@@ -1,4 +1,7 @@
-"""Asks again for a step that has found copies of classed columns. A record has only the classes of its permit."""
+"""Requests a second decision for a step whose output turns out to contain copies of classified columns.
+
+The second decision is needed because a record can contain only the classes that are in its permit.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +37,10 @@ def build_second_intent_request(
     recorded: Collection[AssetPartitionKey],
     copies: list[ColumnCopy],
 ) -> StepRequest:
-    """The second intent's request: it names the copies, and only the outputs that have no record yet.
+    """Build the request for a step's second intent, listing the copied columns and only the unrecorded outputs.
 
-    If such an output reads an output that the step has recorded already, that version becomes an input. Both
-    collections hold whole ids with partitions.
+    If an unrecorded output reads an output that the step has already recorded, the recorded version becomes an input.
+    `unrecorded` and `recorded` contain full asset IDs with partitions.
     """
     slots = {*unrecorded, *(slot.strip_member() for slot in unrecorded)}
     outputs = [
@@ -47,7 +50,7 @@ def build_second_intent_request(
     recorded_slots = (slot.strip_member() for slot in sorted(recorded))
     inputs = [InputSpec(name, partition) for name, partition in recorded_slots if name in parents]
     if inputs:
-        # An output without `reads` reads all inputs, and must not get the added inputs too.
+        # An output without `reads` implicitly reads all inputs, and must not pick up the added inputs too.
         first_inputs = sorted({input_spec.asset for input_spec in request.inputs})
         outputs = [
             replace(output, reads=first_inputs) if output.reads is None else output for output in outputs
@@ -63,13 +66,13 @@ def request_second_permit(
     unrecorded: Mapping[AssetPartitionKey, PermittedOutput],
     wait_max_s: float,
 ) -> StepResponse:
-    """Get a second permit for the `unrecorded` outputs, after the step has found undeclared copies of classed columns.
+    """Get a second permit for the unrecorded outputs, after the step found undeclared copies of classified columns.
 
-    The work began under the first permit. So the second must keep its outputs, folder (`get_output_folder`) and execution mode
-    (`way`), allow no further column, and drop no obligation.
+    Because the work started under the first permit, the second permit must have the same outputs, directory
+    (`get_output_folder`), and execution mode (`way`). It must also allow no additional column and drop no obligation.
 
     Raises:
-        StepError: there is no such permit. The error names the copies.
+        `StepError`: if no such permit is granted. The error lists the copied columns.
     """
     causes, requested_at = build_column_copy_causes(request.column_copies), client.clock()
     step = f"{request.step} (in which {permit_requests.format_reasons(causes)})"
@@ -113,13 +116,14 @@ def request_second_permit(
 
 
 def _is_less_restrictive(output: PermittedOutput, before: PermittedOutput) -> bool:
-    """Whether a permit allows a column that `before` withheld, or drops or alters an obligation, even to tighten it.
+    """Check whether a new permit allows a column that `before` withheld, or drops or changes an obligation.
 
-    An obligation about values may cover further columns or keys.
+    Even tightening an obligation counts as a change. However, an obligation about values may be extended to additional
+    columns or keys.
     """
     from comity.steps.engines.lost_classes import split_column_keys
 
-    # A permit without a list of columns may allow any column. The empty name stands for that.
+    # A permit without an allowlist may allow any column, which the empty name represents here.
     adds_column = before.columns and not set(before.columns).issuperset(output.columns or [""])
     if adds_column:
         return True
@@ -134,7 +138,10 @@ def _is_less_restrictive(output: PermittedOutput, before: PermittedOutput) -> bo
 
 
 def _split_obligations(output: PermittedOutput) -> set[tuple[object, ...]]:
-    """The obligations with their parameters, as a set. An obligation about values has an entry per column or key."""
+    """Return a permitted output's obligations and their parameters as a set, for comparison.
+
+    An obligation about values gets one entry for each of its columns or keys.
+    """
     from comity.steps.engines.lost_classes import split_column_keys
 
     obligations = set[tuple[object, ...]]()

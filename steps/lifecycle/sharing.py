@@ -1,6 +1,7 @@
-"""Gives the node the file of a shared output, in parts, before the version is recorded. That is no copy yet.
+"""Uploads the file of a shared output to the node in chunks, before the version is recorded.
 
-So partners never learn of a version whose file is still on its way, and a full quota leaves the version before.
+The upload doesn't yet count as a copy for a partner. Because it comes first, partners never learn of a version whose
+file is still in transit, and a full quota leaves the previous version in place.
 
 Spec: docs/spec/sharing.md.
 """
@@ -29,12 +30,15 @@ class UploadedTable(NamedTuple):
     rows: int
 
     def is_entire_stored_table(self, stored: MeasuredVersion, *, may_have_older_rows: bool) -> bool:
-        """Whether a store holds this table and no further rows."""
+        """Check whether the store contains exactly this uploaded table, with no additional rows."""
         return stored.rows == self.rows if stored.columns else not may_have_older_rows
 
 
 class _ChunkedUploader:
-    """A file that is written to the node. The last part waits for the digest."""
+    """A writable file object that uploads its content to the node in chunks.
+
+    The last chunk is buffered until the file's digest is known.
+    """
 
     closed = False
 
@@ -53,13 +57,13 @@ class _ChunkedUploader:
         return self._sent + len(self._buffer)
 
     def flush(self) -> None:
-        """Do nothing: only `finish` knows the last part."""
+        """Do nothing, because only `finish` knows which chunk is the last."""
 
     def close(self) -> None:
-        """Do nothing, as `flush`."""
+        """Do nothing, because `finish` sends the last chunk."""
 
     def finish(self, stored: MeasuredVersion | None) -> tuple[str, int] | None:
-        """Send the last part. Returns the file's digest and size; None if the share was stopped meanwhile."""
+        """Send the last chunk, and return the file's digest and size, or `None` if the share has been stopped."""
         total_hash = self._hash.copy()
         total_hash.update(self._buffer)
         digest = stored.digest if stored is not None else total_hash.hexdigest()
@@ -80,13 +84,15 @@ class _ChunkedUploader:
 def upload_shared_file(
     output: StartedOutput, write: ContentWriter, stored: MeasuredVersion | None = None
 ) -> tuple[str, int]:
-    """Send a file. Returns the digest and the size that the record has to name; empty if it names none.
+    """Upload a shared output's file to the node, and return the digest and size to put in the version's record.
+
+    The result is `("", 0)` if the record shouldn't list a separate shared file.
 
     Args:
-        stored: the content of the version, if the file is the one that its store keeps.
+        stored: The version's hashed content, if the uploaded file is the same file that the store contains.
 
     Raises:
-        UnwritableError: the node does not take the file, or no Parquet file can hold the table.
+        `UnwritableError`: if the node doesn't accept the file, or the table can't be written as Parquet.
     """
     sender = _ChunkedUploader(output, hashes=stored is None)
     try:
@@ -99,7 +105,7 @@ def upload_shared_file(
 
 
 class UploadRejectedError(UnwritableError):
-    """The node has not taken the file of a shared output."""
+    """Raised when the node doesn't accept the file of a shared output."""
 
 
 def is_stored_as_file(stored: MeasuredVersion) -> bool:
@@ -107,10 +113,12 @@ def is_stored_as_file(stored: MeasuredVersion) -> bool:
 
 
 def upload_shared_table(output: StartedOutput, value: Any, withheld: Sequence[str]) -> UploadedTable | None:
-    """Send the permitted table that a project's store gets, without the empty columns that stand for withheld ones.
+    """Upload the permitted table that a project's own store receives, so that partners can fetch it.
+
+    The empty placeholder columns that stand in for withheld columns are omitted.
 
     Raises:
-        UnwritableError: as `upload_shared_file`; or the value is no table.
+        `UnwritableError`: if the value is not a table, or under the same conditions as `upload_shared_file`.
     """
     from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_table
     from comity.steps.enforcement.frame_labels import require_permitted_labels
@@ -126,12 +134,13 @@ def upload_shared_table(output: StartedOutput, value: Any, withheld: Sequence[st
     layout = read_layout(table.schema)
     require_permitted_labels(table, layout, output.permitted)
     if layout and not layout.labels and layout.index != layout.unnamed:
-        # Partners' code expects a named index from a project's own store as columns.
+        # Partners' code expects a named index from a project's own store to arrive as columns.
         table = with_layout(table, FrameLayout())
     if is_withholding_data(output.permitted) or needs_pii_scan(output.permitted):
         table = strip_unscanned_values(table)
     if is_lazy(value) or (layout and layout.unnamed):
-        # A query has run again and may have returned other rows. The store's check does not read an unnamed index.
+        # Check again, because a lazy query was rerun and may have returned different rows, and because the store's
+        # check doesn't read an unnamed index.
         require_within_permit(wrap_arrow_table(table), output.permitted)
     digest, size = upload_shared_file(output, partial(write_parquet_table, table))
     return UploadedTable(digest, size, table.num_rows) if digest else None

@@ -1,6 +1,7 @@
-"""Writes an output to one of Comity's stores: restricts or samples it, stages it in portions, copies it to partners.
+"""Writes an output to one of Comity's stores, and copies it to partners.
 
-An output in a store of Comity. It is staged where no reader looks, read back, recorded, and then put in place.
+The output is restricted or sampled, and staged in batches in a location that readers don't use. It is then read back,
+recorded, and committed.
 """
 
 from __future__ import annotations
@@ -25,14 +26,15 @@ from comity.steps.tables.formats import UnwritableError
 
 
 class StagedOutput(OutputWriter):
-    """A table for each slot, or the store's description of one that the work has written itself.
+    """An output that is staged in one of Comity's stores, and committed only after it is recorded.
 
-    Many partitions are staged some at a time: `record` goes on with the next. Call `close` at the end.
+    It takes one table for each partition, or the store's description of a table that the step wrote directly.
+    Partitions are staged in batches, and `record` continues with the later batches. Call `close` when you are done.
 
     Attributes:
-        to_apply: the part of the permit that is still to be applied, if the table has met the rest.
-        kind: the kind of table that readers get if they ask for none; by default the table's own.
-        must_fit: whether a written table is checked whole, also if only a sample of it is kept.
+        remaining_permit: The part of the permit that still has to be applied, if the table already meets the rest.
+        kind: The kind of table that readers get if they don't request one. The default is the table's own kind.
+        checks_whole_table: Whether a directly written table is checked in full, even if only a sample of it is kept.
     """
 
     remaining_permit: PermittedOutput | None = None
@@ -64,10 +66,11 @@ class StagedOutput(OutputWriter):
         self._stage_next_batch()
 
     def prepare(self, version: NewVersion, table: object) -> NewVersion:
-        """Give a version the permitted part of its table, in the form that the store keeps. Nothing is written.
+        """Set a version's data to the permitted part of `table`, in the store's format, without writing anything.
 
-        If the work wrote a table that exceeds the permit, the store restricts it, or sets `beyond` to have it refused.
-        A sampled run restricts a sample instead. With `checks_whole_table`, the whole written table has to pass first.
+        If the step directly wrote a table that violates the permit, the store either restricts the table or sets
+        `beyond` so that it is rejected. A sampled run restricts a sample instead. With `checks_whole_table`, the entire
+        written table has to pass first.
         """
         permitted = self.remaining_permit or version.permitted
         version.declared = self._declared(version.slot)
@@ -102,16 +105,16 @@ class StagedOutput(OutputWriter):
         return bool(self._staged)
 
     def check(self) -> None:
-        """Note the problem of each version that must not be promoted. `record` discards it, and raises the error.
+        """Check the staged versions, and set `problem` on each version that must not be committed.
 
-        A version fails if its data break the permit or its declared columns. A failed blocking check or changed code
-        fails all versions of the portion.
+        `record` later discards such a version and raises its error. A version fails if its data violates the permit or
+        its declared columns. A failed blocking check, or a change to the code, fails every version in the batch.
         """
         versions.verify_staged_versions(self._storage, self._staged)
         try:
             for version in self._staged:
                 self.lifecycle.require_committable(version.slot)
-            # Tables that are not lazy were all computed before the first one was staged.
+            # Tables that aren't lazy were all computed before the first table was staged.
             code_may_have_run = self._has_lazy_table or self._staged[0] is self.versions[0]
             if code_may_have_run:
                 self.lifecycle.require_code_unchanged()
@@ -123,7 +126,7 @@ class StagedOutput(OutputWriter):
                 self._upload_shared_file(version)
 
     def _upload_shared_file(self, version: NewVersion) -> None:
-        """Give the node the file of a checked version. If the node does not take it, the version is discarded."""
+        """Upload a checked version's file to the node for partners. If the node rejects it, the version is discarded."""
         from comity.steps.lifecycle import sharing
 
         stored = version.measured
@@ -142,7 +145,7 @@ class StagedOutput(OutputWriter):
             version.measured = replace(stored, shared=shared)
 
     def record(self) -> None:
-        """Record and promote the versions, and give partners their copies. Later portions are checked here."""
+        """Record and commit the versions, and give partners their copies. Later batches are staged and checked here."""
         versions.record_and_commit(
             self._storage, self._staged, self.lifecycle.compute_elapsed_ms(), self._on_committed
         )
@@ -165,19 +168,19 @@ class StagedOutput(OutputWriter):
             version.copied = copies.write_copies(self.lifecycle.client, version.actuation, data, sidecar)
 
     def discard(self) -> None:
-        """Delete the staged versions of which the node was not told."""
+        """Delete the staged versions that were never reported to the node."""
         for version in self._staged:
             if version.staged is not None and version.state == "not_made":
                 self._storage.discard(version.staged)
                 version.staged = None
 
     def close(self) -> None:
-        """Release locks and memory. The next process settles a version that is still staged."""
+        """Release locks and memory. If a version is still staged, the next process commits or discards it."""
         versions.release_versions(self._storage, self._staged)
 
 
 def _finish_earlier_writes(lifecycle: StepLifecycle, store: Store, slots: Sequence[AssetPartition]) -> None:
-    """Promote staged versions whose writer ended after the node had recorded them."""
+    """Commit any staged versions whose writing process exited after the node had recorded them."""
     folder = get_output_folder(lifecycle.response)
     for slot in store.get_storage(folder).filter_possibly_staged(slots):
         asset = store.get_own_asset(escape_asset_name(slot.name), slot.path)

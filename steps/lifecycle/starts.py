@@ -1,6 +1,7 @@
-"""Records the start of outputs, fetches pseudonym keys and lists, renews lapsed permits, and fills versions' records.
+"""Records the start of a step's outputs, renews expired permits, and builds the requests that record versions.
 
-`StartedOutput` is an output under way.
+It also fetches the pseudonym keys and filter lists that the outputs need. `StartedOutput` represents an output that is
+in progress.
 """
 
 from __future__ import annotations
@@ -42,9 +43,10 @@ from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.storage.samples_and_previews import get_output_folder
 
 _EXPIRED_PERMIT_CODES: Final = ("permit_expired", "voted_twice")
-"""Causes for which a permit no longer counts, while a new one may."""
+"""The cause codes which mean that a permit is no longer valid, but that a new permit may be granted."""
 _DECISION_CHANGED: Final = "not_permitted"
-"""The decision has changed since the step asked, for example because a credential was revoked."""
+"""The error code for a decision that changed after the step requested it, for example because a credential was revoked.
+"""
 
 
 def start_outputs(
@@ -58,19 +60,21 @@ def start_outputs(
     exchange_copy_assets: Collection[str] = (),
     sealing: tuple[Collection[str], Keyring] | None = None,
 ) -> tuple[StepResponse, dict[AssetPartitionKey, StartedOutput]]:
-    """Have the node record the start of outputs. Returns the newest answer, and the outputs by slot.
+    """Have the node record the start of `outputs`, and return its latest response and the started outputs.
 
-    If the permit has lapsed, the step asks again, but not twice in a row. The new permit must allow the outputs
-    unchanged, in the same folder. Starts from before the lapse still count, unless the intent is new.
+    The started outputs are keyed by asset and partition. If the permit has expired, the step resubmits its intent, but
+    not twice in a row. The new permit must allow the same outputs unchanged, in the same directory. Starts that were
+    recorded before the expiry remain valid, unless the intent is new.
 
     Args:
-        reads: inputs were read for `answer`. A new intent is then refused, because it may name newer versions.
-        goes_on: an earlier part of the step may have begun these outputs.
-        copied_from: the assets in stores from which only Comity gives copies to partners.
-        sealing: the assets whose stores can seal, and the keyring that unwraps their keys.
+        has_read: Whether inputs were read under `response`. If so, a new intent is rejected, because it may list newer
+            versions.
+        is_continuation: Whether an earlier part of the step may already have started these outputs.
+        exchange_copy_assets: The assets in stores from which only Comity gives copies to partners.
+        sealing: The assets whose stores support sealing, and the keyring that unwraps their keys.
 
     Raises:
-        StepError: the work may not begin, or the node gives no answer.
+        `StepError`: if the work may not start, or the node doesn't respond.
     """
     started_outputs: dict[AssetPartitionKey, StartedOutput] = {}
     values: PermitValues | None = None
@@ -132,7 +136,7 @@ def get_output_slot(output: PermittedOutput) -> AssetPartitionKey:
 
 
 def _group_by_asset(outputs: Sequence[PermittedOutput]) -> list[PermittedOutput]:
-    """Put the partitions of each asset side by side, so that one request can start them together."""
+    """Sort the outputs so that each asset's partitions are adjacent and can be started in one request."""
     assets = dict.fromkeys(output.asset for output in outputs)
     ranks = {asset: rank for rank, asset in enumerate(assets)}
     return sorted(outputs, key=lambda output: ranks[output.asset])
@@ -150,7 +154,7 @@ def _get_sealing_keyring(
 def _build_start_error(
     client: RetryingClient, response: StepResponse, asset: str, error: NodeError
 ) -> StepError:
-    """The error for a failed start. A changed decision is fetched first, so that the error names its causes."""
+    """Build the error for a failed start. If the decision has changed, fetch it so that the error lists its causes."""
     if error.code == _DECISION_CHANGED:
         with contextlib.suppress(NodeError):
             response = client.get_step(response.intent, 0.0)
@@ -160,12 +164,13 @@ def _build_start_error(
 def _fetch_keys_and_lists(
     client: RetryingClient, request: StepRequest, response: StepResponse, outputs: Sequence[PermittedOutput]
 ) -> PermitValues | None:
-    """The pseudonym keys and lists that the outputs need; None if they need none.
+    """Fetch the pseudonym keys and filter lists that the outputs need, or return `None` if they need none.
 
-    A step with several inputs asks in any case, because the node then also compares the keys of the inputs.
+    A step with several inputs always sends the request, because the node then also compares the inputs' pseudonym keys.
 
     Raises:
-        NodeError: the node lacks one, the inputs have pseudonyms that should join and do not, or it gives no answer.
+        `NodeError`: if the node lacks a key or a list, the inputs have pseudonyms that should be joinable but aren't,
+            or the node doesn't respond.
     """
     has_extract = request.orchestrator == ORCHESTRATOR or any(
         get_extract_source(output.asset) for output in outputs
@@ -182,7 +187,8 @@ def _fetch_keys_and_lists(
     try:
         values = fetch_permit_values(client, response.intent)
     except DENIAL_ERRORS as exc:
-        # The keys and lists may be those of other outputs. An earlier release answers only if there are some.
+        # A denial may concern the keys and lists of other outputs. Older node releases also deny the request if there
+        # are no keys or lists.
         if is_needed or exc.code == KEYS_DIFFER:
             raise
         return None
@@ -203,10 +209,13 @@ def _resubmit_intent(client: RetryingClient, request: StepRequest, previous: Ste
 def wait_for_renewed_permit(
     client: RetryingClient, request: StepRequest, previous: StepResponse
 ) -> StepResponse:
-    """The new decision on an intent whose permit has lapsed before its keys were given. The node is asking for it.
+    """Wait for the new decision on an intent whose permit expired before its keys were provided.
+
+    The node has already requested the new decision.
 
     Raises:
-        StepError: it does not permit all outputs unchanged and in the same folder, or the request to the node fails.
+        `StepError`: if the new decision doesn't permit all outputs unchanged and in the same directory, or if the
+            request to the node fails.
     """
     try:
         response = client.get_step(previous.intent, WAIT_SLICE_S)
@@ -224,9 +233,12 @@ def wait_for_renewed_permit(
 def _permits_same_work(
     old: StepResponse, new: StepResponse, outputs: Sequence[PermittedOutput], *, reads: bool
 ) -> bool:
-    """Whether a new decision permits `outputs` unchanged, in the same place. `reads`: inputs were read under `old`."""
+    """Check whether a new decision permits `outputs` unchanged and in the same location as the old decision.
+
+    `has_read` indicates that inputs were already read under `old`.
+    """
     if reads and new.intent != old.intent:
-        # The new intent may name newer versions than were read, and the record would then state a false lineage.
+        # The new intent may list newer versions than the step read, and the record would then state a false lineage.
         return False
     new_outputs = new.outputs if new.outcome in PERMITTED_OUTCOMES else []
     permitted = {(output.asset, output.partition): output for output in new_outputs}
@@ -237,25 +249,34 @@ def _permits_same_work(
 
 @dataclass(frozen=True, slots=True)
 class StartedOutput:
-    """An output whose work has begun, under the decision of `answer`. The node records what became of it."""
+    """An output whose start has been recorded under the decision in `response`.
+
+    Its methods have the node record whether the output was written or discarded.
+    """
 
     client: NodeClient
     response: StepResponse
     permitted: PermittedOutput
     start: StartResponse
     keys: Sequence[str] | None = None
-    """The `pseudonym_keys` of its record, if they are not the keys of its obligations."""
+    """The `pseudonym_keys` for the output's record, if they differ from the keys that its obligations use."""
     sealing_keys: KeysByHeader = field(default_factory=KeysByHeader, repr=False)
-    """The heading and the key under which it is written; empty if it is not sealed."""
+    """The header and key with which the output is sealed. It is empty if the output isn't sealed."""
     partitioning: Partitioning | None = None
 
     @property
     def is_shared(self) -> bool:
-        """Whether the node wants the output's file for partners."""
+        """Whether the node needs the output's file in order to share it with partners."""
         return self.permitted.asset in self.response.shared
 
     def upload_subject_index(self, measured: MeasuredVersion) -> MeasuredVersion:
-        """Have the node keep a version's index of subjects, if any, for the record to name. Raises `NodeError`."""
+        """Upload a version's index of data subjects to the node, and return `measured` with a reference to the index.
+
+        Nothing is uploaded if there are no subjects or this is a dry run.
+
+        Raises:
+            `NodeError`: if the upload fails.
+        """
         if measured.subjects is None or self.response.way == "dry_run":
             return measured
         from comity.node.data_subjects.subject_client import upload_subject_index
@@ -268,7 +289,7 @@ class StartedOutput:
     def build_materialization_request(
         self, measured: MeasuredVersion, duration_ms: int, restricted: RestrictedTable | None = None
     ) -> MaterializationRequest:
-        """The request to record a version that can be promoted, with the part that Comity took out of it."""
+        """Build the request to record a version that can be committed, including what Comity removed from it."""
         fields = self._build_common_fields(measured)
         return MaterializationRequest(
             **fields,
@@ -289,7 +310,7 @@ class StartedOutput:
         )
 
     def list_pseudonym_key_ids(self) -> list[str]:
-        """The ids of the keys that its obligations use."""
+        """Return the IDs of the pseudonym keys that the output's obligations use."""
         keys = self.permitted.values.keys if self.permitted.values is not None else {}
         used = {
             obligation.parameters.get("key", OWN)
@@ -299,7 +320,11 @@ class StartedOutput:
         return sorted(compute_pseudonym_key_id(key).hex() for name, key in keys.items() if name in used)
 
     def record_discard(self, measured: MeasuredVersion, cause: CodedReason, *, passed: bool = False) -> str:
-        """Have the node record that a version is discarded, and why. Returns the record's id, or raises `NodeError`."""
+        """Have the node record that a version was discarded and why, and return the record's ID.
+
+        Raises:
+            `NodeError`: if the request fails.
+        """
         request = DiscardRequest(**self._build_common_fields(measured), causes=[cause], passed=passed)
         return self.client.record_discard(request).actuation
 
@@ -318,7 +343,10 @@ class StartedOutput:
 
 
 def _redact_withheld_column_names(columns: Sequence[str]) -> list[str] | None:
-    """The withheld columns for the node. It learns no name that may be a value."""
+    """Return the withheld column names to report to the node, blanking any name that may itself be a data value.
+
+    Return `None` if there are more than `COLUMNS_MAX` names.
+    """
     if len(columns) > COLUMNS_MAX:
         return None
     return ["" if looks_like_email(name) else name for name in columns]

@@ -1,4 +1,7 @@
-"""Takes any step from its decision to its records: verifies inputs, starts outputs, rechecks code, reports failures."""
+"""Drives a governed step from its decision to its records.
+
+It verifies inputs, starts outputs, rechecks the step's code, and reports failures.
+"""
 
 from __future__ import annotations
 
@@ -61,20 +64,25 @@ if TYPE_CHECKING:
     from comity.steps.lifecycle.fetching import SharedInput
 
 INPUTS_MAX: Final = 64
-"""Versions that are looked up when a step has failed. A step that reads more mostly reads partitions of one asset."""
+"""The maximum number of input versions to look up when a step fails. A step that reads more is usually reading
+partitions of one asset.
+"""
 
 C = TypeVar("C")
 
 
 @dataclass(slots=True)
 class StepLifecycle:
-    """The course of one step, from the node's answer on. The package's docstring has the order of its methods.
+    """The state and operations of one governed step, from the node's decision onward.
+
+    The package docstring describes the order in which the methods are called.
 
     Attributes:
-        answer: the newest answer. `start` replaces it if the permit has lapsed.
-        code: the code that the step asked with; None if it is not measured again.
-        reads: the actuation that vouches for each input that was verified, by asset and partition.
-        partner_reads: the assets of partners in `reads`. They are named with their member, own assets without it.
+        response: The node's latest response. `start` replaces it if the permit has expired.
+        code: The code measurement that the step submitted, or `None` if the code isn't measured again.
+        reads: The ID of the materialization record of each verified input, keyed by asset and partition.
+        partner_reads: The partners' assets in `reads`. Their names include the member, unlike the names of this
+            organization's assets.
     """
 
     client: RetryingClient
@@ -84,21 +92,21 @@ class StepLifecycle:
     reads: dict[AssetPartitionKey, str] = field(default_factory=dict[AssetPartitionKey, str])
     partner_reads: set[str] = field(default_factory=set[str])
     partitionings: dict[str, Partitioning | None] = field(default_factory=dict[str, Partitioning | None])
-    """The partitioning of each shared output, by asset id, if the orchestrator knows it."""
+    """The partitioning of each shared output, keyed by asset ID, if the orchestrator knows it."""
     exchange_copy_assets: set[str] = field(default_factory=set[str])
-    """The outputs, by their whole ids, that go into a store from which only Comity gives copies to partners."""
+    """The full IDs of the outputs that go into a store from which only Comity gives copies to partners."""
     sealable_assets: set[str] = field(default_factory=set[str])
-    """The outputs, by their whole ids, that go into a store which can seal them."""
+    """The full IDs of the outputs that go into a store that can seal them."""
     wait_max_s: float = 0.0
-    """How long the step waits for the writer of a sealed input."""
+    """How long the step waits for the writer of a sealed input to provide its key."""
     precompared_outputs: set[str] = field(default_factory=set[str])
-    """The outputs that the step has given to `compare` before it hands them over."""
+    """The outputs that the step already passed to `check_column_copies` before writing them."""
     has_appended: bool = False
-    """Whether a store that keeps its older rows has got rows of this step. A retry would add them again."""
+    """Whether this step has appended rows to a store that keeps its older rows. A retry would append them again."""
     recorded_outputs: set[AssetPartitionKey] = field(default_factory=set[AssetPartitionKey])
-    """The outputs that are recorded, by whole id and partition."""
+    """The full asset ID and partition of each output that has been recorded."""
     project: Path | None = None
-    """The folder of the step's code, if `code` does not give it."""
+    """The directory of the step's code, for when `code` doesn't provide it."""
     _exports: StepExports | None = field(default=None, repr=False)
     _copy_detector: ColumnCopyDetector | None = field(default=None, repr=False)
     _intermediate_key: tuple[str, tuple[SealedFileHeader, bytes]] | None = field(default=None, repr=False)
@@ -106,15 +114,15 @@ class StepLifecycle:
     _shared_inputs: dict[str, SharedInput] = field(default_factory=dict[str, "SharedInput"], repr=False)
     _warned_unshared: set[str] = field(default_factory=set[str])
     _requested_keys: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
-    """The inputs whose keys were asked for, each with the intent."""
+    """An `(intent, asset)` pair for each input whose key has been requested."""
     _started_outputs: dict[AssetPartitionKey, StartedOutput] = field(
         default_factory=dict[AssetPartitionKey, StartedOutput]
     )
     _started_at: float | None = None
-    """When the work began, by the monotonic clock."""
+    """When the work started, according to the monotonic clock."""
     _loaded_files: LoadedFileMonitor | None = None
     _output_index: tuple[StepResponse | None, dict[AssetPartitionKey, PermittedOutput]] = (None, {})
-    """An answer, and its outputs by asset and partition."""
+    """A response, paired with an index of its outputs by asset and partition."""
 
     # The decision
 
@@ -124,14 +132,17 @@ class StepLifecycle:
 
     @property
     def has_permit(self) -> bool:
-        """Whether the step has outputs under a permit; otherwise only its reads are governed."""
+        """Whether the step has a permit for its outputs. Without one, only its reads are governed."""
         return self.response.outcome in PERMITTED_OUTCOMES
 
     def find_output(self, asset: str, partition: str) -> PermittedOutput | None:
-        """An output of the newest answer, by its name with or without the member; None if there is none."""
+        """Find an output in the node's latest response, or return `None` if the response doesn't list it.
+
+        The asset name can be given with or without its member prefix.
+        """
         response, outputs = self._output_index
         if response is not self.response:
-            # A step can have many partitions, so the outputs are indexed once for each answer.
+            # A step can have many partitions, so index the outputs only once for each response.
             outputs = {get_output_slot(output).strip_member(): output for output in self.response.outputs}
             outputs |= {get_output_slot(output): output for output in self.response.outputs}
             self._output_index = self.response, outputs
@@ -147,7 +158,11 @@ class StepLifecycle:
         return self._exports
 
     def require_permitted_output(self, asset: str, partition: str) -> PermittedOutput:
-        """The permitted part of an output. Raises `StepRefused` if the permit omits, refuses or defers the output."""
+        """Return what the permit allows for an output.
+
+        Raises:
+            `StepRefused`: if the permit omits, refuses, or defers the output.
+        """
         output = self.find_output(asset, partition)
         if output is None:
             raise StepRefused(
@@ -164,11 +179,13 @@ class StepLifecycle:
         return output
 
     def require_all_outputs_permitted(self) -> list[PermittedOutput]:
-        """The permitted part of each output of a step that cannot leave outputs out; none if no policy covers them.
+        """Return what the permit allows for every output, for a step that can't skip any of its outputs.
+
+        The list is empty if no policy covers the outputs.
 
         Raises:
-            StepRefused: the permit lacks or excludes an output. Or a preview has outputs and no permit, so it would
-                replace production's data.
+            `StepRefused`: if the permit omits or excludes an output. It is also raised if a step in a preview has
+                outputs but no permit, because the step would overwrite production data.
         """
         if self.has_permit:
             return [
@@ -190,10 +207,10 @@ class StepLifecycle:
     # Inputs
 
     def should_verify_input(self, asset: str) -> bool:
-        """Whether the bytes of a stated input are to be verified before use.
+        """Check whether a declared input's content must be verified against its record before it is used.
 
-        The node names governed inputs by their whole ids. If such an id is not among the stated inputs, it is an own
-        asset, which they name without the member.
+        The node lists governed inputs by their full IDs. A full ID that is not among the declared inputs belongs to
+        this organization's own asset, which the step declares without the member prefix.
         """
         asset, governed = escape_asset_name(asset), self.response.governed_inputs
         if governed is None or asset in governed:
@@ -205,10 +222,11 @@ class StepLifecycle:
         return set(map(escape_asset_name, {input_spec.asset for input_spec in self.request.inputs}))
 
     def read_input(self, asset: InputAsset[C], partition: str) -> StoredVersion[C]:
-        """The version of one partition on which the decision rests. Raises as `reading.verified` and `opened`.
+        """Return the verified, and if necessary decrypted, version of an input partition that the decision is based on.
 
-        The node must admit its digest. A sealed version is decrypted only under a permit, or in a step that only runs
-        checks. Otherwise `ReadRefused` is raised.
+        The node must accept the version's digest. A sealed version is decrypted only under a permit, or in a step that
+        only runs checks. In any other step, `ReadRefused` is raised. Errors from `reading.read_verified_version` and
+        `reading.decrypt_version` propagate.
         """
         version = read_verified_version(
             lambda: self.client, asset, partition, self.response, to_check=self._is_check_only
@@ -217,7 +235,7 @@ class StepLifecycle:
             header, _ = version.sealed
             keys = self.keyring.fetch([asset.name], to_check=version.actuation)
             if header not in keys:
-                # The file may have the same plaintext as the recorded version, under another key.
+                # The file may contain the same plaintext as the recorded version, encrypted with a different key.
                 self.keyring.fetch([asset.name], to_check=version.actuation, same_bytes_in=partition)
             version = decrypt_version(version, self.keyring.keys.get)
         version = decrypt_version(version, self.get_decryption_key if self.has_permit else None)
@@ -227,12 +245,13 @@ class StepLifecycle:
         return version
 
     def open_shared_input(self, name: str, partitions: Sequence[str], bytes_max: int) -> InputAsset[Any]:
-        """A partner's asset that its writer's node sends. The writer has given the first range when this returns.
+        """Start fetching a partner's shared asset from its writer's node, and return the asset as a readable input.
 
-        If newer versions have replaced the permitted one, a step that has neither read nor begun asks again.
+        The first byte range has already arrived when this method returns. If newer versions have replaced the permitted
+        version, and the step has neither read an input nor started, it requests a new permit.
 
         Raises:
-            StepError, FileError, UnwritableError: as `SharedInput.read_current`.
+            `StepError`, `FileError`, `UnwritableError`: under the same conditions as `SharedInput.read_current`.
         """
         from comity.node.client.share_schemas import VERSION_REPLACED
         from comity.steps.lifecycle.fetching import SharedInput
@@ -259,12 +278,13 @@ class StepLifecycle:
         return self._shared_inputs[name]
 
     def fetch_recorded_media_type(self, asset: str, partition: str) -> str:
-        """The media type of the version that `read` will want. It says how to hash the data.
+        """Ask the node for the media type of an input's expected version, which determines how to hash the data.
 
-        It is empty if no digest will be compared: the record names none, or no record counts.
+        The media type is empty if no digest will be compared, because the record has no digest or there is no valid
+        record.
 
         Raises:
-            StepError: the node gives no answer.
+            `StepError`: if the request to the node fails.
         """
         request = ReadRequest(
             self.response.intent, asset, UNBOUND.digest, 0, partition, realm=self.response.apart
@@ -278,7 +298,10 @@ class StepLifecycle:
 
     @property
     def _is_check_only(self) -> bool:
-        """Whether the step only runs checks. It then reads without a permit, also versions whose check has failed."""
+        """Whether the step only runs checks.
+
+        A step that only runs checks reads without a permit, and can also read versions that have failed a check.
+        """
         return bool(self.request.checks) and not self.request.outputs and not self.has_permit
 
     # Keys
@@ -289,21 +312,27 @@ class StepLifecycle:
         return self._keyring
 
     def renew_permit(self) -> StepResponse:
-        """Wait for the new decision on an intent whose permit has lapsed. Raises as `starts.renewed`."""
+        """Wait for the node's new decision after the step's permit has expired, and store it in `response`.
+
+        Errors from `starts.wait_for_renewed_permit` propagate.
+        """
         self.response = wait_for_renewed_permit(self.client, self.request, self.response)
         return self.response
 
     @property
     def has_sealed_data(self) -> bool:
-        """Whether the step writes sealed data, or has got keys."""
+        """Whether the step writes sealed data or has received decryption keys."""
         return bool(self.response.sealed or self.keyring.keys)
 
     def should_seal(self, asset: str) -> bool:
-        """Whether an own output has to be written sealed."""
+        """Check whether one of the step's outputs must be sealed when it is written."""
         return escape_asset_name(asset) in (AssetName.from_id(name).path for name in self.response.sealed)
 
     def get_decryption_key(self, header: SealedFileHeader) -> bytes | None:
-        """The key of a sealed input; None if its writer has given none for this heading. Raises as `Keyring.fetch`."""
+        """Return the key for the sealed input file with the given header, fetching the key if necessary.
+
+        Return `None` if the writer provides no key for that header. Errors from `Keyring.fetch` propagate.
+        """
         if header not in self.keyring.keys:
             self._fetch_keys(header.asset)
         if header not in self.keyring.keys:
@@ -311,14 +340,17 @@ class StepLifecycle:
         return self.keyring.keys.get(header)
 
     def get_intermediate_key(self) -> tuple[SealedFileHeader, bytes]:
-        """The heading and the key for values that pass between the processes of this step."""
+        """Return the header and key for sealing intermediate values that pass between this step's processes."""
         if self._intermediate_key is None or self._intermediate_key[0] != self.response.intent:
             (header_and_key,) = self.keyring.fetch(under=self.response, for_intermediates=True).items()
             self._intermediate_key = self.response.intent, header_and_key
         return self._intermediate_key[1]
 
     def _fetch_keys(self, *extra_assets: str) -> None:
-        """Get the keys of all sealed inputs at once. A list that only the node has added as an input needs none."""
+        """Fetch the keys of all of the step's sealed inputs, and of `extra_assets`, in one request.
+
+        A filter list that the node added as an input, and that the step didn't declare, needs no key.
+        """
         sealed = self.response.sealed_inputs
         declared = self._get_declared_inputs() if sealed else set[str]()
         declared_sealed = (
@@ -331,7 +363,7 @@ class StepLifecycle:
             self.keyring.fetch(sorted(name for _, name in unrequested), under=self.response)
             self._requested_keys |= unrequested
 
-    # The start
+    # Starting the work
 
     @property
     def has_started(self) -> bool:
@@ -340,17 +372,18 @@ class StepLifecycle:
     def start(
         self, outputs: Sequence[PermittedOutput], *, has_read: bool, is_continuation: bool = False
     ) -> None:
-        """Begin the work on outputs. Their starts are on disk when this returns.
+        """Have the node record that work on `outputs` is starting. The start records are on disk when this returns.
 
         Args:
-            has_read: whether verified inputs were read for the present answer.
-            goes_on: whether an earlier part of the step may have begun these outputs, as in a graph of ops.
+            has_read: Whether verified inputs have already been read under the current response.
+            is_continuation: Whether an earlier part of the step may already have started these outputs, as in a graph
+                of ops.
 
         Raises:
-            StepRefused: the code has changed since the step asked, the node denies a key or the start, or the permit
-                has lapsed and a new decision does not allow the same work.
-            StepDeferred: the writer of a sealed input does not answer.
-            NodeUnavailable: the node gives no answer.
+            `StepRefused`: if the code has changed since the intent was submitted, the node denies a key or the start,
+                or the permit has expired and the new decision doesn't allow the same work.
+            `StepDeferred`: if the writer of a sealed input doesn't respond.
+            `NodeUnavailable`: if the node doesn't respond.
         """
         if self.code is not None:
             try:
@@ -361,7 +394,7 @@ class StepLifecycle:
                     " updated code."
                 )
                 raise StepRefused(text, [exc.cause], self.response) from exc
-        # Keys are given only under a valid permit, and a long step outlasts its permit.
+        # Fetch the keys now, because they are provided only under a valid permit, and a long step outlasts its permit.
         self._fetch_keys()
         self.response, self._started_outputs = start_outputs(
             self.client,
@@ -377,7 +410,7 @@ class StepLifecycle:
         self._loaded_files = LoadedFileMonitor() if self.code is not None else None
 
     def get_started_output(self, output: PermittedOutput) -> StartedOutput:
-        """An output whose start was recorded before the work. Any other output raises `StepRefused`."""
+        """Return the started state of an output, or raise `StepRefused` if its start was never recorded."""
         started = self._started_outputs.get(get_output_slot(output))
         if started is None:
             text = f"The step never started materializing {describe_asset_partition(output.asset, output.partition)}."
@@ -390,15 +423,18 @@ class StepLifecycle:
         )
 
     def _select_code_to_check(self, code: CodeMeasurement) -> CodeMeasurement:
-        """The code that must not change. Without a review, a step may write a YAML or SQL file that it names."""
+        """Return the part of the measured code that must not change while the step runs.
+
+        Unless the permit relies on a code review, a step may write to a YAML or SQL file that it lists as a source.
+        """
         return code if self.response.holds_sources else replace(code, source_checks=())
 
     def require_code_unchanged(self) -> None:
-        """Raise `UnwritableError` unless the permitted code will run or, once the work has begun, has run."""
+        """Raise `UnwritableError` if the code that will run, or has already run, differs from the permitted code."""
         if self.code is not None:
             require_code_unchanged(self._select_code_to_check(self.code), self._loaded_files)
 
-    # Copies of classed columns
+    # Copies of classified columns
 
     def get_copy_detector(self) -> ColumnCopyDetector:
         if self._copy_detector is None:
@@ -411,22 +447,26 @@ class StepLifecycle:
         return self._copy_detector
 
     def track_loaded_input(self, asset: str, value: object, part: object = None) -> None:
-        """Remember the classed values of an input, before the step's code gets it. An equal `part` is noted once."""
+        """Remember an input's classified values before the step's code receives it, so that copies can be detected.
+
+        Each distinct `part` of the input is tracked only once.
+        """
         if self.has_permit:
             self.get_copy_detector().track_input(asset, value, part)
 
     def check_column_copies(self, asset: str, value: object, describe: Callable[[object], object]) -> object:
-        """Look for classed values of the inputs in an output. Copies get a new decision, which replaces `answer`.
+        """Scan an output for copies of the inputs' classified values, and request a new decision if any are found.
 
-        The columns of an export are noted first, so that a review has them also if the step is stopped.
+        The new decision replaces `response`. An export's columns are reported to the node first, so that the policy
+        review has them even if the step is stopped.
 
         Returns:
-            The value, or an equal one if it can be read only once.
+            The value itself, or an equal replacement if the value can be read only once.
 
         Raises:
-            StepError: the new decision gives no permit, or a permit that is wider or for other work.
-            UnwritableError: the output cannot be read, a column's name or an unnamed index holds classed values, or
-                a column mixes other values with values that the permit withholds or replaces.
+            `StepError`: if the new decision yields no permit, a broader permit, or a permit for different work.
+            `UnwritableError`: if the output can't be read, a column name or an unnamed index contains classified
+                values, or a column mixes other values with values that the permit withholds or masks.
         """
         detector = self._copy_detector
         specs = (
@@ -452,10 +492,11 @@ class StepLifecycle:
         return value
 
     def _request_second_decision(self, copies: list[ColumnCopy]) -> None:
-        """Submit a second intent that names the copies, and start the unrecorded outputs again under its permit.
+        """Submit a second intent that lists the copied columns, and restart the unrecorded outputs under its permit.
 
-        Raises `StepError` unless that permit has the same outputs, folder and execution mode, allows no further column,
-        and keeps every obligation.
+        Raises:
+            `StepError`: unless the new permit has the same outputs, directory, and execution mode, allows no additional
+                column, and keeps every obligation.
         """
         unrecorded = {
             slot: started.permitted
@@ -483,11 +524,11 @@ class StepLifecycle:
     # New versions
 
     def require_writable_store(self, store: Store, slots: Sequence[AssetPartition]) -> None:
-        """Check before the work that permitted outputs could be written to a store.
+        """Check, before the work starts, that the permitted outputs can be written to `store`.
 
         Raises:
-            UnwritableError: this version of Comity cannot meet an obligation of the permit.
-            ConfigError, FileError: the store has no place for an output, or none for its copies for partners.
+            `UnwritableError`: if this version of Comity can't meet one of the permit's obligations.
+            `ConfigError`, `FileError`: if the store has no location for an output, or for its copies for partners.
         """
         permitted = (
             [self.require_permitted_output(slot.name, slot.partition) for slot in slots]
@@ -499,7 +540,10 @@ class StepLifecycle:
         self.sealable_assets.update(output.asset for output in permitted if store.seals)
 
     def record_existing_data(self, contents: Mapping[AssetPartition, MeasuredVersion]) -> list[NewVersion]:
-        """As `record_in_place`, for data that no step has made. The caller has checked them against the permit."""
+        """Have the node record existing data that no step produced, and return the new versions.
+
+        The caller must already have checked the data against the permit. Errors from `record_in_place` propagate.
+        """
         new_versions = [
             NewVersion(
                 slot,
@@ -512,13 +556,15 @@ class StepLifecycle:
         return new_versions
 
     def record_in_place(self, new_versions: Sequence[NewVersion], restricted: RestrictedTable | None) -> None:
-        """Have the node record measured versions of one asset that a store holds. Comity has taken out `restricted`.
+        """Have the node record hashed versions of one asset whose data is already in its store.
 
-        Source files count only if the permit relies on their authors or reviews (`holds_sources`).
+        `restricted` describes what Comity removed from the data. Source files are checked for changes only if the
+        permit relies on their authors or reviews (`holds_sources`).
 
         Raises:
-            StepError: a source file changed during the work, so nothing is recorded. Or the node does not record a
-                version; those before it may be recorded. The data stay in the store in both cases.
+            `StepError`: if a source file changed during the work, in which case nothing is recorded, or if the node
+                doesn't record a version, in which case the earlier versions may be recorded. In both cases, the data
+                remains in the store.
         """
         changed = (
             self._select_code_to_check(self.code).find_changed_source_file()
@@ -532,7 +578,7 @@ class StepLifecycle:
                 " the step again."
             )
             raise WriteRefused(text, [cause], self.response)
-        # The rows that were left out count once, and not for each partition.
+        # Report the withheld rows only once, instead of once for each partition.
         new_versions[0].restricted = restricted
         try:
             versions.record_stored_versions(new_versions, self.compute_elapsed_ms())
@@ -547,13 +593,16 @@ class StepLifecycle:
             version.restricted = restricted
             self.on_version_recorded(version)
 
-    # For an orchestrator that has checks of its own
+    # Hooks for an orchestrator that has its own checks
 
     def require_committable(self, slot: AssetPartition) -> None:
-        """Called before a version is recorded. Raises `UnwritableError` to have it discarded."""
+        """Allow a subclass to reject a version just before it is recorded. The default implementation does nothing.
+
+        An override raises `UnwritableError` to have the version discarded.
+        """
 
     def on_version_recorded(self, version: NewVersion) -> None:
-        """Called when a version is recorded and in its place."""
+        """Mark a version as recorded and committed, and warn once per asset if partners can't fetch it."""
         self.recorded_outputs.add(AssetPartitionKey(version.permitted.asset, version.slot.partition))
         if version.not_shared and version.slot.name not in self._warned_unshared:
             from comity.steps.storage.exchange.partner_copies import CopyOutcome, report_refused_copies
@@ -566,18 +615,18 @@ class StepLifecycle:
                 ]
             )
 
-    # A failure
+    # Failures
 
     def report_failure(self, codes: Sequence[str] = ()) -> None:
-        """Tell the node that the work has failed, for OpenLineage. If the node is offline, do not wait or retry."""
+        """Report to the node that the step failed, for OpenLineage. If the node is offline, don't wait or retry."""
         if self.response.permit:
-            # An earlier release of the node does not know this request.
+            # Older releases of the node don't support this request.
             with contextlib.suppress(NodeError):
                 failure = FailureRequest(self.response.intent, self.request.run, list(codes))
                 RetryingClient(self.client, 0.0).report_failure(failure)
 
     def report_stop(self, message: str, codes: list[str]) -> None:
-        """Tell the node why this process has stopped a permitted step, for `comity why`."""
+        """Report to the node why this process stopped a permitted step, so that `comity why` can show it."""
         assets = sorted({output.asset for output in self.request.outputs})
         refusal = RefusalRequest(self.request.run, self.request.step, assets, message, codes)
         report_refusal(RetryingClient(self.client, 0.0), refusal)
@@ -588,14 +637,15 @@ class StepLifecycle:
         step: str,
         get_withheld: Callable[[str, str, str], list[str]] | None = None,
     ) -> None:
-        """Add a note to an error of the step's own code, for each input from which something was withheld.
+        """Add a note to an exception from the step's own code for each input from which data was withheld.
 
-        Such code often fails for want of a column, and its error does not say why the column is missing. `comity why`
-        repeats the note. The node gets the type of the error, and not its text, which may contain data.
+        Step code often fails because a column is missing, and the exception doesn't explain why. `comity why` shows the
+        same note. The node receives the exception's type but not its message, which may contain data.
 
         Args:
-            step: the part of the step that has failed.
-            withheld: gives the columns that are known to be withheld, by asset, partition and actuation.
+            step: The name of the part of the step that failed.
+            get_withheld: Returns the columns that are known to be withheld, given an asset, a partition, and a
+                materialization record ID.
         """
         reads = [
             InputRead(

@@ -1,4 +1,4 @@
-"""Stages, reads back, records in batches and promotes new versions; or discards them, and a record says why."""
+"""Stages, verifies, records, and commits new versions in batches, or discards them and records the reason."""
 
 from __future__ import annotations
 
@@ -33,25 +33,29 @@ if TYPE_CHECKING:
     from comity.steps.storage.exchange.partner_copies import CopyOutcome
 
 _BATCH_BYTES_THRESHOLD: Final = 1_048_576
-"""Size of the versions in one request after which no further one joins. The node takes four times as much."""
+"""The request size after which no more versions are added to a batch. The node accepts four times this size."""
 
 
 @dataclass(slots=True)
 class NewVersion:
-    """A version that is to replace the previous one. The course fills in its fields, also if it ends with an error.
+    """The state of a version that is being written to replace the previous version.
+
+    The step lifecycle fills in the fields as it proceeds, even if it ends with an error.
 
     Attributes:
-        prepared: the permitted part of the table, in the store's own form. None once the version is settled.
-        restricted: what Comity took out of the table; None if it took nothing out.
-        staged: the store's description of the staged version, while it is staged.
-        measured: its content, as it was read back.
-        problem: why it cannot be promoted.
-        became: `not_made`, `unanswered` while the node is asked, `not_in_place` once it is recorded, then `promoted` or
-            `kept_apart`. It ends early as `discarded`, as `not_recorded`, or after a dry run as `taken_away`.
-        actuation: the id of its record.
-        sidecar: the records that vouch for it. A dry run has none, because nothing is promoted.
-        copied: what became of the copies for partners.
-        not_shared: why partners cannot fetch it, or a version that was recorded with it.
+        prepared: The permitted part of the table, in the store's own format. It is `None` once the version has been
+            released.
+        restricted: What Comity removed from the table, or `None` if it removed nothing.
+        staged: The store's description of the version, while the version is staged.
+        measured: The version's hashed content, as it was read back.
+        problem: The reason why the version can't be committed.
+        state: Starts as `not_made`, is `unanswered` while the request to the node is pending and `not_in_place` once
+            the version is recorded, and ends as `promoted` or `kept_apart`. It can end early as `discarded`,
+            `not_recorded`, or, after a dry run, `taken_away`.
+        materialization_id: The ID of the version's materialization record.
+        sidecar: The signed records that attest to the version. A dry run has none, because nothing is committed.
+        copied: The outcome of copying the version to partners.
+        not_shared: The reasons why partners can't fetch this version, or a version that was recorded with it.
     """
 
     slot: AssetPartition
@@ -74,10 +78,14 @@ class NewVersion:
 
 
 def stage_versions(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
-    """Write versions of different slots where no reader looks. Raises `FileError`."""
+    """Write versions of distinct partitions to the store's staging location, which readers don't use.
+
+    Raises:
+        `FileError`: if the store fails.
+    """
     for version in versions:
         if version.output.start.put_back:
-            # The newest version was rolled back. The new version must follow the version that is current again.
+            # The latest version was rolled back, so the new version must follow the version that is current again.
             storage.restore_version(version.slot, version.output.start.put_back)
     with storage.open_batch() as store:
         for version in versions:
@@ -89,7 +97,13 @@ def stage_versions(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -
 
 
 def verify_staged_versions(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
-    """Check staged data against permits and declarations, and set `measured` or `problem`. Raises `FileError`."""
+    """Read staged versions back, check them against their permits and declared columns, and hash them.
+
+    Each version gets either `measured` or `problem` set.
+
+    Raises:
+        `FileError`: if the store fails.
+    """
     with storage.open_batch() as store:
         for version in versions:
             try:
@@ -105,14 +119,14 @@ def record_and_commit(
     elapsed_ms: int,
     on_committed: Callable[[NewVersion], None],
 ) -> None:
-    """Have the node record verified versions of one asset, and promote them. `promoted` is called with each.
+    """Have the node record verified versions of one asset, commit them, and call `on_committed` with each.
 
-    If one is not recorded, those before it are promoted, and the rest is discarded. A version whose request got no
-    answer stays staged, because it may have a record. A dry run promotes nothing.
+    If a version isn't recorded, the versions before it are committed and the rest are discarded. A version whose
+    request got no response stays staged, because it may have a record. A dry run commits nothing.
 
     Raises:
-        StepError: a version has a problem, or the node does not record it.
-        FileError: the disk refuses.
+        `StepError`: if a version has a problem, or the node doesn't record it.
+        `FileError`: if writing to disk fails.
     """
     for version in versions:
         _send_subject_index(version)
@@ -122,19 +136,19 @@ def record_and_commit(
             count = _record_batch(storage, versions[recorded_count : recorded_count + batch_max], elapsed_ms)
             recorded_count += count
             if count == 1:
-                # Either the node refuses the next version, and says why only if that version is sent alone,
-                # or the node is of an earlier release.
+                # Either the node is rejecting the next version, and gives its reason only if that version is sent
+                # alone, or the node runs an older release.
                 batch_max = 1
     except BaseException:
         with contextlib.suppress(FileError, StepError):
-            # Only the first error is raised. The next reader or writer finishes recorded versions.
+            # Raise only the first error. The next reader or writer commits any remaining recorded versions.
             _commit_recorded_versions(storage, versions, on_committed)
         raise
     _commit_recorded_versions(storage, versions, on_committed)
 
 
 def release_versions(storage: Storage[Any, Any], versions: Iterable[NewVersion]) -> None:
-    """Release the locks and memory of versions. The next process settles versions that are still staged."""
+    """Release the locks and memory of versions. The next process commits or discards any that are still staged."""
     for version in versions:
         if version.staged is not None:
             storage.release_staged(version.staged)
@@ -142,7 +156,7 @@ def release_versions(storage: Storage[Any, Any], versions: Iterable[NewVersion])
 
 
 def _send_subject_index(version: NewVersion) -> None:
-    """Have the node keep the index of a version's subjects. A version without its index cannot be promoted."""
+    """Upload a version's index of data subjects to the node. If that fails, the version can't be committed."""
     if version.problem is None and version.measured is not None:
         try:
             version.measured = version.output.upload_subject_index(version.measured)
@@ -152,10 +166,12 @@ def _send_subject_index(version: NewVersion) -> None:
 
 
 def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], elapsed_ms: int) -> int:
-    """Have the node record the first version, and as many of the next as one request takes. Returns their number.
+    """Have the node record as many of the leading versions as fit in one request, and return how many it recorded.
 
-    A dry run records only the first version, as discarded. Raises `StepError` if the first version has a problem,
-    which discards it, or if the request fails.
+    A dry run records only the first version, and records it as discarded.
+
+    Raises:
+        `StepError`: if the first version has a problem, in which case it is discarded, or if the request fails.
     """
     first = versions[0]
     output, asset = first.output, first.permitted.asset
@@ -199,12 +215,12 @@ def _iter_materialization_requests(
 
 
 def _discard_failed_version(storage: Storage[Any, Any], version: NewVersion) -> StepError:
-    """Discard a version that has a problem, and have the node record why. Returns the error for the step."""
+    """Discard a version that has a problem, have the node record the reason, and return the error to raise."""
     problem, asset, response = version.problem, version.permitted.asset, version.output.response
     if problem is None:
         raise ValueError(f"{asset} was not verified")
     measured = storage.measure_staged(version.staged)
-    # Before the node is asked: the version may hold what the permit withholds.
+    # Delete the data before contacting the node, because it may contain what the permit withholds.
     storage.discard(version.staged)
     version.state = "discarded"
     try:
@@ -227,7 +243,10 @@ def _discard_failed_version(storage: Storage[Any, Any], version: NewVersion) -> 
 def _handle_failed_request(
     submitted: Sequence[NewVersion], measured: MeasuredVersion, error: NodeError
 ) -> StepError:
-    """Note which versions have no record, and return the step's error. Versions that may have a record stay staged."""
+    """Mark the versions that are known to be unrecorded after a failed request, and return the error to raise.
+
+    Versions that may have been recorded stay staged.
+    """
     output, asset = submitted[0].output, submitted[0].permitted.asset
     what = f"{asset} was not recorded, so the previous version is unchanged"
     if isinstance(error, DENIAL_ERRORS):
@@ -249,9 +268,10 @@ def _handle_failed_request(
 def _commit_recorded_versions(
     storage: Storage[Any, Any], versions: Sequence[NewVersion], on_committed: Callable[[NewVersion], None]
 ) -> None:
-    """Promote the recorded versions, discard dry runs and unrecorded versions, and leave unanswered versions staged.
+    """Commit the recorded versions, and discard dry runs and unrecorded versions.
 
-    If a promotion or the callback `promoted` fails, the other versions go on, and the first error is raised at the end.
+    Versions whose request got no response stay staged. If a commit or the `on_committed` callback fails, the remaining
+    versions are still processed, and the first error is raised at the end.
     """
     committed: list[NewVersion] = []
     failures: list[FileError | StepError] = []
@@ -278,7 +298,10 @@ def _commit_recorded_versions(
 
 
 def select_request_batch(requests: Iterable[MaterializationRequest]) -> list[MaterializationRequest]:
-    """The first forms that fit into one request. The others are not even made, if `forms` makes them on demand."""
+    """Return as many of the leading materialization requests as fit in one request to the node.
+
+    If `requests` is lazy, the remaining requests are never built.
+    """
     batch: list[MaterializationRequest] = []
     size = 0
     for request in islice(requests, 1 + ADDITIONAL_PARTITIONS_MAX):
@@ -290,10 +313,10 @@ def select_request_batch(requests: Iterable[MaterializationRequest]) -> list[Mat
 
 
 def record_stored_versions(versions: Sequence[NewVersion], elapsed_ms: int) -> None:
-    """Have the node record measured versions of one asset that are in their place already.
+    """Have the node record hashed versions of one asset whose data is already in its final location.
 
     Raises:
-        NodeError: a version is not recorded. Those before it may be.
+        `NodeError`: if a version isn't recorded. The versions before it may have been recorded.
     """
     for version in versions:
         version.measured = version.measured and version.output.upload_subject_index(version.measured)

@@ -1,4 +1,4 @@
-"""Words the log lines about the columns, rows and values that Comity has withheld or masked in a new version."""
+"""Builds the log messages about the columns, rows, and values that Comity withheld or masked in a new version."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _describe_masking(version: NewVersion) -> Iterator[str]:
 
 
 def _can_group_be_one_person(version: NewVersion) -> bool:
-    """Whether the permit's minimum for groups counts rows instead of persons, in a table that has subjects."""
+    """Check whether the permit's minimum group size counts rows instead of people, in a table that has data subjects."""
     has_minimum = any(obligation.code == MIN_GROUP_ROWS for obligation in version.permitted.obligations)
     if not has_minimum or has_person_count_obligation(version.permitted):
         return False
@@ -46,7 +46,10 @@ def _can_group_be_one_person(version: NewVersion) -> bool:
 
 
 def iter_withheld_log_messages(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, str]]:
-    """Yield a log level and a sentence for each change to the partitions of one asset. No sentence shows a value."""
+    """Yield `(log level, message)` for each way in which Comity restricted the new partitions of one asset.
+
+    No message contains a data value.
+    """
     undeclared, withheld = set[str](), set[str]()
     unlisted: dict[str, ExportTerms | None] = {}
     rows, subject, cli_name = 0, "", quote_asset_for_shell(name)

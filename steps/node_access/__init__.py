@@ -1,1 +1,1 @@
-"""Requests to the node: where it is, who asks, and the client that waits for it."""
+"""A step's access to its node: locating the node, identifying the requester, and retrying requests."""

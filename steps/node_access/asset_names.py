@@ -1,7 +1,8 @@
-"""Refuses wrong asset names, other assets' files and partners' outputs, before `comity.step` or `comity exec` asks.
+"""Validates asset names and files before `comity.step` or `comity exec` sends an intent.
 
-An asset that no policy covers is made without a record. So misspelled names, and assets of other organizations, must
-not pass as ungoverned.
+It rejects invalid names, files that belong to another asset, and outputs that belong to a partner. An asset that no
+policy covers is written without a record, so misspelled names and other organizations' assets must not pass as
+ungoverned.
 """
 
 from __future__ import annotations
@@ -28,11 +29,14 @@ from comity.steps.storage.interfaces import describe_asset_partition
 
 _DISPLAYED_CHARS_MAX: Final = 80
 _PLACEHOLDER_MEMBER: Final = "a.example"
-"""Stands for the member when the name of an own asset is checked as a whole id."""
+"""A stand-in member name, used to validate an unprefixed asset name as a fully qualified ID."""
 
 
 def explain_invalid_asset_name(asset: str, governed: GovernedAssets | None) -> str:
-    """Why a name is no asset's, or differs only in capitals from one that policy covers; empty if it is right."""
+    """Return an error message if an asset name is invalid or differs from a governed name only by case.
+
+    Return an empty string if the name is acceptable.
+    """
     try:
         msgspec.convert(AssetName.from_user_input(asset, _PLACEHOLDER_MEMBER).id, AssetId)
     except msgspec.ValidationError:
@@ -56,13 +60,14 @@ def explain_invalid_asset_name(asset: str, governed: GovernedAssets | None) -> s
 def explain_file_asset_mismatch(
     name: str, partition: str, file: Path, governed: GovernedAssets | None, *, is_input: bool
 ) -> str:
-    """Why a file is not the asset that a step names; empty if its records say that it is, or if it has none.
+    """Return an error message if a file's sidecar records show that it isn't the asset that a step specifies.
 
-    Records that cannot be read are a problem only for an input that no policy covers: the node refuses the others.
+    Return an empty string if the records match or the file has none. Unreadable records are an error only for an input
+    that no policy covers, because the node refuses governed inputs itself.
     """
     candidate_paths = [file]
     if is_input:
-        # Its records may be lost, and those of its earlier versions still there.
+        # The file's own records may be lost while those of its earlier versions still exist.
         with contextlib.suppress(OSError):
             candidate_paths += reversed(list_earlier_versions(file))
     recorded_path = next((path for path in candidate_paths if os.path.lexists(get_sidecar_path(path))), None)
@@ -89,7 +94,7 @@ def explain_file_asset_mismatch(
 
 
 def find_foreign_output_causes(outputs: Iterable[str], governed: GovernedAssets | None) -> list[CodedReason]:
-    """A cause for each output that belongs to another organization: only its writer makes an asset."""
+    """Return a `not_the_writer` cause for each output that belongs to another organization."""
     member = governed.member if governed is not None else ""
     return [
         CodedReason(
@@ -107,12 +112,12 @@ def find_foreign_output_causes(outputs: Iterable[str], governed: GovernedAssets 
 
 
 def is_own_asset(asset: str, governed: GovernedAssets | None) -> bool:
-    """Whether a name has no member, or that of this organization."""
+    """Check whether an asset name has no member prefix, or has the prefix of this organization."""
     return not has_member_prefix(asset) or AssetName.from_id(asset).member in _get_own_namespaces(governed)
 
 
 def _get_own_namespaces(governed: GovernedAssets | None) -> set[str]:
-    """The first parts of the whole ids of own assets."""
+    """Return the prefixes with which the fully qualified IDs of this organization's assets begin."""
     return {governed.member, *governed.namespaces} if governed is not None else {""}
 
 

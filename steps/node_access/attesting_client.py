@@ -1,7 +1,8 @@
-"""Sends a step's evidence from the device in `COMITY_ATTESTER` to the node, and signs the outputs of that step.
+"""Sends a step's hardware attestation evidence to the node, and signs the step's outputs.
 
-The context computes the binding itself, and its key never leaves the process. So a node cannot have the device vouch
-for another key. Spec: docs/spec/evidence.md.
+The evidence comes from the device in `COMITY_ATTESTER`. The step's process computes the value that binds the evidence
+to its signing key, and that key never leaves the process. A node therefore can't make the device attest a different
+key. See docs/spec/evidence.md.
 """
 
 from __future__ import annotations
@@ -40,17 +41,21 @@ ATTESTER_VARIABLE: Final = "COMITY_ATTESTER"
 CERTIFICATE_VARIABLE: Final = "COMITY_TPM_CERTIFICATE"
 """Environment variable: the path to the TPM's endorsement certificate, in DER or PEM format."""
 VOTE_WAIT_S: Final = 5.0
-"""Longest wait for the votes on new evidence."""
+"""How long to wait for the members' votes after submitting new evidence."""
 
 
 class DeviceFailedError(NodeError):
-    """The device gave no evidence, so the node got none."""
+    """Raised when the attestation device produces no evidence to send to the node."""
 
     default_code = "device_failed"
 
 
 def get_configured_device() -> AttestationDevice | None:
-    """The device that `COMITY_ATTESTER` names. An unknown kind raises `ConfigError`."""
+    """Return the attestation device that `COMITY_ATTESTER` specifies, or `None` if no hardware is configured.
+
+    Raises:
+        `ConfigError`: if the kind of device is unknown.
+    """
     attester = os.environ.get(ATTESTER_VARIABLE, "").strip()
     if attester in ("", "software"):
         return None
@@ -60,13 +65,20 @@ def get_configured_device() -> AttestationDevice | None:
 
 
 def with_device_kind(context: StepMeasurement) -> StepMeasurement:
-    """Raises: ConfigError: as `get_configured_device`."""
+    """Return the step's context with the kind of the configured attestation device added, if there is one.
+
+    Raises:
+        `ConfigError`: if `COMITY_ATTESTER` is invalid.
+    """
     device = get_configured_device()
     return context if device is None else replace(context, device=device.kind)
 
 
 class AttestingClient(NodeClient):
-    """A client for one step. It attests after the step is submitted, and again if the node says that it is time."""
+    """A node client for one step that sends attestation evidence after submitting the step.
+
+    It sends new evidence whenever the node requests it.
+    """
 
     _context: StepMeasurement | None = None
     _device: AttestationDevice | None = None
@@ -74,7 +86,12 @@ class AttestingClient(NodeClient):
     _step_request: StepRequest | None = None
 
     def submit_step(self, form: StepRequest) -> StepResponse:
-        """Raises: ConfigError: as `get_configured_device`. NodeError: of the device or of the node."""
+        """Submit a step's intent, and send attestation evidence if a device is configured.
+
+        Raises:
+            `ConfigError`: if `COMITY_ATTESTER` is invalid.
+            `NodeError`: if the device or the node fails.
+        """
         self._step_request, self._context, self._device = form, form.context, get_configured_device()
         if form.context is None or self._device is None:
             return super().submit_step(form)
@@ -99,7 +116,7 @@ class AttestingClient(NodeClient):
         return super().record_materialization(self._sign_materialization(form))
 
     def sign_statement(self, statement: bytes) -> bytes:
-        """The signature of the attested context over a statement; empty if no device attests this process."""
+        """Sign a statement with this process's attested key, or return empty bytes if no device attests the process."""
         return self._key.sign(statement).signature if self._key is not None else b""
 
     def _sign_materialization(self, request: MaterializationRequest) -> MaterializationRequest:
@@ -115,7 +132,7 @@ class AttestingClient(NodeClient):
         )
 
     def _attest(self, intent: str, context: StepMeasurement) -> None:
-        """Give evidence in each coalition that decides on the step."""
+        """Send attestation evidence to each coalition that votes on the step."""
         device, key = self._device, bytes(self._key.verify_key) if self._key is not None else b""
         step_sources = self._step_request.sources if self._step_request is not None else None
         digests = (

@@ -1,11 +1,11 @@
-"""Reads `governed.json`, the node's list of assets under signed policy, to tell what may run while the node is down.
+"""Reads `governed.json`, the node's list of governed assets, to decide what may run while the node is down.
 
-The gate asks a running node about every step. If no node answers, this list decides: a step runs as before if the list
-names neither its assets nor any asset that they come from. Every other step waits for the node, and so does every step
-if there is no list. Assets in audit mode count as if no policy covered them, if the node has signed that.
+A running node is consulted about every step. If no node responds, a step runs normally only if the list contains
+neither its assets nor any of their upstream assets. Every other step waits for the node, as do all steps if there is no
+list. Assets in audit mode count as ungoverned, provided that the node has signed their audit mode patterns.
 
-A worker on another host has no copy of the list, because policy may change while the node is out of reach. So none of
-its steps runs without the node.
+A worker on another host has no copy of the list, because the policy may change while the node is unreachable. None of a
+worker's steps can therefore run without the node.
 """
 
 from __future__ import annotations
@@ -26,21 +26,22 @@ from comity.steps.node_access.node_location import NodeLocation, create_node_cli
 from comity.steps.node_access.retrying_client import RetryingClient
 
 GOVERNED_FILE: Final = "governed.json"
-"""File in the node's home. The node writes it when it starts and when policy changes."""
+"""The list's file in the node directory. The node writes it at startup and whenever the policy changes."""
 BYTES_MAX: Final = 2_097_152
-"""Some ten thousand patterns of policies, and as many of audit mode."""
+"""Enough for tens of thousands of policy patterns, and as many audit mode patterns."""
 _EXISTING_LOG_MARKERS: Final = ("store.sqlite3", "restored.json")
-"""Files which show that a node without a list has a log. A restored home has no list until its node starts."""
+"""Files that show that a node already has a log. A restored node directory has no asset list until its node starts."""
 WORKER_WAIT_S: Final = 60.0
-"""Longest wait of a worker for the list. A function may have done its work before somebody asks for it."""
+"""How long a worker waits for the list. A function may already have done its work by the time the list is needed."""
 
 
 @dataclass(frozen=True, slots=True)
 class GovernedAssets:
-    """The member that runs the node, and the patterns of the assets that its signed policy governs.
+    """The asset patterns that a node's signed policy governs, and the member that runs the node.
 
-    `namespaces`: the first parts of the whole ids of the member's own assets, usually its own name.
-    `signed`: the patterns of audit mode that the node has signed. The list of an earlier release has none.
+    Attributes:
+        namespaces: the prefixes of the fully qualified IDs of the member's own assets, usually just the member's name.
+        signed: the audit mode patterns that the node has signed, or `None` in a list written by an older release.
     """
 
     member: str
@@ -50,7 +51,7 @@ class GovernedAssets:
     signed: tuple[str, ...] | None = None
 
     def is_any_enforced(self, assets: Iterable[str]) -> bool:
-        """Whether policy is enforced for any of these ids. Own assets are named without the member."""
+        """Check whether a policy is enforced for any of the assets. This member's own assets need no member prefix."""
         return any(
             matches_pattern(pattern, asset) or matches_pattern(pattern, f"{self.member}/{asset}")
             for asset in map(escape_asset_name, assets)
@@ -59,12 +60,15 @@ class GovernedAssets:
         )
 
     def is_enforced_for_step(self, outputs: Iterable[str], upstream_assets: Iterable[str]) -> bool:
-        """Whether policy is enforced for an output or an origin of a step. Never, if all outputs are in audit mode."""
+        """Check whether a policy is enforced for any output or upstream asset of a step.
+
+        The result is always false if all of the outputs are in audit mode.
+        """
         assets = set(outputs)
         return not self.are_all_in_audit_mode(assets) and self.is_any_enforced(assets.union(upstream_assets))
 
     def are_all_in_audit_mode(self, outputs: Iterable[str]) -> bool:
-        """Whether a step has outputs, and all of them are in audit mode."""
+        """Check whether a step has at least one output and all of its outputs are in audit mode."""
         assets = {escape_asset_name(asset) for asset in outputs}
         return bool(assets) and all(map(self._is_in_audit_mode, assets))
 
@@ -73,12 +77,13 @@ class GovernedAssets:
 
 
 def read_governed_assets(home: NodeLocation | None) -> GovernedAssets | None:
-    """The list in the node's home; None if there is none, or if no node is known. A worker asks the node for it.
+    """Return the node's list of governed assets, or `None` if there is no list or no node is configured.
 
-    Before its first start a node has written no list. Then any asset may be governed that is not under observation.
+    The list is read from the node directory or, on a worker, requested from the node. A node that has never started has
+    no list, so any asset that isn't in audit mode may be governed.
 
     Raises:
-        ConfigError: the file cannot be read, or is not such a list, or the node does not answer the worker.
+        `ConfigError`: if the file is unreadable or invalid, or if the node doesn't respond to the worker.
     """
     if home is None:
         return None
@@ -88,7 +93,7 @@ def read_governed_assets(home: NodeLocation | None) -> GovernedAssets | None:
         if not home.ruled:
             return GovernedAssets("", [ALL_ASSETS_PATTERN], observed=AuditModePatterns((ALL_ASSETS_PATTERN,)))
         if home.read_active_digest() != home.compute_rules_digest():
-            # The node has not taken the present rules, so any asset may be governed.
+            # The node hasn't loaded the current rules yet, so any asset may be governed.
             return GovernedAssets("", [ALL_ASSETS_PATTERN])
         home = home.home
     path, observed = home / GOVERNED_FILE, read_audit_mode_patterns(home)
@@ -114,7 +119,7 @@ def read_governed_assets(home: NodeLocation | None) -> GovernedAssets | None:
 def may_be_governed(
     home: NodeLocation | None, outputs: Iterable[str], upstream_assets: Iterable[str]
 ) -> bool:
-    """Whether a policy may cover a step, as in `concerns`. Only the node's own list can rule that out."""
+    """Check whether a policy may cover a step. Only the node's list of governed assets can rule that out."""
     try:
         governed = read_governed_assets(home)
     except ConfigError:

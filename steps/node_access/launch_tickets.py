@@ -1,8 +1,8 @@
-"""Chooses the credential that a run acts under, and reads a person's or an agent's launch ticket (`COMITY_TICKET`).
+"""Chooses the credential that a run acts under, and reads a person's or agent's launch ticket.
 
-Without a ticket the node acts under its `automation` credential. A person or an agent signs a launch ticket with an own
-key, and the bridge only passes it on. Run tags and user names are never evidence. A signed ticket is, wherever it is
-stored.
+Without a ticket (`COMITY_TICKET`), the node acts under its `automation` credential. A person or agent signs a launch
+ticket with their own key, and the Dagster integration only forwards it. Run tags and user names never count as evidence
+of who requested a run. A signed ticket does, wherever it is stored.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from comity.steps.node_access.preview_selection import PREVIEW_PREFIX, detect_pr
 TICKET_VARIABLE: Final = "COMITY_TICKET"
 """Environment variable: the path to a launch ticket that authorizes the runs in this process."""
 TICKET_BYTES_MAX: Final = BODY_BYTES_MAX
-"""A ticket names at most 256 asset patterns and 10,000 partitions."""
+"""A ticket lists at most 256 asset patterns and 10,000 partitions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,9 +58,12 @@ def resolve_requester(
     ticket: Path | str | None,
     node_location: NodeLocation | None,
 ) -> tuple[str, Requester | None]:
-    """The credential and the requester of all runs. In a preview nobody has other rights than those of the preview."""
+    """Return the credential and the requester to use for all runs.
+
+    In a preview, every run uses the preview's credential and has no other rights.
+    """
     if isinstance(node_location, LocalNode):
-        # It knows no credential but its own.
+        # A local node recognizes only its own credential.
         return "", None
     effective_credential = detect_preview(os.environ) or credential
     if effective_credential.startswith(PREVIEW_PREFIX):
@@ -72,13 +75,16 @@ def _build_ticket_file_requester(ticket: Path | str | None) -> Requester | None:
     if ticket is None:
         require_nonempty_if_set(os.environ, TICKET_VARIABLE, "to run without a launch ticket")
     ticket_path = str(ticket) if ticket is not None else os.environ.get(TICKET_VARIABLE, "")
-    # The ticket names its credential.
+    # The ticket specifies its own credential.
     return Requester(credential="", sign_ticket=_TicketFileReader(Path(ticket_path))) if ticket_path else None
 
 
 @dataclass(frozen=True, slots=True)
 class _TicketFileReader:
-    """Reads the ticket from a file. Equal for equal paths, because definitions may be governed twice."""
+    """A `sign_ticket` callback that reads an already signed launch ticket from a file.
+
+    Instances with equal paths are equal, because the same definitions may be governed twice.
+    """
 
     path: Path
 
@@ -91,7 +97,7 @@ class _TicketFileReader:
 
 
 def encode_ticket(ticket: bytes) -> str:
-    """A ticket in the encoding of the node's API. An empty or oversized ticket raises `ConfigError`."""
+    """Base64-encode a launch ticket for the node's API, or raise `ConfigError` if it is empty or too large."""
     if not ticket or len(ticket) > TICKET_BYTES_MAX:
         raise ConfigError(
             f"A launch ticket must be between 1 and {TICKET_BYTES_MAX} bytes, but this one is {len(ticket)}"
@@ -101,7 +107,10 @@ def encode_ticket(ticket: bytes) -> str:
 
 
 def select_credential_or_ticket(credential: str, ticket: str) -> tuple[str, str]:
-    """The credential and the ticket for a request to the node. A ticket brings its credential; a preview has none."""
+    """Return the (credential, ticket) pair to send to the node, of which at most one is set.
+
+    A ticket takes precedence, because it specifies its own credential. A preview never uses a ticket.
+    """
     if credential.startswith(PREVIEW_PREFIX):
         return credential, ""
     return ("", ticket) if ticket else (credential, "")

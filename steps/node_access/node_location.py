@@ -1,7 +1,8 @@
-"""Finds a step's node (`COMITY_HOME`, a worker's over TLS, or a local one), and reads the project's policy files.
+"""Locates the node that a step should use, and reads the project's policy files.
 
-An option names a home. Otherwise the environment names the node: `COMITY_HOME`, or for a worker `COMITY_NODE`,
-`COMITY_TOKEN` and `COMITY_CA`. If neither does, somebody who develops the project gets a local node.
+An explicit option specifies a node directory. Otherwise, the node comes from the environment: `COMITY_HOME` or, for a
+worker that connects over TLS, `COMITY_NODE`, `COMITY_TOKEN`, and `COMITY_CA`. If neither is set, a local node is used
+during development.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from comity.steps.storage.disk.local_paths import parse_local_path
 NodeLocation: TypeAlias = Path | WorkerAccess | LocalNode
 
 POLICY_FILE_BYTES_MAX: Final = 1_048_576
-"""The longest file of a policy that a node reads."""
+"""The size of the largest policy file that a node reads."""
 NO_NODE_MESSAGE: Final = (
     f"No node is configured. Set {HOME_VARIABLE} to your organization's node directory or, on a worker, set"
     f" the variables that `comity worker issue` prints. For local development, set {LOCAL_VARIABLE}=1 to"
@@ -41,10 +42,10 @@ NO_NODE_MESSAGE: Final = (
 
 
 def find_configured_node(home: Path | str | None = None) -> NodeLocation | None:
-    """The node that an option names, else the environment; None if neither does.
+    """Return the node that `home` specifies, or else the node in the environment, or `None` if there is neither.
 
     Raises:
-        ConfigError: the environment names two nodes, or a worker's variables are not complete.
+        `ConfigError`: if the environment specifies two nodes, or a worker's variables are incomplete.
     """
     if home:
         return Path(home)
@@ -56,22 +57,24 @@ def find_configured_node(home: Path | str | None = None) -> NodeLocation | None:
 
 
 def resolve_project_node(home: Path | str | None, code_dir: Path, *, notebook: bool) -> NodeLocation | None:
-    """The node of the project in the folder `code`: a named node, or a local one. None if another node may be meant.
+    """Return the node for the project in `code_dir`: the configured node, or else a local development node.
+
+    Return `None` if no node is configured and a local node may not be what the user intends.
 
     Raises:
-        ConfigError: as `find_configured_node`, or the home is no place on this machine.
+        `ConfigError`: if `find_configured_node` fails, or the node directory isn't a local path.
     """
     location = find_configured_node(home) or (
         find_local_node_for_code(code_dir) if should_use_local_node(notebook=notebook) else None
     )
     if isinstance(location, WorkerAccess):
-        # A wrong variable is reported now, and not by the first step.
+        # Report an invalid variable now instead of at the first step.
         location.parse_address()
     return Path(parse_local_path("home", location)) if isinstance(location, Path) else location
 
 
 def read_project_policies(code_dir: Path) -> list[ProjectPolicyFiles]:
-    """The policies of the project with some code, as its files are now."""
+    """Read the current policy files of the project that contains `code_dir`."""
     try:
         project = find_local_node_for_code(code_dir).project
         paths = sorted(project.glob(f"{RULES_FOLDER}/{POLICY_FILE}"))
@@ -98,7 +101,10 @@ def _read_policy_files(project: Path, policy: Path) -> ProjectPolicyFiles:
 
 @lru_cache(maxsize=8)
 def _list_referenced_files(policy: str) -> tuple[str, ...]:
-    """The files that the text of a policy names. If the text is malformed, the node says how."""
+    """Return the rule and roots files that the text of a `policy.toml` refers to.
+
+    Return nothing if the text is malformed. The node reports that error.
+    """
     try:
         values = tomllib.loads(policy.removeprefix("\ufeff"))
         roots = [str(entry["roots"]) for entry in values.get("recognises", ())]
@@ -108,14 +114,14 @@ def _list_referenced_files(policy: str) -> tuple[str, ...]:
 
 
 def should_use_local_node(*, notebook: bool = False) -> bool:
-    """Whether a project whose options name no node gets a local node."""
-    # An empty variable is usually one that could not be filled.
+    """Check whether to use a local node for a project whose options don't specify a node."""
+    # An empty variable counts as set, because it usually means that the value couldn't be filled in.
     is_configured = any(name in os.environ for name in (HOME_VARIABLE, *WORKER_VARIABLES))
     return not is_configured and is_development(os.environ, notebook=notebook)
 
 
 def _explain_no_local_node() -> str:
-    """Name the variable that keeps a local node from starting, if somebody has asked for one."""
+    """Return a sentence about the variable that prevents a requested local node from starting, or an empty string."""
     if os.environ.get(LOCAL_VARIABLE) != "1":
         return ""
     set_variables = [name for name in (HOME_VARIABLE, *WORKER_VARIABLES) if name in os.environ]
@@ -128,11 +134,13 @@ def _explain_no_local_node() -> str:
 
 
 def create_node_client(location: NodeLocation | None, timeout_s: float = TIMEOUT_S) -> NodeClient:
-    """A client of the node. A worker waits longer for an answer, because there is a network in between.
+    """Create a client for a node, starting the node first if it is a local node.
+
+    A worker gets a longer timeout, because it connects over the network.
 
     Raises:
-        ConfigError: no node is named, its token cannot be read, a worker's variable is not what it has to be, or a
-            local node does not start.
+        `ConfigError`: if no node is configured, its token can't be read, a worker variable is invalid, or a local node
+            fails to start.
     """
     if location is None:
         raise ConfigError(NO_NODE_MESSAGE + _explain_no_local_node())

@@ -1,7 +1,7 @@
-"""Names the preview that a run works in, from `COMITY_PREVIEW` or a branch deployment of Dagster+.
+"""Determines which preview a run uses, from `COMITY_PREVIEW` or a Dagster+ branch deployment.
 
-The caller controls the environment, so a variable can only take rights away: a run in a preview has the credential of
-that preview, whatever else the definitions, a ticket or the node would give it.
+The caller controls the environment variables, so they can only reduce rights. A run in a preview uses that preview's
+credential, regardless of what the definitions, a ticket, or the node would otherwise grant.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ PREVIEW_VARIABLE: Final = "COMITY_PREVIEW"
 """Environment variable: the name of a preview environment, such as `pr-12`, to run steps in instead of production."""
 PREVIEW_PREFIX: Final = "preview/"
 IS_BRANCH_VARIABLE: Final = "DAGSTER_CLOUD_IS_BRANCH_DEPLOYMENT"
-"""Dagster+ sets these variables in each branch deployment. This one is then 1."""
+"""Dagster+ sets this variable to 1 in every branch deployment, and also sets the two variables below."""
 PULL_REQUEST_VARIABLE: Final = "DAGSTER_CLOUD_PULL_REQUEST_ID"
 BRANCH_VARIABLE: Final = "DAGSTER_CLOUD_GIT_BRANCH"
 NAME_CHARS_MAX: Final = 100
-"""Characters of a preview's name that are taken from a branch."""
+"""The maximum length of a preview name that is derived from a branch name."""
 
 
 def detect_preview(environment: Mapping[str, str]) -> str:
-    """The realm of the preview that a process works in, such as `preview/pr-12`; empty for production.
+    """Return the preview environment for a process, such as `preview/pr-12`, or an empty string for production.
 
-    A branch deployment of Dagster+ is always a preview: of its pull request, or else of its branch.
+    A Dagster+ branch deployment is always a preview, named after its pull request or else its branch.
 
     Raises:
-        ConfigError: the variables name no preview. The process must not work in production then. An empty variable is
-            usually one that its job could not fill.
+        `ConfigError`: if the variables are set but don't give a valid preview name, in which case the process must not
+            fall back to production. An empty variable usually means that its job couldn't fill it in.
     """
     name = environment.get(PREVIEW_VARIABLE, "")
     if not name and not is_branch_deployment(environment):
@@ -47,7 +47,11 @@ def detect_preview(environment: Mapping[str, str]) -> str:
 
 
 def parse_preview(name: str, source: str) -> str:
-    """Convert a name such as `pr-12` to `preview/pr-12`. Raise `ConfigError`, mentioning `source`, if it is invalid."""
+    """Convert a name such as `pr-12` to `preview/pr-12`.
+
+    Raises:
+        `ConfigError`: if the name is invalid. The message mentions `source`.
+    """
     realm = f"{PREVIEW_PREFIX}{name}"
     try:
         return msgspec.convert(realm, Realm)
@@ -59,11 +63,14 @@ def parse_preview(name: str, source: str) -> str:
 
 
 def require_nonempty_if_set(environment: Mapping[str, str], variable: str, reason_to_unset: str) -> None:
-    """Raise `ConfigError` if a variable is set and empty. `unset` says why somebody would remove the variable."""
+    """Raise `ConfigError` if an environment variable is set but empty.
+
+    `reason_to_unset` completes the error message, for example "to run in production".
+    """
     if environment.get(variable) == "":
         raise ConfigError(f"{variable} is set but empty. Give it a value, or unset it {reason_to_unset}.")
 
 
 def is_branch_deployment(environment: Mapping[str, str]) -> bool:
-    """Whether Dagster+ runs a process for a branch."""
+    """Check whether the process is running in a Dagster+ branch deployment."""
     return environment.get(IS_BRANCH_VARIABLE, "") not in ("", "0")

@@ -1,8 +1,8 @@
-"""Retries a step's requests while the node is down or unreachable, so that a restart costs no finished work.
+"""Retries a step's requests while the node is down or unreachable, so that a restart loses no finished work.
 
-On the node's machine it waits once the work has begun. A worker on another host has a network in between, and waits
-from the beginning. While it waits, the client also repeats a request whose answer was lost, as when the node ends
-during the request. The node then answers as before, and records nothing twice.
+On the node's machine, the client retries only after the step's work has begun. A worker on another host connects over a
+network, so it retries from the start. The client also resends a request whose response was lost, for example because
+the node exited during the request. The node then returns the same response and records nothing twice.
 """
 
 from __future__ import annotations
@@ -26,15 +26,16 @@ from comity.node.client.node_client import RESPONSE_BYTES_MAX
 from comity.steps.node_access.attesting_client import AttestingClient
 
 NODE_WAIT_S_MIN: Final = 60.0
-"""Shortest time that the finished outputs of a command or a block wait for a node that is not running."""
+"""The minimum time that a command or Python block waits for a stopped node in order to record its finished outputs."""
 RETRY_INTERVAL_S: Final = 0.5
-"""Pause between two attempts to connect. A refused connection is cheap."""
+"""The pause between connection attempts. It can be short, because a refused connection is cheap."""
 
 
 class RetryingClient(AttestingClient):
-    """A client with the address and token of another one. It waits at most `wait_s` for an unreachable node.
+    """A node client that retries for up to `wait_s` while the node is unreachable.
 
-    `say` is told of warnings, and once that a worker waits for the node before the work has begun.
+    It copies its address and token from another client. `notify` receives warnings, and a single message if a worker
+    has to wait for the node before the step's work has begun.
     """
 
     def __init__(
@@ -45,7 +46,7 @@ class RetryingClient(AttestingClient):
         pause: Callable[[float], None] = time.sleep,
         say: Callable[[str], None] | None = None,
     ) -> None:
-        super().__init__(client.socket_path, client._token, client.timeout_s)  # noqa: SLF001  # of the base class
+        super().__init__(client.socket_path, client._token, client.timeout_s)  # noqa: SLF001  # base class attributes
         self._address, self._coalition = client._address, client._coalition  # noqa: SLF001
         self._token_file, self._local_node = client._token_file, client._local_node  # noqa: SLF001
         self._wait_s = wait_s
@@ -57,15 +58,18 @@ class RetryingClient(AttestingClient):
         self._warned: set[str] = set()
 
     def enable_retries(self, notify: Callable[[str], None]) -> None:
-        """From now on wait for the node, and tell `say` about it."""
+        """Start retrying requests during node outages, and report each wait to `notify`.
+
+        Call this when the step's work begins.
+        """
         self._notify = notify
 
     def warn(self, text: str) -> None:
-        """Tell the people who run the work of something that does not stop it."""
+        """Show a nonfatal warning to the user who runs the step."""
         (self._notify_early or logging.getLogger("comity").warning)(f"Comity: {text}")
 
     def record_materialization(self, form: MaterializationRequest) -> MaterializationResponse:
-        """Record a result, and log each of the node's warnings once, however many partitions the step has."""
+        """Record a materialization, logging each of the node's warnings only once across all of the step's partitions."""
         response = super().record_materialization(form)
         for text in response.warnings:
             if text not in self._warned:
@@ -94,7 +98,7 @@ class RetryingClient(AttestingClient):
             except (NodeUnreachableError, InvalidResponseError) as exc:
                 if isinstance(exc, NodeTimeoutError) and not self.is_worker:
                     raise
-                # The request may have arrived.
+                # The node may have received the request, so flag later attempts as repeats.
                 sent_at = started_at if sent_at is None else sent_at
                 self._wait_before_retry(exc)
             else:
@@ -102,7 +106,7 @@ class RetryingClient(AttestingClient):
                 return response
 
     def _wait_before_retry(self, error: NodeError) -> None:
-        """Pause before a retry. Raise `missed` if this client does not wait yet, or the outage has lasted `wait_s`."""
+        """Pause before a retry, or raise `error` if retries aren't enabled yet or the outage has lasted `wait_s`."""
         if self._notify is None and not self.is_worker:
             raise error
         now = self.clock()

@@ -1,1 +1,4 @@
-"""Pooled queries, beside the data: the compiler, a site's figures and their checks, and the asker's step."""
+"""Pooled queries: the SQL compiler, each site's aggregates and disclosure checks, and the requester's step.
+
+This code runs next to the data.
+"""

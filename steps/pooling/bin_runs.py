@@ -1,4 +1,7 @@
-"""Merge a site's bins for medians and quantiles into runs that each have enough persons, and round their counts."""
+"""Merges adjacent histogram bins into runs that each have enough people, and rounds the runs' counts.
+
+A site reports these runs so that the requester can estimate medians and quantiles.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +15,16 @@ from comity.steps.pooling.layers import Array, GroupedRows, np
 from comity.steps.pooling.measures import Measure
 
 RUNS_MAX: Final = 50
-"""A run has at least this part of its group. Thin tails tell nothing of a quartile."""
+"""A run contains at least 1/`RUNS_MAX` of its group's rows, because fine detail in the tails doesn't help to locate a
+quartile.
+"""
 
 
 def merge_bins_into_runs(measure: Measure, cells: GroupedRows, min_group_size: int) -> dict[int, Bins]:
-    """The runs of each group. The counts below each border are rounded down to a multiple of the least group."""
+    """Merge each group's histogram bins into runs with enough people, and return the runs by group number.
+
+    The cumulative count below each boundary between runs is rounded down to a multiple of `min_group_size`.
+    """
     width = len(measure.column.edges) + 1
     bin_ids = cells.cell.astype(np.int64) * width + measure.bins[cells.rows]
     bins, runs = (
@@ -39,10 +47,10 @@ def merge_bins_into_runs(measure: Measure, cells: GroupedRows, min_group_size: i
 
 
 def _find_run_ends(bins: GroupedRows, start: int, width: int, min_group_size: int) -> list[int]:
-    """The last bin of each run of one group.
+    """Split one group's histogram bins into runs of adjacent bins, and return the last bin of each run.
 
-    Runs grow from both ends towards the median. So at least `least` persons lie beyond each border, and no border
-    shows where the values end.
+    Runs grow from both ends toward the median. As a result, at least `min_group_size` people lie beyond each boundary,
+    and no boundary reveals the smallest or largest value.
     """
     sizes: Array = bins.sizes[start : start + width]
     median = int(np.searchsorted(2 * np.cumsum(sizes), sizes.sum()))

@@ -1,4 +1,8 @@
-"""Fit an offered table to the terms (`--column`, `--value`): parse numbers and dates, and word what does not fit."""
+"""Converts a site's offered table to the coalition's table definition for pooled queries.
+
+It applies the `--column` and `--value` mappings, parses numbers and dates, and explains each column that can't be
+converted.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ __all__ = [
 ]
 
 FLOAT_MAX: Final = 1e140
-"""The sum of the squares of larger numbers may be infinite."""
+"""The limit on the magnitude of a value. The sum of squares of larger numbers could overflow to infinity."""
 _SHOWN_VALUES: Final = 5
 _SHOWN_NAMES: Final = 20
 _TRUE: Final = ("true", "t", "yes", "y", "1", "1.0")
@@ -47,9 +51,13 @@ _YEAR_LAST: Final = r"^(\d\d?)[./-](\d\d?)[./-](\d{4})$"
 
 @dataclass(frozen=True, slots=True)
 class ConvertedColumns:
-    """The columns that fit, their names at the site, and a sentence for each other column. Sentences quote values.
+    """The result of converting a site's table to the coalition's table definition.
 
-    `zoned` are the site's names of the columns whose days come from times with a zone.
+    Attributes:
+        table: the columns that were converted successfully.
+        sources: the site's name for each converted column.
+        errors: a message for each column that couldn't be converted. Messages quote values from the table.
+        zoned_columns: the site's names for the date columns that were derived from timestamps with a time zone.
     """
 
     table: Table
@@ -59,7 +67,10 @@ class ConvertedColumns:
 
 
 class _ColumnMismatchError(Exception):
-    """A column does not fit. The message continues a sentence that begins with the column."""
+    """Raised when a site's column doesn't match the table definition.
+
+    The message is a sentence fragment, such as "is empty", which the caller appends to the column's name.
+    """
 
 
 def convert_to_table_terms(
@@ -69,12 +80,14 @@ def convert_to_table_terms(
     values: Mapping[str, Mapping[str, str]],
     zone: str = "",
 ) -> ConvertedColumns:
-    """Fit each column of the terms. The person's column becomes text.
+    """Convert a site's columns to the names and types in the table definition. The person ID becomes a string.
 
     Args:
-        columns: the site's name for a column of the terms.
-        values: for a column of the terms, the terms' value for a value of the site. An empty value is missing.
-        zone: the time zone in which times with a zone get their day. Without it, they have the day that they show.
+        columns: a mapping from column names in the definition to the site's column names.
+        values: for each column in the definition, a mapping from the site's values to the definition's values. An empty
+            string means null.
+        zone: the time zone in which timezone-aware timestamps are converted to dates. By default, the date is used as
+            written.
     """
     converted, sources, errors = table.select([]), dict[str, str](), dict[str, str]()
     zoned_columns: list[str] = []
@@ -121,7 +134,10 @@ def convert_to_table_terms(
 
 
 def find_site_column(table: Table, name: str, columns: Mapping[str, str]) -> str | None:
-    """The one column of a table that stands for a column of the terms."""
+    """Return the site's column that corresponds to column `name` of the table definition.
+
+    Returns `None` if there is no match or more than one.
+    """
     target_name = _map_column_name(name, columns)
     names: list[str] = table.column_names
     matches = [candidate for candidate in names if candidate == target_name]
@@ -132,7 +148,7 @@ def find_site_column(table: Table, name: str, columns: Mapping[str, str]) -> str
 
 
 def as_text(cells: Any) -> Any:
-    """Values as trimmed text. Empty text and NaN are missing, and whole floats have no exponent."""
+    """Convert a column to trimmed strings. Empty strings and NaN become null, and whole floats have no exponent."""
     if pa.types.is_floating(cells.type):
         cells = pc.if_else(pc.is_nan(cells), None, cells)
         with contextlib.suppress(pa.ArrowInvalid):
@@ -142,12 +158,15 @@ def as_text(cells: Any) -> Any:
 
 
 def replace_placeholders_with_null(texts: Any) -> Any:
-    """Texts in which `NA`, `-` and the like are missing."""
+    """Replace placeholder strings, such as `NA` and `-`, with null."""
     return pc.if_else(pc.match_substring_regex(texts, rf"{MISSING_VALUE_PATTERN}|^(\\N|NaT)$"), None, texts)
 
 
 def _guess_site_column(name: str, site_columns: list[str]) -> str:
-    """A wrong guess would pool another column, as `Tage` for `age`. So the first letters have to agree."""
+    """Return the site's column name that is most similar to `name`, or the placeholder `YOURS` if none is similar.
+
+    The first two letters must match, because a wrong guess, such as `Tage` for `age`, would pool the wrong column.
+    """
     similar = [candidate for candidate in site_columns if candidate[:2].casefold() == name[:2].casefold()]
     return next(iter(get_close_matches(name, similar, 1)), "YOURS")
 
@@ -192,7 +211,7 @@ def _normalize_person_ids(cells: Any) -> Any:
 
 
 def _convert_and_validate_column(cells: Any, column: Column, zone: str, mapping: Mapping[str, str]) -> Any:
-    """The typed values, if the terms list them all."""
+    """Cast values to the column's defined type, and check them against its allowed values, if it lists any."""
     typed = _cast_to_column_type(cells, column, zone)
     if not column.values:
         return typed
@@ -232,7 +251,11 @@ def _suggest_value_mapping(column: Column, others: list[str]) -> str:
 
 
 def _suggest_code_mapping(column: Column, cells: Any, typed: Any, mapping: Mapping[str, str]) -> str:
-    """Advice for numbers as codes. If a site has 1 and 2 for 0 and 1, its 1 is listed and needs a mapping, too."""
+    """Suggest `--value` options that map a site's integer codes to the codes in the table definition.
+
+    The suggestion can include valid codes: if a site uses 1 and 2 where the definition has 0 and 1, its 1 needs a
+    mapping too.
+    """
     pairs = pa.table({"code": typed, "spelling": _strip_zero_fraction(as_text(cells))}).drop_null()
     pairs = pairs.group_by(["code", "spelling"]).aggregate([]).sort_by("code")
     codes_by_spelling: dict[str, int] = dict(
@@ -315,7 +338,10 @@ def _require_valid_values(is_valid: Any, cells: Any, column: Column, expected: s
 
 
 def _normalize_number_separators(texts: Any) -> Any:
-    """Numbers as programs write them, if only one decimal sign fits them all."""
+    """Rewrite numeric strings to use a decimal point and no thousands separators.
+
+    Points and commas are rewritten only if exactly one choice of decimal separator fits all values.
+    """
     texts = pc.replace_substring(texts, UNICODE_MINUS, "-")
     separators = [
         separator
@@ -331,7 +357,7 @@ def _normalize_number_separators(texts: Any) -> Any:
 
 
 def _require_finite(numbers: Any, column: Column) -> Any:
-    # Adding zero turns -0.0 into 0.0, so that both are one group.
+    # Adding zero turns -0.0 into 0.0, so that both fall into the same group.
     numbers = pc.add(pc.if_else(pc.is_nan(numbers), None, numbers), 0.0)
     _require_valid_values(
         pc.less(pc.abs(numbers), FLOAT_MAX), numbers, column, f"finite numbers below {FLOAT_MAX}"

@@ -1,6 +1,7 @@
-"""Compiles a question into the sites' plan and the asker's expressions, and limits its aggregates and functions.
+"""Compiles a pooled query into a plan for the sites and expressions for the requester to evaluate.
 
-Each site compiles a partner's text itself. This module imports neither DuckDB nor pandas.
+Only allowlisted aggregates and functions are accepted. Each site compiles the requester's SQL independently. This
+module imports neither DuckDB nor pandas.
 """
 
 from __future__ import annotations
@@ -44,14 +45,16 @@ from comity.steps.pooling.sql_tree import (
 from comity.steps.tables.duckdb_types import quote_identifier
 
 KEYS_MAX: Final = 16
-"""Groups of one question. So many keys of two values give more rows than an answer holds."""
+"""The maximum number of grouping keys in a query. Even with only two values each, this many keys produce more rows than
+a response can contain.
+"""
 QUERY_AGGREGATES_MAX: Final = 128
-"""Figures of one question: three for each of forty measures, and the counts."""
+"""The maximum number of aggregates in a query, which allows three for each of 40 measures, plus the counts."""
 PLAN_BYTES_MAX: Final = SITE_RESPONSE_BYTES_MAX // 8
-"""The SQL of a plan, which each answer repeats."""
+"""The maximum size of a plan's SQL, which every response repeats."""
 DESCRIBED_COLUMNS_MAX: Final = (PARTS_MAX - 1) // 2
 WINDOWS_MAX: Final = 8
-"""Different windows of one question. Each is a grouping of its own at the sites."""
+"""The maximum number of distinct OVER clauses in a query. Each requires a separate grouping at the sites."""
 _VARIANCE_FUNCTIONS: Final = ("var_samp", "var_pop", "stddev_samp", "stddev_pop")
 _AGGREGATES: Final = (
     "count",
@@ -97,9 +100,13 @@ _UNSUPPORTED_FUNCTION_HINTS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Statistic:
-    """An aggregate of the question, and the place of its figure in the plan. A `quantile` has a `share`.
+    """An aggregate function call in a pooled query, such as `avg(x)`, and the site aggregate it is computed from.
 
-    With `over`, it is the figure's total within the groups at these places, or as a `share` a count's part of that.
+    Attributes:
+        aggregate_index: the index of the underlying aggregate in the plan.
+        share: the quantile level, if `function` is `quantile`.
+        over: for a window total, the indexes of the PARTITION BY keys among the plan's groups. If `function` is
+            `share`, the statistic is a count's proportion of that total.
     """
 
     function: str
@@ -110,10 +117,11 @@ class Statistic:
 
 @dataclass(frozen=True, slots=True)
 class CompiledPooledQuery:
-    """A question that sites can answer.
+    """A validated pooled query: the plan that the sites run, and the expressions that the requester evaluates.
 
-    `outputs`, `having` and `order` have no columns. Their nodes `group` and `statistic` have a place in `plan.groups`
-    or `statistics` as their text. A histogram has two further groups: the bounds of its intervals.
+    The expressions in `outputs`, `having`, and `order` contain no column references. Instead, they use `group` and
+    `statistic` nodes, whose text is an index into `plan.groups` or `statistics`. A histogram has two additional groups,
+    which are the bounds of its intervals.
     """
 
     terms: TableTerms
@@ -131,7 +139,11 @@ class CompiledPooledQuery:
 
 
 def compile_pooled_query(sql: str, tables: Sequence[TableTerms]) -> CompiledPooledQuery:
-    """Raises: QuestionError: saying what to write instead."""
+    """Parse and validate a pooled query's SQL, and compile it against the matching definition in `tables`.
+
+    Raises:
+        `PooledQueryError`: if the query is not supported. The message suggests what to write instead.
+    """
     select = parse_select(sql)
     for terms in tables:
         if terms.name == select.table.lower():
@@ -144,7 +156,10 @@ def compile_pooled_query(sql: str, tables: Sequence[TableTerms]) -> CompiledPool
 
 
 def format_site_sql(plan: QueryPlan, terms: TableTerms) -> str:
-    """A SELECT for the plan and for each part. They show people what a site computes, before its checks."""
+    """Format a query plan and each of its subplans as SELECT statements, for display only.
+
+    The statements show what a site computes before it applies its disclosure checks.
+    """
     return ";\n".join(_format_plan_select(part, terms) for part in (plan, *plan.parts))
 
 
@@ -191,7 +206,7 @@ def _is_derived_from_groups(node: SqlNode, groups: Sequence[SqlNode]) -> bool:
 
 
 def _resolve_ordinal(node: SqlNode, items: Sequence[SqlNode]) -> SqlNode:
-    """The item of the SELECT that a number names. Any other node stands for itself."""
+    """Replace a number, as in `GROUP BY 1`, with the SELECT item at that position. Return other nodes unchanged."""
     if node.kind != "number":
         return node
     if node.text not in map(str, range(1, len(items) + 1)):
@@ -301,7 +316,7 @@ class _QueryCompiler:
         return CompiledPooledQuery(terms, plan)
 
     def _insert_histogram_bounds(self, outputs: list[tuple[str, SqlNode]]) -> tuple[tuple[str, SqlNode], ...]:
-        """The outputs. The bounds of a histogram's intervals stand before its counts."""
+        """Return the output columns, with a histogram's two interval bound columns inserted before its counts."""
         if any(statistic.function == "histogram" for statistic in self._statistics):
             if len(self._statistics) > 1:
                 raise PooledQueryError(
@@ -362,7 +377,7 @@ class _QueryCompiler:
         return tuple(column.name for column in self._terms.columns if column.name in used)
 
     def _resolve_names(self, node: SqlNode) -> SqlNode:
-        """The node with columns as the terms name them, and with the expression of each alias."""
+        """Return an expression with its aliases expanded and its column names spelled as in the table definition."""
         name = node.text.casefold()
         match node.kind:
             case "name" | "qualified" if name in self._names:
@@ -399,7 +414,7 @@ class _QueryCompiler:
                 self._groups.append(compile_group_expression(node, self._terms))
                 self._group_nodes.append(node)
             except PooledQueryError:
-                # The asker computes a label of other groups.
+                # An expression that is derived from other grouping keys is allowed, because the requester computes it.
                 if not _is_derived_from_groups(node, [other for other in nodes if other is not node]):
                     raise
 
@@ -415,7 +430,7 @@ class _QueryCompiler:
                 return [self._to_result_expression(self._resolve_names(node))]
 
     def _to_result_expression(self, node: SqlNode) -> SqlNode:
-        """The node as an expression over groups and statistics."""
+        """Rewrite an expression in terms of grouping keys and statistics, so that the requester can evaluate it."""
         if node in self._group_nodes:
             return SqlNode("group", text=str(self._group_nodes.index(node)))
         match node.kind:
@@ -445,7 +460,10 @@ class _QueryCompiler:
         return SqlNode("statistic", text=str(self._statistics.setdefault(statistic, len(self._statistics))))
 
     def _compile_window_total(self, call: SqlNode, *partition: SqlNode) -> Statistic:
-        """The total of a count or a sum. Sites give it, because the listed rows lack the small groups."""
+        """Compile `sum(count(...)) OVER (...)` or `sum(sum(...)) OVER (...)` into a statistic.
+
+        The sites compute this total, because adding up the result's rows would miss the suppressed small groups.
+        """
         match call:
             case SqlNode("call", (SqlNode("call", _, "count" | "sum") as inner,), "sum"):
                 statistic = self._compile_aggregate_call(inner)
@@ -472,7 +490,11 @@ class _QueryCompiler:
         return statistic if len(over) == len(self._groups) else replace(statistic, over=over)
 
     def _compile_proportion(self, dividend: SqlNode, divisor: SqlNode) -> SqlNode | None:
-        """A count, perhaps scaled, divided by its own total. As one statistic, the quotient has bounds."""
+        """Compile a count divided by its own window total into one statistic, or return `None` for any other division.
+
+        The count may be multiplied by a constant. Treating the quotient as one statistic lets the result report its
+        bounds.
+        """
         match dividend, divisor:
             case SqlNode("cast", (count,), "DOUBLE" | "FLOAT"), _:
                 return self._compile_proportion(count, divisor)

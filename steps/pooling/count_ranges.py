@@ -1,4 +1,7 @@
-"""The range in which a count leaves if it fails the rule against subtraction. Ranges enter no span."""
+"""Computes the range that a site reports in place of an exact count that fails the differencing check.
+
+Unlike exact counts, ranges are not added to the set of released aggregates that the check tests against.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,9 @@ from comity.steps.pooling.layers import (
 from comity.steps.pooling.span_cache import LedgerContext
 
 _MARGINS_MAX: Final = 32
-"""Only this many of the coarsest and of the latest layers are searched for totals: each search reads all rows."""
+"""Only this many of the coarsest earlier groupings, and this many of the latest, are searched for totals, because each
+search reads all rows.
+"""
 
 
 def round_to_range(count: int, step: int, min_group_size: int, cause: InexactCause) -> CountRange:
@@ -33,14 +38,18 @@ def compute_count_ranges(
     earlier: Sequence[AggregateLayer],
     context: LedgerContext,
 ) -> dict[int, CountRange]:
-    """The ranges of some cells: the one that has left before, else one beside an exact count, else one on a grid.
+    """Return the range to report for each group in `causes`, whose count can't be released exactly.
 
-    A grid alone would give a small difference away whenever one of its lines lies between the two counts.
-    `exact` flags the cells of the same figure that are released exactly.
+    The first choice is the range already released for the same rows. The second is a range adjacent to a similar exact
+    count that the requester knows. The fallback is a range on a fixed grid. A grid alone would reveal a small
+    difference between two counts whenever a grid line falls between them.
+
+    `exact` flags the groups of the same aggregate that are released exactly.
     """
     min_group_size = context.min_group_size
     rows_per_person = np.sort(np.bincount(context.owners)[1:])
-    # A power of two for the k-th most frequent person tells nothing of the persons with the most rows.
+    # Use the k-th most frequent person's row count (k is the minimum group size), rounded up to a power of two, so that
+    # the range's width reveals nothing about the people with the most rows.
     usual_rows = 1 << (int(rows_per_person[-min_group_size:][:1].max(initial=1)) - 1).bit_length()
     scale = 1 if new.unit == "persons" else usual_rows
     released_ranges = {
@@ -62,7 +71,7 @@ def compute_count_ranges(
     )
     for cell, known_count, added, removed in anchors:
         count, width = int(new.counts[cell]), (min_group_size - 1) * scale
-        # A further row need not be a further person.
+        # An additional row doesn't necessarily belong to an additional person.
         step = int(count == new.sizes[cell])
         is_near = abs(count - known_count) <= width
         low = max(min_group_size, (known_count - width) * is_near if removed else known_count + step)
@@ -84,9 +93,11 @@ def _find_remainders(
     max_row_difference: int,
     context: LedgerContext,
 ) -> Iterator[tuple[int, int, bool, bool]]:
-    """Yield open cells that fall a few persons short of a total minus the exact cells in it, like `_neighbours`.
+    """Yield suppressed groups whose count is just below a released total minus the exact groups within that total.
 
-    The asker can compute that difference. If it is 11, the grid's range "10 to 15" would reveal a group of one.
+    The requester can compute that difference. If the difference is 11, the grid's range "10 to 15" would reveal a group
+    of one. Results have the same format as those of `_find_similar_counts`, and each yielded group is cleared in
+    `needs_range`.
     """
     row_persons = context.owners
     labels = unpack_cell_labels(context.read(new.planes), new.end, len(row_persons))
@@ -126,7 +137,14 @@ def _find_similar_counts(
     max_row_difference: int,
     context: LedgerContext,
 ) -> Iterator[tuple[int, int, bool, bool]]:
-    """For open cells, the first exact count whose rows differ in a few persons, and whether some are added or gone."""
+    """For each group flagged in `needs_range`, find the first released exact count that covers almost the same rows.
+
+    "Almost" means that the differing rows belong to fewer people than the minimum group size. Each yielded group is
+    cleared in `needs_range`.
+
+    Yields:
+        The group's number, the released count, whether the group has additional rows, and whether it lacks some rows.
+    """
     row_persons = context.owners
     labels = unpack_cell_labels(context.read(new.planes), new.end, len(row_persons))
     rows = np.flatnonzero(needs_range[labels])

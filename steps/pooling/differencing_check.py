@@ -1,4 +1,8 @@
-"""Applies the rule against subtraction to all figures of one answer, and makes the answer's entry for the memory."""
+"""Runs the differencing check on all aggregates in a site's response, and builds its response history entry.
+
+The check ensures that no combination of released aggregates isolates fewer people than the minimum group size. The
+specification calls it the rule against subtraction.
+"""
 
 from __future__ import annotations
 
@@ -32,14 +36,17 @@ from comity.steps.pooling.spans import IsolationVerdict
 
 _SIMILAR_SIZE_RATIO: Final = 1.5
 _TOTAL_PRECEDENCE: Final = 2**62
-"""The precedence of a table's total."""
+"""The precedence of a table's total, which ensures that it is tested first."""
 
 
 @dataclass(frozen=True, eq=False, slots=True)
 class AggregateRows:
-    """The rows behind a figure in one span. `total` has the same rows of the whole table, in one cell.
+    """The grouped rows of an aggregate, to be tested against the released aggregates of one `kind`.
 
-    If `cells` subdivide the figure's groups, `parent` maps each cell to its group, and all cells of a group must pass.
+    Attributes:
+        total: the corresponding rows of the whole table, as a single group.
+        parent: if `cells` subdivides the aggregate's groups, the group that each cell belongs to. A group passes only
+            if all of its cells do.
     """
 
     kind: AggregateKind
@@ -50,15 +57,18 @@ class AggregateRows:
 
     @property
     def groups(self) -> Array:
-        """The figure's group for each cell."""
+        """For each cell (subgroup of rows) in `cells`, the number of the aggregate's group that contains it."""
         return np.arange(self.cells.end) if self.parent is None else self.parent
 
 
 @dataclass(eq=False, slots=True)
 class AggregateCandidate:
-    """A figure that has to pass in each of some spans. Its cells that are not `exact` any more get `causes`.
+    """An aggregate that is waiting for the differencing check, which it must pass for each of its `row_sets`.
 
-    For a sum, `sum_of` has the measure's name and the basis in that measure's span.
+    Attributes:
+        exact: a mask of the groups that can still be released exactly.
+        causes: the reason why each rejected group was cleared in `exact`.
+        sum_of: for a sum, the measure's name and the row set that is tested against that measure's other sums.
     """
 
     row_sets: list[AggregateRows]
@@ -72,7 +82,10 @@ class AggregateCandidate:
 
 
 class DifferencingChecker:
-    """Tests the figures of one answer. With `let_go`, neither earlier answers nor the table's total count."""
+    """The differencing check for one response, which rejects aggregates that could be combined to isolate people.
+
+    If `ignore_history` is true, neither earlier responses nor the table's total are taken into account.
+    """
 
     def __init__(
         self, table: SiteTable, numbering: RowNumbering, memory: ResponseHistory, least: int, *, let_go: bool
@@ -99,14 +112,18 @@ class DifferencingChecker:
         return self._history.encode_entry(self._entry)
 
     def check_candidates(self, candidates: Sequence[AggregateCandidate]) -> None:
-        """Test the claims, their groups first. Except for a total, a figure is recorded in all its spans or in none."""
+        """Run the differencing check on `candidates`, rejecting unsafe groups and adding the rest to the history entry.
+
+        Group membership is tested first. Except for a table's total, an aggregate is recorded either under every kind
+        that it is tested against or under none.
+        """
         kinds = dict.fromkeys(row_set.kind for candidate in candidates for row_set in candidate.row_sets)
         totals = {
             GROUPS_KIND: self._test_aggregate_kind(
                 GROUPS_KIND, candidates, with_total=not self._ignore_history
             )
         }
-        # The total of any other span has the total of the rows as its group.
+        # The total of any other kind has the whole table as its group, so the total row count must have passed.
         totals |= {
             kind: self._test_aggregate_kind(kind, candidates, with_total=bool(totals[GROUPS_KIND]))
             for kind in kinds
@@ -117,7 +134,7 @@ class DifferencingChecker:
             self._entry.layers.extend([*total, *self._build_exact_layers(kind, candidates).values()])
 
     def compute_fallback_ranges(self, candidate: AggregateCandidate) -> dict[int, CountRange]:
-        """The ranges for the cells of a count that are not exact."""
+        """Return the range to report for each group whose exact count was rejected, and add it to the history entry."""
         if not candidate.causes:
             return {}
         layer = self._build_layer(candidate.row_sets[-1], np.zeros_like(candidate.exact))
@@ -129,7 +146,10 @@ class DifferencingChecker:
         return ranges
 
     def flag_code_revealing_groups(self, category: Measure, groups: GroupedRows) -> Array:
-        """Flag new groups whose counts could be combined with a sum of codes from before 0.6.0 to count a rare code."""
+        """Flag new groups whose counts could reveal how often a rare category code occurs.
+
+        The risk comes from combining those counts with a sum of the codes that was released before Comity 0.6.0.
+        """
         earlier = [] if self._ignore_history else self._history.list_layers(self._entry.ledger)
         if category not in self._solvable_rows:
             table, is_solvable = self._table, np.zeros(self._table.rows, bool)
@@ -179,7 +199,11 @@ class DifferencingChecker:
     def _test_aggregate_kind(
         self, kind: AggregateKind, candidates: Sequence[AggregateCandidate], *, with_total: bool
     ) -> list[AggregateLayer]:
-        """Test all cells in one span, the largest first. Returns the layer of the table's total if that has passed."""
+        """Run the differencing check for one kind of aggregate, largest groups first, and reject the groups that fail.
+
+        Returns a list that contains the history record (layer) for the table's total if the total passed, or else an
+        empty list.
+        """
         layers = self._build_exact_layers(kind, candidates)
         if not layers:
             return []
@@ -189,7 +213,7 @@ class DifferencingChecker:
         total = self._build_layer(
             AggregateRows(kind, row_set.total, row_set.total, row_set.amounts), np.array([False, with_total])
         )
-        # If the total is asked for, it stands only once.
+        # If the query itself requests the total, test it only once.
         tried = {row_set.total: total} | layers
         precedence = [
             np.full(2, _TOTAL_PRECEDENCE),
@@ -262,7 +286,11 @@ class DifferencingChecker:
 
 
 def _compute_precedence(cells: GroupedRows, candidates: Sequence[AggregateCandidate]) -> Array:
-    """The persons of each cell. The smallest similar groups of a measure count as equal, so sites lose the same one."""
+    """Return each group's priority in the differencing check, which is its number of people.
+
+    For a measure, all groups that are close in size to the smallest get equal priority, so that different sites
+    withhold the same group.
+    """
     persons = cells.person_counts
     if not any(
         candidate.row_sets[0].cells is cells

@@ -1,6 +1,6 @@
-"""Draft a site's answer: compute each figure of a plan, and let it leave only if it passes every check.
+"""Drafts a site's response to a pooled query, releasing only the aggregates that pass every disclosure check.
 
-Spec: docs/spec/pooling.md.
+The checks are specified in docs/spec/pooling.md.
 """
 
 from __future__ import annotations
@@ -42,7 +42,9 @@ from comity.steps.pooling.site_table import SiteTable
 from comity.steps.tables.duckdb_types import quote_identifier
 
 WITHHELD_LINES_MAX: Final = 200
-"""Lines about withheld figures that a site's own people get. The last line of a list that was cut says so."""
+"""The maximum number of lines about withheld aggregates that the site's own staff are shown. If the list is truncated,
+its last line says so.
+"""
 _COUNT_KINDS: Final = ("rows", "values", "persons")
 _REASONS: Final = {
     "threshold": "it is based on too few people",
@@ -60,9 +62,11 @@ _FEWER_GROUPS_HINT: Final = "Group by fewer keys, use wider bins, or add a filte
 
 @dataclass(frozen=True, slots=True)
 class ResponseDraft:
-    """An answer that may leave once the memory has committed `entry`.
+    """A site's response to a pooled query, which may be sent only after `entry` is committed to the response history.
 
-    `withheld` has the group, the figure and the reason of all that is not exact. It must stay at the site.
+    Attributes:
+        withheld: a (group, aggregate, reason) tuple for each value that is not exact. It must never be sent outside the
+            site.
     """
 
     response: SiteResponse
@@ -78,13 +82,16 @@ def draft_response(
     *,
     let_go: bool = False,
 ) -> ResponseDraft:
-    """Answer a plan. Without a usable memory, counts leave as ranges and other figures stay.
+    """Compute a site's response to a query plan, withholding the aggregates that fail a disclosure check.
+
+    Without a usable response history, counts are reported as ranges and all other aggregates are withheld.
 
     Args:
-        let_go: test the figures without earlier answers and the table's total. It changes nothing else.
+        ignore_history: whether the differencing check ignores earlier responses and the table's total. All other checks
+            still apply.
 
     Raises:
-        QuestionError: a column does not fit the terms, or the answer is too large.
+        `PooledQueryError`: if a column doesn't match the table definition, or the response is too large.
     """
     for name in (table.terms.person, *plan.columns):
         if name in table.column_errors:
@@ -134,7 +141,7 @@ def draft_response(
 
 
 def downgrade_to_fifth_edition(response: SiteResponse) -> SiteResponse:
-    """The same answer with only those causes and fields that Comity 0.4 reads."""
+    """Return a copy of a site's response that uses only the causes and fields that Comity 0.4 can read."""
 
     def downgrade_cell(cell: Any) -> Any:
         if isinstance(cell, Bins):
@@ -144,7 +151,7 @@ def downgrade_to_fifth_edition(response: SiteResponse) -> SiteResponse:
         return replace(cell, cause=FIFTH_EDITION_CAUSES.get(cell.cause, cell.cause))
 
     rows = tuple(AggregateRow(row.group, tuple(map(downgrade_cell, row.cells))) for row in response.rows)
-    # Only a later release asks for parts.
+    # Only later releases send plans that have parts.
     return response if response.parts else replace(response, rows=rows, one_row_each=False)
 
 
@@ -163,7 +170,7 @@ def _create_differencing_checker(
 
 
 def _select_listed_groups(groups: GroupedRows, is_listed: Array) -> GroupedRows:
-    """The listed groups, numbered without gaps."""
+    """Return only the groups flagged in `is_listed`, renumbered consecutively."""
     if is_listed[1:].all():
         return groups
     listed_rows, end = groups.filter_rows(groups.broadcast_to_rows(is_listed)), int(is_listed.sum()) + 1
@@ -176,7 +183,7 @@ def _select_listed_groups(groups: GroupedRows, is_listed: Array) -> GroupedRows:
 
 
 class _GroupRows:
-    """Rows in their groups, and those of them that are behind the figures of a column."""
+    """A table's rows split into groups, with a cache of the rows that contribute to each column's aggregates."""
 
     def __init__(self, table: SiteTable, cells: GroupedRows) -> None:
         self._table, self.cells = table, cells
@@ -192,7 +199,12 @@ class _GroupRows:
 
 
 class _Grouping:
-    """The groups of a plan that have enough persons, with their `labels`. `small` are the labels of some others."""
+    """The groups produced by a query plan, limited to those that meet the minimum group size.
+
+    Attributes:
+        labels: the key values of each group that is large enough.
+        small: the key values of the first few groups that are too small.
+    """
 
     def __init__(self, table: SiteTable, plan: QueryPlan, totals: _GroupRows, least: int) -> None:
         groups, texts = table.filter_and_group(plan)
@@ -212,9 +224,10 @@ class _Grouping:
 
 
 class _AggregateBuilder:
-    """The cells of each figure of a plan, by the numbers of the listed groups.
+    """A builder for the values (cells) in a site's response, one for each aggregate and group of a query plan.
 
-    A cell is withheld until it has passed the thresholds here, and its claim has passed the rule against subtraction.
+    A cell starts out withheld. It gets its value only after it passes both this class's threshold checks and the
+    differencing check, which `DifferencingChecker` runs on `candidates`.
     """
 
     def __init__(
@@ -253,7 +266,7 @@ class _AggregateBuilder:
                     )
 
     def build_rows(self) -> tuple[AggregateRow, ...]:
-        """The rows of the answer, once the claims are settled."""
+        """Return the response's rows. Call this only after the differencing check has run on `candidates`."""
         for aggregate, candidate in self.candidates.items():
             contributing_rows = self._groups.get_non_null_rows(aggregate.column)
             if aggregate.kind == "squares":
@@ -284,7 +297,7 @@ class _AggregateBuilder:
             self._cells[aggregate][cell] = content
 
     def _withhold_cells(self, aggregate: Aggregate, is_chosen: Array, cause: InexactCause) -> None:
-        """Squares never leave without their sum."""
+        """Withhold an aggregate for the chosen groups. Withholding a sum also withholds its sum of squares."""
         self._set_cells(aggregate, is_chosen, WithheldCell(cause))
         if aggregate.kind == "sum" and Aggregate("squares", aggregate.column) in self._cells:
             self._set_cells(Aggregate("squares", aggregate.column), is_chosen, WithheldCell(cause))
@@ -313,7 +326,12 @@ class _AggregateBuilder:
             )
 
     def _build_candidate(self, aggregate: Aggregate, passes: Array) -> AggregateCandidate:
-        """A figure passes with its group, and then in its own span. A count of a key's values is a group itself."""
+        """Prepare an aggregate for the differencing check by listing the row sets that must pass the check.
+
+        The aggregate's groups are tested first, and then the aggregate is tested against others of its own kind. A
+        count of a key's non-null values is tested as a group itself. Sums that would reveal individual values are
+        withheld here.
+        """
         contributing_rows, all_rows = self._groups.get_non_null_rows(aggregate.column), self._totals.cells
         group, measure = (
             AggregateRows(GROUPS_KIND, self._groups.cells, all_rows),
@@ -359,7 +377,7 @@ class _AggregateBuilder:
         return candidate
 
     def _build_squares_candidate(self, measure: Measure, passes: Array) -> AggregateCandidate:
-        """Return the checks that squares need in addition to those of their sum."""
+        """Prepare a sum of squares for the differencing check, with only the tests that it needs beyond its sum's."""
         contributing_rows, total = (
             groups.get_non_null_rows(measure.column.name) for groups in (self._groups, self._totals)
         )

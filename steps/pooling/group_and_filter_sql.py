@@ -1,9 +1,12 @@
-"""Checks a question's GROUP BY and WHERE (bins, periods, CASE, LIKE, constants), and writes their SQL for sites.
+"""Validates a pooled query's GROUP BY and WHERE expressions, and generates the SQL that sites run for them.
 
-No value may make this SQL fail: the failure would tell the asker that somebody has the value. So constants have the
-type of their key, a bin is never larger than its value, and dates are built only within the years 1 to 9999.
+It supports bins, date periods, CASE, LIKE, and constants.
 
-A measure that is no key may only be tested for NULL, and compared at the edges that its terms name.
+The generated SQL must not fail on any value, because a failure would show the requester that someone has that value.
+For this reason, constants have their key's type, a bin is never larger than the value it is computed from, and dates
+are constructed only for the years 1 to 9999.
+
+A measure that isn't also a key can only be tested for NULL or compared with the cutoffs in its definition.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
 _LISTED_NAMES_MAX: Final = 12
 _COMPARED_MAX: Final = 2_000
-"""Names among which the nearest is sought. Each comparison is slow."""
+"""The maximum number of names to search for a close match, because each comparison is slow."""
 _NUMERIC: Final = ("integer", "decimal", "float")
 _BOOLEANS: Final = {"true": "true", "1": "true", "false": "false", "0": "false"}
 _MIRRORED: Final = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
@@ -49,7 +52,7 @@ _CONSTANT_HINTS: Final = {
 
 
 def suggest_name(name: str, known_names: Sequence[str]) -> str:
-    """The name that was probably meant, or the first known names."""
+    """Return a "Did you mean ...?" hint for a misspelled name, or list the first known names if none is close."""
     folded = {other.casefold()[:64]: other for other in known_names[:_COMPARED_MAX]}
     if near := get_close_matches(name.casefold()[:64], folded, 1):
         return f"Did you mean {folded[near[0]]}?"
@@ -58,7 +61,11 @@ def suggest_name(name: str, known_names: Sequence[str]) -> str:
 
 
 def require_key_or_measure(terms: TableTerms, name: str) -> Column:
-    """The key or measure with a resolved name. Raises: QuestionError: it is the person's column."""
+    """Return the definition of the key or measure column `name`, which must already be a valid column name.
+
+    Raises:
+        `PooledQueryError`: if `name` is the person ID column.
+    """
     if column := terms.find_column(name):
         return column
     raise PooledQueryError(
@@ -74,7 +81,7 @@ def compile_group_expression(node: SqlNode, terms: TableTerms) -> GroupExpressio
 
 
 def compile_where_clause(node: SqlNode, terms: TableTerms) -> str:
-    """The filter, which is empty if all rows count."""
+    """Return the SQL that sites run for a WHERE condition, or an empty string if it doesn't filter any rows."""
     advice = (
         "Compare each key with constants, and combine conditions on different keys with AND. Instead of OR,"
         " group by both keys."
@@ -93,7 +100,7 @@ def _iter_conjuncts(node: SqlNode) -> Iterator[SqlNode]:
 
 
 class _ColumnExpressionCompiler:
-    """Writes expressions over the one key or measure that a node has."""
+    """A SQL generator for a WHERE or GROUP BY expression, which must reference exactly one key or measure column."""
 
     def __init__(self, node: SqlNode, terms: TableTerms, what: str, instead: str) -> None:
         columns = [require_key_or_measure(terms, name) for name in node.collect_texts("column")]
@@ -181,7 +188,10 @@ class _ColumnExpressionCompiler:
                 raise self._build_unsupported_error()
 
     def _compile_binning(self, node: SqlNode, factor: SqlNode | None = None) -> GroupExpression:
-        """A quotient, which may be multiplied by its own divisor."""
+        """Compile a binning expression such as `age // 10` or `floor(x / 10) * 10`.
+
+        If the quotient is multiplied, the factor must equal the divisor.
+        """
         operands = node, factor
         match operands:
             case SqlNode("*", (SqlNode("number") as width, quotient) | (quotient, width)), None:
@@ -217,7 +227,7 @@ class _ColumnExpressionCompiler:
         return _normalize_number(node.text)
 
     def _compile_case_results(self, nodes: Sequence[SqlNode]) -> tuple[list[str], ColumnType]:
-        """The values of a CASE, in one type."""
+        """Return the SQL for each result of a CASE or `coalesce` expression, cast to a common type, and that type."""
         values = {node: self._compile_case_result(node) for node in nodes if node != NULL}
         types: set[ColumnType] = {
             "float" if value.type == "decimal" else value.type for value in values.values()
@@ -291,7 +301,10 @@ class _ColumnExpressionCompiler:
         return f"{value.sql} {operator} {listed}"
 
     def _compile_cutoff_comparison(self, operator: str, constant: SqlNode) -> str:
-        """A comparison of a measure. Its SQL has the terms' own text of the edge."""
+        """Compile a comparison between a measure and one of the cutoffs that its definition allows.
+
+        The SQL uses the cutoff as it is written in the table definition, not as it is written in the query.
+        """
         value: Fraction = Fraction(self._parse_constant(constant, self._column.type))
         if self._column.type == "integer" and operator in _NEXT_INTEGER:
             operator, value = _NEXT_INTEGER[operator], Fraction(math.floor(value) + 1)
@@ -343,7 +356,7 @@ def _get_allowed_values(column: Column) -> frozenset[str]:
 
 
 def _normalize_number(text: str) -> str:
-    """A number without exponent and needless zeros. Any other text gives an empty one."""
+    """Rewrite a numeric string without an exponent or redundant zeros. Return an empty string if it isn't a number."""
     digits = format(Decimal(text) or Decimal(0), "f") if NUMBER.fullmatch(text) else ""
     return digits.rstrip("0").rstrip(".") if "." in digits else digits
 

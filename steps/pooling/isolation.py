@@ -1,7 +1,9 @@
-"""The test of the rule against subtraction: whether a weighted sum of some figures may rest on too few persons.
+"""The numerical core of the differencing check: can a weighted sum of aggregates isolate too few people?
 
-P projects onto the span of the figures. Such a sum exists exactly if P, restricted to those persons, has the eigenvalue
-1. The trace bounds that eigenvalue, and so do Gershgorin's circles. Spec: docs/spec/pooling.md section 5.
+Each aggregate is a 0/1 vector with a coordinate for each row, and P is the matrix that projects onto the span of those
+vectors. A weighted sum that depends only on a given set of people exists if and only if P, restricted to those people,
+has the eigenvalue 1. Both the trace and Gershgorin circles give upper bounds on that eigenvalue. See
+docs/spec/pooling.md, section 5.
 """
 
 from __future__ import annotations
@@ -12,16 +14,22 @@ from typing import Final, NamedTuple
 from comity.steps.pooling.layers import Array, find_distinct_pairs, find_run_starts, np
 
 EIGENVALUE_MAX: Final = 0.99
-"""The distance to 1 is far above all errors of rounding."""
+"""The limit that an eigenvalue bound must stay below. Its distance from 1 is far larger than any rounding error."""
 CIRCLE_ROW_LIMITS: Final = (128, 1_024)
-"""The rows of P whose circles are computed. The larger number is tried only if the smaller one is not enough."""
+"""How many rows of the projection matrix to compute Gershgorin circles for. The larger number is tried only if the
+smaller one is not enough.
+"""
 SCALING_ROUNDS: Final = 4
-"""Rounds of circles. Later ones seldom lower the bound enough."""
+"""How many times to compute the Gershgorin circles, rescaling in between. More rounds rarely lower the bound enough."""
 _SCALE_MIN: Final = 0.01
 
 
 class _PersonAtomPairs(NamedTuple):
-    """Each person with each atom in which it has coordinates, and their number. Person 0 is first."""
+    """Parallel arrays that count how many coordinates (rows) each person has in each atom.
+
+    An atom is a set of rows that no aggregate separates. The arrays are sorted by person, so person 0 (rows without an
+    ID) comes first.
+    """
 
     person: Array
     atom: Array
@@ -32,7 +40,11 @@ class _PersonAtomPairs(NamedTuple):
 
 
 class IsolationCheck:
-    """The persons in the rare atoms of some coordinates. Person 0 stands for all rows without an id."""
+    """A check that no weighted sum of aggregates isolates fewer people than the minimum group size.
+
+    It tracks the people in rare atoms. An atom is a set of rows that no aggregate separates, and it is rare if it has
+    too few people. Person 0 represents all rows without a person ID.
+    """
 
     def __init__(self, atom: Array, person: Array, atoms: int, least: int) -> None:
         self._min_group_size = least
@@ -46,12 +58,15 @@ class IsolationCheck:
         self._pairs = person_atoms.filter(~self._is_common[person_atoms.atom])
 
     def is_safe(self, merged: Array, diagonal: Array, projection: Callable[[Array], Array]) -> bool:
-        """Whether no sum rests on fewer than the least group.
+        """Check that no weighted sum of the aggregates depends on fewer people than the minimum group size.
+
+        The check bounds the eigenvalues of P, the matrix that projects onto the span of the aggregates. Rows are
+        handled in sets called atoms, within which all rows contribute to the same aggregates.
 
         Args:
-            merged: equal for the atoms that no figure of the span separates.
-            diagonal: P's diagonal entry for a coordinate of each atom.
-            projection: P for one coordinate of each of some atoms.
+            merged: a label for each atom. Atoms that no aggregate in the span separates have the same label.
+            diagonal: for each atom, P's diagonal entry for one of the atom's rows.
+            projection: a function that takes atoms and returns the submatrix of P for one row of each.
         """
         if self._compute_trace_bound(self._pairs, diagonal) < EIGENVALUE_MAX:
             return True
@@ -68,7 +83,11 @@ class IsolationCheck:
         return any(bound < EIGENVALUE_MAX for bound in bounds)
 
     def rank_exposed_persons(self, merged: Array, diagonal: Array) -> Array:
-        """The persons in rare atoms, by falling trace."""
+        """Return the people who are at risk of being isolated, with the most exposed first.
+
+        These are the people in rare atoms (sets of too few people that no aggregate separates). Exposure is the sum of
+        a person's diagonal entries in the projection matrix.
+        """
         persons, traces, _ = _compute_person_traces(self._select_rare_pairs(merged), diagonal)
         return persons[np.argsort(-traces, kind="stable")]
 
@@ -87,9 +106,12 @@ class IsolationCheck:
     def _iter_gershgorin_bounds(
         self, rare: _PersonAtomPairs, diagonal: Array, projection: Callable[[Array], Array], rows: int
     ) -> Iterator[float]:
-        """Gershgorin's bounds on the heaviest persons. Each other person adds at most the largest other trace.
+        """Yield successive Gershgorin upper bounds on the eigenvalue that shows whether a few people can be isolated.
 
-        Any positive scale of the coordinates keeps the eigenvalues. Each round scales them up by their last circle.
+        Circles are computed only for the people with the largest traces, using at most `rows` rows of the projection
+        matrix. Each other person adds at most the largest remaining trace. Scaling the coordinates by positive factors
+        preserves the eigenvalues, so each round tries for a tighter bound by scaling each coordinate by its previous
+        circle.
         """
         persons, traces, lengths = _compute_person_traces(rare, diagonal)
         order = np.argsort(np.where(persons == 0, -np.inf, -traces), kind="stable")
@@ -108,7 +130,11 @@ class IsolationCheck:
             scale *= np.maximum(circles, _SCALE_MIN)
 
     def _compute_gershgorin_sums(self, person: Array, entries: Array, light: float) -> Array:
-        """For each row, the largest sum of its entries over any few persons that include its own."""
+        """Return each matrix row's largest sum of entries over any set of people below the minimum group size.
+
+        The set always includes the person that the row belongs to. Each of the other people contributes at least
+        `light`.
+        """
         starts = find_run_starts(person)
         by_person = np.add.reduceat(entries, starts, axis=1)
         own_indexes = (
@@ -127,14 +153,17 @@ class IsolationCheck:
 
 
 def _compute_person_traces(person_atoms: _PersonAtomPairs, diagonal: Array) -> tuple[Array, Array, Array]:
-    """The persons, the sum of their diagonal entries, and the number of their atoms."""
+    """Return the distinct people, each person's trace (sum of diagonal entries), and each person's number of atoms.
+
+    An atom is a set of rows that no aggregate separates.
+    """
     starts = find_run_starts(person_atoms.person)
     traces = np.add.reduceat(diagonal[person_atoms.atom] * person_atoms.size, starts)
     return person_atoms.person[starts], traces, np.diff(starts, append=len(person_atoms.person))
 
 
 def _sum_largest(values: Array, count: int, floor: float = 0.0) -> Array:
-    """The sum of the largest values along the last axis. Smaller and lacking ones count as `floor`."""
+    """Sum the `count` largest values along the last axis, using `floor` for any that are smaller or missing."""
     if values.shape[-1] > count:
         values = np.partition(values, -count, axis=-1)[..., -count:]
     return np.maximum(values, floor).sum(axis=-1) + floor * (count - values.shape[-1])

@@ -1,4 +1,7 @@
-"""The rows behind one figure of an answer, group by group: as `GroupedRows` of a table, and as a `AggregateLayer` in the memory."""
+"""Data structures that record which rows contribute to each group (cell) of a pooled query's aggregate.
+
+`GroupedRows` is the working form for a loaded table, and `AggregateLayer` is the form stored in the response history.
+"""
 
 from __future__ import annotations
 
@@ -13,28 +16,40 @@ from comity.protocol.pooling.aggregates import InexactCause
 
 np: Any = importlib.import_module("numpy")
 Array: TypeAlias = Any
-"""An array of numpy."""
+"""A NumPy array."""
 Unit: TypeAlias = Literal["rows", "persons", "values"]
 CountRange: TypeAlias = tuple[int, int | None, InexactCause]
 _SUM_FAMILY: Final = "sum of"
 _BINS_FAMILY: Final = "bins of"
-"""Prefixes of family names. They are identifiers stored in the memory, not messages, so they must never change."""
+"""Prefixes of family names. They are identifiers stored in the response history, not messages, so they must never
+change.
+"""
 COUNTS_FAMILY: Final = "counts"
-"""The family of all counts of rows and persons. Each measure has families of its own."""
+"""The family (a label for aggregates that are tested together) of all counts of rows and people. Each measure has its
+own families.
+"""
 _CHUNK_SIZE: Final = 16_384
 
 
 class AggregateKind(NamedTuple):
-    """The figures that share a span. A measure has a family for each name under which the memory knows it."""
+    """A category of aggregates that the differencing check tests together, such as all sums of one measure.
+
+    `families` contains the labels under which these aggregates are stored. A measure has one label for each name that
+    it has in the response history.
+    """
 
     families: tuple[str, ...]
     unit: Unit
 
     def includes(self, layer: AggregateLayer) -> bool:
-        """A count of persons is also a figure of its group. Comity 0.4 has left layers with several kinds' families."""
+        """Check whether the stored aggregate `layer` is of this kind.
+
+        A count of people also belongs to the kind for row counts, because it reveals its group. Layers written by
+        Comity 0.4 can list the families of several kinds.
+        """
         if self.unit != "values":
             return layer.families == self.families and self.unit in ("rows", layer.unit)
-        # Its runs of bins have no amounts, and enter no span.
+        # Comity 0.4's layers for runs of bins have no `amounts`, and are excluded from the differencing check.
         bins_families = (
             family.replace(_SUM_FAMILY, _BINS_FAMILY, 1) for family in self.families if layer.amounts
         )
@@ -46,9 +61,9 @@ PERSONS_KIND: Final = AggregateKind((COUNTS_FAMILY,), "persons")
 
 
 def hash_splitmix64(numbers: Array) -> Array:
-    """SplitMix64: spreads numbers over 64 bits, and hides nothing."""
+    """Hash integers to well-distributed 64-bit values with SplitMix64, which provides no secrecy."""
     bits = numbers.astype(np.uint64)
-    # A piece stays in the processor's cache.
+    # Work in chunks that fit in the CPU cache.
     for chunk in (bits[start : start + _CHUNK_SIZE] for start in range(0, len(bits), _CHUNK_SIZE)):
         chunk[:] += np.uint64(0x9E3779B97F4A7C15)
         for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
@@ -58,7 +73,7 @@ def hash_splitmix64(numbers: Array) -> Array:
 
 
 def find_run_starts(*columns: Array) -> Array:
-    """The positions at which a run of equal rows begins."""
+    """Return the positions at which a run of identical rows starts in the parallel arrays `columns`."""
     is_start = np.zeros(len(columns[0]), bool)
     is_start[:1] = True
     for column in columns:
@@ -67,12 +82,12 @@ def find_run_starts(*columns: Array) -> Array:
 
 
 def concatenate_ranges(lengths: Array) -> Array:
-    """The numbers from 0 up to each length, one run after the other."""
+    """Concatenate `range(n)` for each `n` in `lengths`. For example, `[2, 3]` gives `[0, 1, 0, 1, 2]`."""
     return np.arange(lengths.sum()) - np.repeat(np.cumsum(lengths) - lengths, lengths)
 
 
 def find_distinct_pairs(cells: Array, persons: Array) -> tuple[Array, Array]:
-    """The distinct pairs of two arrays of 32 bits, in order."""
+    """Return the sorted, distinct pairs from two parallel arrays of 32-bit integers, as two arrays."""
     pairs = np.sort(cells.astype(np.int64) << 32 | persons)
     pairs = pairs[find_run_starts(pairs)]
     return pairs >> 32, pairs & 0xFFFFFFFF
@@ -80,9 +95,10 @@ def find_distinct_pairs(cells: Array, persons: Array) -> tuple[Array, Array]:
 
 @dataclass(frozen=True, eq=False)
 class GroupedRows:
-    """Rows of a table with their cell and their person, ordered by both.
+    """Row indexes of a table, each with its group (`cell`) and person, sorted by group and then by person.
 
-    Cells are numbered from 1 and below `end`. Person 0 stands for all rows without an id, and never counts.
+    Groups are numbered from 1 to `end - 1`. Person 0 represents all rows without a person ID, and is never counted as a
+    person.
     """
 
     rows: Array
@@ -92,7 +108,7 @@ class GroupedRows:
 
     @classmethod
     def from_unsorted(cls, rows: Array, cell: Array, person: Array, end: int) -> GroupedRows:
-        """Order rows by their cells. The rows of each cell are already ordered by person."""
+        """Create an instance by sorting rows by group. Within each group, the rows must already be sorted by person."""
         cell = cell.astype(np.min_scalar_type(end))
         order = np.argsort(cell, kind="stable")
         return cls(rows[order], cell[order], person[order], end)
@@ -103,11 +119,11 @@ class GroupedRows:
         return GroupedRows(self.rows[mask], self.cell[mask], self.person[mask], self.end)
 
     def broadcast_to_rows(self, by_cell: Array) -> Array:
-        """For each row, the value of its cell."""
+        """Expand an array that has one value per group into an array that has one value per row."""
         return np.repeat(by_cell, self.sizes)
 
     def reduce_by_cell(self, values: Array, operation: Any = np.add) -> Array:
-        """For each cell, the sum of the values of its rows."""
+        """Reduce per-row `values` to one value per group, using the NumPy ufunc `operation` (a sum by default)."""
         totals, is_filled = np.zeros(self.end, values.dtype), self.sizes > 0
         totals[is_filled] = operation.reduceat(values, self.bounds[:-1][is_filled])
         return totals
@@ -126,7 +142,7 @@ class GroupedRows:
 
     @cached_property
     def by_person(self) -> GroupedRows:
-        """One row of each person in each cell."""
+        """The same groups, reduced to the first row of each person in each group."""
         starts = self.person_starts
         return GroupedRows(self.rows[starts], self.cell[starts], self.person[starts], self.end)
 
@@ -140,18 +156,21 @@ class GroupedRows:
 
 
 class AggregateLayer(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
-    """A figure as the memory keeps it. Cell 0 holds all rows that are not behind the figure.
+    """The response history's record of one aggregate: which rows contributed to each group, and what was released.
+
+    Groups are called cells. Cell 0 contains all rows that don't contribute to the aggregate.
 
     Attributes:
-        families, unit: its `AggregateKind`. The unit `values` counts the rows behind a figure about a measure.
-        planes: names the stored array with the cell of each row number, see `packed`.
-        amounts: for a measure, names the stored array with the hash of the value of each row number.
-        totals: for each cell its rows, its count, and the sum of its mixed row numbers, which stands for its rows.
-        sampled: empty, unless Comity 0.4 has written the layer.
-        shown: for each cell, whether its exact figure leaves.
-        ranges: the cells that leave as ranges.
-        summed: for each cell of a measure, whether its sum was released, as opposed to only its count or bins.
-            Empty in layers written before 0.6.0, where any exact cell may have been a sum.
+        families, unit: the aggregate's `AggregateKind`. The unit `values` counts the rows that contribute to an
+            aggregate of a measure.
+        planes: the key of the stored array that maps each row number to its cell. See `pack_cell_labels`.
+        amounts: for a measure, the key of the stored array that maps each row number to the hash of its value.
+        totals: each cell's number of rows, its count, and a checksum of its rows (the sum of their hashed row numbers).
+        sampled: empty, except in layers written by Comity 0.4.
+        shown: for each cell, whether its exact value is released.
+        ranges: the cells that are released as ranges.
+        summed: for each cell of a measure, whether its sum was released, as opposed to only its count or bins. Empty in
+            layers written before 0.6.0, where any exact cell may have been a sum.
     """
 
     families: tuple[str, ...]
@@ -190,17 +209,17 @@ class AggregateLayer(msgspec.Struct, frozen=True, dict=True, omit_defaults=True)
 
     @cached_property
     def fingerprints(self) -> Array:
-        """Equal for two cells that have the same count of the same rows."""
+        """A number for each group that is equal for two groups if they have the same rows and the same count."""
         return self.checksums + self.counts
 
 
 def pack_cell_labels(labels: Array, end: int) -> bytes:
-    """The cell of each row number, as one bitmap for each bit of a cell's number."""
+    """Pack each row's group number, which is less than `end`, into bit planes: one bitmap for each bit of the number."""
     return b"".join(np.packbits(labels & (1 << bit) > 0).tobytes() for bit in range((end - 1).bit_length()))
 
 
 def unpack_cell_labels(planes: bytes, end: int, length: int) -> Array:
-    """The cells of the first `length` row numbers."""
+    """Return the group numbers of the first `length` rows from the bit planes that `pack_cell_labels` created."""
     labels = np.zeros(length, np.min_scalar_type(end))
     for plane in np.frombuffer(planes, np.uint8).reshape((end - 1).bit_length(), -1)[::-1]:
         labels += labels

@@ -1,6 +1,7 @@
-"""Refuse an offered table whose ids differ from those of a list of withdrawals only in their leading zeros.
+"""Rejects an offered table whose person IDs differ from those in a withdrawal list only by leading zeros.
 
-Lists tell `011` from `11`. But an offered CSV file keeps its zeros, and most programs that make a list drop them.
+Filter lists treat `011` and `11` as different IDs. An offered CSV file preserves leading zeros, but most programs that
+produce a list drop them.
 """
 
 from __future__ import annotations
@@ -16,11 +17,16 @@ from comity.steps.tables.arrow import Table, replace_view_types
 from comity.steps.tables.pandas_types import decode_dictionary, pa, pc
 
 DIGITS_MAX: Final = 12
-"""A list holds only hashes, so each width has to be tried."""
+"""The longest zero-padded ID width to try. A filter list contains only hashes, so each width must be tried separately.
+"""
 
 
 def require_matching_leading_zeros(table: Table, permitted: PermittedOutput) -> None:
-    """Raises: ConfigError: a list has an id that the table has only with other leading zeros."""
+    """Check that no person escapes an exclusion list because their ID has a different number of leading zeros.
+
+    Raises:
+        `ConfigError`: if an ID in a list appears in the table only with different leading zeros.
+    """
     if permitted.values is None:
         return
     for obligation in resolve_column_obligations(table.column_names, permitted):

@@ -13,7 +13,10 @@ _PREVIEW_ROWS: Final = 64
 
 
 class ValueSubgroups(NamedTuple):
-    """One cell per group and value. `parent` maps each cell to its group, and groups are numbered below `end`."""
+    """Groups of rows, subdivided so that each distinct value of a measure has its own subgroup (cell).
+
+    `parent` maps each subgroup to its group. Group numbers are less than `end`.
+    """
 
     cells: GroupedRows
     parent: Array
@@ -23,7 +26,7 @@ class ValueSubgroups(NamedTuple):
         return np.bincount(self.parent[1:], minlength=self.end)
 
     def flag_rare(self, min_group_size: int) -> Array:
-        """Flag the groups in which some value has fewer than `least` persons."""
+        """Flag the groups in which some value occurs for fewer than `min_group_size` people."""
         return (
             np.bincount(self.parent[1:][self.cells.person_counts[1:] < min_group_size], minlength=self.end)
             > 0

@@ -1,4 +1,7 @@
-"""Computes a site's sums and centred squares in any order of rows, and tests whether two persons dominate them."""
+"""Computes a site's sums and centered sums of squares, and checks whether two people dominate them.
+
+The results don't depend on the order of the rows.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +17,10 @@ from comity.steps.pooling.layers import AggregateKind, Array, GroupedRows, np
 from comity.steps.tables.pandas_types import pa, pc
 
 DOMINANT_PERCENT: Final = 90
-"""The two largest persons of a group hold at most so much of a sum."""
+"""The maximum percentage of a group's sum that its two largest contributors may account for."""
 SUM_DIGITS: Final = 25
-"""Digits of a sum of floats. Pooled variances need the differences of large means."""
+"""The number of significant digits in a sum of floats. Pooled variances depend on the differences between large means.
+"""
 SQUARES_DIGITS: Final = 15
 CODES_MAX: Final = 12
 """A numeric column with at most this many values may be the codes of a category."""
@@ -27,12 +31,16 @@ _LIMBS: Final = 4
 
 
 class Measure:
-    """The values of a measure: floats, or integers in units of the last decimal place.
+    """The values of a measure, which is a numeric column that pooled queries can sum.
+
+    Values are stored as floats, or as integers in units of the last decimal place.
 
     Attributes:
-        names: the names under which the memory knows the column.
-        is_unusual: if most rows have one value, whether each row has another. A sum is then about those rows.
-        has_two_values: whether its sum would be a count, which the checks of counts never see.
+        names: the names that identify the column in the response history.
+        is_unusual: if most rows share one value, a mask of the rows that have a different value, and otherwise `None`.
+            A sum of such a column effectively describes only those rows.
+        has_two_values: whether the column has exactly two distinct values. Its sum would then be equivalent to a count,
+            but would bypass the checks on counts.
     """
 
     def __init__(
@@ -70,12 +78,12 @@ class Measure:
 
     @cached_property
     def frequencies(self) -> Array:
-        """The number of rows with each value, in ascending order."""
+        """The number of rows that have each distinct value, sorted in ascending order."""
         return _count_frequencies(self._cells)
 
     @cached_property
     def is_category(self) -> bool:
-        """Whether the values are codes that queries can also count, so that a sum could undo a suppressed count."""
+        """Whether the values are category codes that queries can also count, so a sum could reveal a suppressed count."""
         column = self.column
         if column.values or (
             column.cutoffs and len(self.frequencies) <= SOLVABLE_VALUES + len(column.cutoffs)
@@ -93,12 +101,12 @@ class Measure:
 
     @cached_property
     def hashes(self) -> bytes:
-        """The hash of the value of each row number."""
+        """The hash of each row's value, indexed by the row's number in the response history."""
         return self._compute_hashes()
 
     @cached_property
     def bins(self) -> Array:
-        """The bin of each row."""
+        """The index of the histogram bin that each row's value falls into."""
         edges: list[float] = list(map(float, self.column.edges))
         if self.column.type != "float":
             units = (math.ceil(Fraction(edge) * 10**self._places) for edge in self.column.edges)
@@ -121,7 +129,10 @@ class Measure:
         return format(decimal.Decimal(f"{total}e-{self._places}"), "f")
 
     def compute_squared_deviations(self, cells: GroupedRows, totals: list[Fraction]) -> Array:
-        """The squared deviation of each row from the mean of its cell. The mean is subtracted in two parts."""
+        """Return each row's squared deviation from its group's mean.
+
+        For precision, the mean is subtracted in two steps: a coarse part first, and then the remainder.
+        """
         means = [total / max(1, size) for total, size in zip(totals, cells.sizes.tolist(), strict=True)]
         values = self.values[cells.rows]
         coarse = [float(mean) if self.column.type == "float" else int(mean) for mean in means]
@@ -145,15 +156,16 @@ def _count_frequencies(cells: Any) -> Array:
 
 
 def _has_few_codes(frequencies: Array) -> bool:
-    # The ages of ten patients are few values too, but they rarely repeat.
+    # The ages of ten patients also have few distinct values, but unlike codes they rarely repeat.
     is_repeating = frequencies.sum() >= 2 * len(frequencies)
     return bool(is_repeating and frequencies[:-CODES_MAX].sum() < GROUP_SIZE_MIN)
 
 
 def flag_dominated_groups(cells: GroupedRows, amounts: Array, *, zeros: bool) -> Array:
-    """For each cell, whether two persons hold too much. Without `zeros`, so does a cell whose amounts are all zero.
+    """Flag the groups in which two people account for more than `DOMINANT_PERCENT` of the total amount.
 
-    Amounts with signs are tested twice: as they are booked, and after each person's amounts have cancelled out.
+    Unless `allow_zeros` is true, a group whose amounts are all zero is flagged too. If any amount is negative, the test
+    runs twice: on the absolute value of each amount, and on each person's net amount.
     """
     persons, amounts = cells.by_person, amounts.astype(float)
     dominated = np.zeros(cells.end, bool)
@@ -167,7 +179,8 @@ def flag_dominated_groups(cells: GroupedRows, amounts: Array, *, zeros: bool) ->
         person_totals[is_largest] = 0
         is_tied = np.bincount(persons.cell[is_largest], minlength=cells.end) > 1
         second = np.where(is_tied, largest, persons.reduce_by_cell(person_totals, np.maximum))
-        # The margin keeps rounding, and so the order of the rows, from deciding at exactly the limit.
+        # The margin prevents rounding errors, which depend on row order, from deciding a case that is exactly at the
+        # limit.
         dominated |= 100 * (largest + second) > DOMINANT_PERCENT * total * (1 + 1e-12)
         if not zeros:
             dominated |= total == 0
@@ -175,7 +188,7 @@ def flag_dominated_groups(cells: GroupedRows, amounts: Array, *, zeros: bool) ->
 
 
 def _sum_floats_precisely(cells: GroupedRows, values: Array) -> list[Fraction]:
-    """Add floats as integers, down to 124 bits below the largest value of each cell."""
+    """Sum each group's floats in fixed-point arithmetic, with 124 bits of precision below its largest value."""
     _, exponents = np.frexp(cells.reduce_by_cell(abs(values), np.maximum))
     rest = np.ldexp(values, cells.broadcast_to_rows(-exponents))
     totals: Array = np.zeros(cells.end, object)

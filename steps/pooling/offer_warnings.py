@@ -1,4 +1,4 @@
-"""Warns a site's operator about columns that will cost exact results or reveal rare values."""
+"""Warns a site's operator about offered columns that will make results inexact or could reveal rare values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Read the CSV or Parquet file of an offer. Cells of CSV stay text, because the terms give the types."""
+"""Reads a CSV or Parquet file that a site offers for pooled queries.
+
+CSV cells are read as strings, because their types come from the table definition.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +24,16 @@ _FORMAT_ADVICE: Final = (
 _TOTAL: Final = re.compile(r"\s*((grand )?totals?|sum|summe|gesamt):?\s*", re.IGNORECASE)
 _BARE_NA: Final = re.compile(rb'("[^"]*")|(?<=[,\n])NA(?=[,\r\n]|\Z)')
 _ASSUMED_ENCODING_KEY: Final = b"comity: assumed encoding"
-"""The entry in a table's metadata with the encoding that was assumed for its file."""
+"""The schema metadata key that stores the encoding that was assumed for the table's file."""
 
 
 def read_offered_file(path: Path, encoding: str = "") -> Table:
-    """Read a file as people save it. `encoding` is for a CSV file that is not UTF-8, and has no byte-order mark.
+    """Read an offered CSV or Parquet file into an Arrow table, accepting common variants of CSV.
+
+    `encoding` applies to a CSV file that is not UTF-8 and has no byte order mark.
 
     Raises:
-        ConfigError: the file cannot be read, is not a table, or has several readings.
+        `ConfigError`: if the file can't be read, is not a table, or can be interpreted in more than one way.
     """
     try:
         data = path.read_bytes()
@@ -48,7 +53,7 @@ def read_offered_file(path: Path, encoding: str = "") -> Table:
 
 
 def describe_assumed_encoding(table: Table) -> list[str]:
-    """A sentence if `read_offered` had to assume the encoding of this table's file."""
+    """Return a list with one warning if `read_offered_file` had to guess the table's encoding, or else an empty list."""
     encoding = get_schema_metadata(table.schema).get(_ASSUMED_ENCODING_KEY, b"").decode(errors="replace")
     message = (
         f"The file is not UTF-8, so Comity assumed that it is {encoding}. If it uses a different encoding,"
@@ -86,7 +91,7 @@ def _parse_csv(data: bytes, settings: CsvSettings) -> Table:
 
 
 def _uses_na_for_null(data: bytes, table: Table) -> bool:
-    """Whether `NA` without quotes is a missing value, as R writes it. In other files it may be Namibia."""
+    """Check whether a CSV file uses an unquoted `NA` for null, as R does. In other files, `NA` may mean Namibia."""
     with_na = [column for column in table.columns if pc.any(pc.equal(column, "NA")).as_py()]
     are_numbers = list(map(csv_cells.looks_numeric_or_boolean, with_na))
     if all(are_numbers) or table.num_columns == 1:
@@ -95,7 +100,11 @@ def _uses_na_for_null(data: bytes, table: Table) -> bool:
 
 
 def _choose_decimal_format(with_point: Table, with_comma: Table) -> Table | None:
-    """The reading with the decimal sign that some column proves, as `1,5` does, unless another column disproves it."""
+    """Choose between two parses of a CSV file: one with decimal points and one with decimal commas.
+
+    A column can prove which separator the file uses, as a value such as `1,5` does. Returns `None` if some column is
+    ambiguous and the other columns prove neither separator, or both.
+    """
     if with_point.equals(with_comma):
         return with_point
     proven, is_ambiguous = set[str](), False

@@ -1,8 +1,11 @@
-"""Proposes a table's person, keys, measures and bins from a sample, for `comity coalition invite --table`.
+"""Proposes a table definition for pooled queries from a sample, for `comity coalition invite --table`.
 
-The sample may be real data, and all members read the terms.
-So the terms list only values that `GROUP_SIZE_MIN` persons share, and as many persons lie at or beyond each edge of a bin.
-A key is not hidden from askers. So a number with many values becomes a key only if its name shows the need.
+The definition specifies the person ID column, the keys, the measures, and their bins. The sample may be real data, and
+all members can read the definition. It therefore lists only values that at least `GROUP_SIZE_MIN` people share, and at
+least that many people lie at or beyond each bin edge.
+
+Keys are not hidden from requesters, so a numeric column with many values becomes a key only if its name suggests that
+queries need to group by it.
 """
 
 from __future__ import annotations
@@ -23,16 +26,17 @@ from comity.steps.tables.csv_cells import has_regex_match
 from comity.steps.tables.pandas_types import pa, pc
 
 EACH_ROW: Final = "none"
-"""In place of the person's column: each row is a person."""
+"""The `--person` value that means that there is no person ID column, and each row is a different person."""
 LISTED_VALUES_MAX: Final = 12
-"""A key with more values probably has further values at other sites."""
+"""The maximum number of values to list for a key. A key with more values probably has additional values at other sites.
+"""
 _BINS: Final = 25
 _TAIL_DIVISOR: Final = 50
-"""At least one person in so many lies beyond the outer edges."""
+"""At least one in this many people lies beyond each outer bin edge."""
 _CATEGORY_CHARS_MAX: Final = 60
 _TWO_VALUES: Final = 2
 _ID_DIGITS: Final = 6
-"""Whole numbers of this length or longer may be identifiers under any name."""
+"""Integers with at least this many digits may be identifiers, regardless of the column's name."""
 _YEARS: Final = range(1800, 2200)
 _ID: Final = "(id|identifier|key|nr|no|nbr|num|number|nummer|uuid|guid|pseudonym|hash)"
 _PERSON: Final = re.compile(
@@ -59,9 +63,13 @@ _FREE_TEXT: Final = re.compile("(.* )?(notes?|comments?|remarks?|text|bemerkung(
 
 @dataclass(slots=True)
 class ProposedTable:
-    """Keys and measures, each with its value in TOML, and the other columns, each with the reason.
+    """A proposed table definition for pooled queries.
 
-    `unlisted` are the keys with a few codes that the terms do not list, because too few persons share one code.
+    Attributes:
+        keys, measures: each column's definition, as a TOML value.
+        excluded: the reason for omitting each of the other columns.
+        unlisted: the keys that have only a few codes, but whose codes aren't listed because too few people share one of
+            them.
     """
 
     person: str | None
@@ -72,10 +80,12 @@ class ProposedTable:
 
 
 def propose_table(sample: Any, person: str, personal: Mapping[str, str]) -> ProposedTable:
-    """Propose terms. `personal` are the columns with personal names, each with what it holds.
+    """Propose a table definition for pooled queries, based on a sample of the table.
+
+    `personal` maps each column whose name suggests PII to a description of its contents. Those columns are excluded.
 
     Raises:
-        ConfigError: the person's column is unknown or unclear, or two columns have one name.
+        `ConfigError`: if the person ID column doesn't exist or is ambiguous, or two columns have the same name.
     """
     folded = [name.casefold() for name in sample.column_names]
     for name in folded:
@@ -152,7 +162,10 @@ def _is_identifier(name: str) -> bool:
 
 
 def _may_identify_person(name: str, cells: Any) -> bool:
-    """Whether the column may identify persons. A few codes that many rows share, as in `lesion_number`, do not."""
+    """Check whether a column's name and values suggest that it identifies people.
+
+    A column with a few codes that many rows share, such as `lesion_number`, doesn't.
+    """
     if _MAY_BE_PERSON.fullmatch(_normalize_column_name(name)):
         return True
     if _count_distinct(cells) <= min(LISTED_VALUES_MAX, len(cells) // GROUP_SIZE_MIN):
@@ -162,7 +175,7 @@ def _may_identify_person(name: str, cells: Any) -> bool:
 
 def _explain_exclusion_by_name(name: str, cells: Any, person: str | None) -> str:
     normalized_name = _normalize_column_name(name)
-    # Without the person's column, one person's rows would look like persons who share a value.
+    # Without a person ID column, one person's rows would look like several people who share a value.
     suggests_person_id = person is None and (
         _PERSON.fullmatch(normalized_name) or _MAY_BE_PERSON.fullmatch(normalized_name)
     )
@@ -177,7 +190,10 @@ def _explain_exclusion_by_name(name: str, cells: Any, person: str | None) -> str
 
 
 def _infer_column_type(cells: Any) -> tuple[Any, str]:
-    """The values in the first type that an offer would accept them in, and that type. It is empty if none fits."""
+    """Return a column's values converted to the first type that accepts them all, and the name of that type.
+
+    The conversion is the same as for an offered table. If no type fits, the values are unchanged and the name is empty.
+    """
     types: tuple[ColumnType, ...] = ("integer", "float", "date", "boolean", "text")
     columns = [Column("value", column_type) for column_type in types]
     if pa.types.is_decimal(cells.type):
@@ -189,7 +205,7 @@ def _infer_column_type(cells: Any) -> tuple[Any, str]:
         if converted.errors:
             continue
         is_code = column.type in ("integer", "float") and has_regex_match(as_text(cells), "^0[0-9]")
-        # A column with only `F` may be a sex.
+        # A column that contains only `F` may mean female rather than false.
         is_letter = (
             column.type == "boolean" and cells.type != pa.bool_() and _count_distinct(converted.table[0]) == 1
         )
@@ -249,7 +265,7 @@ def _propose_column(proposed: ProposedTable, name: str, pairs: Any, column_type:
         proposed.measures[name] = format_toml_value(places + _propose_bins(pairs, is_whole=is_whole))
     if is_key:
         proposed.keys[name] = format_toml_value(places)
-    # A single value, such as the name of the site, differs elsewhere.
+    # Don't list a column's only value, such as the site's name, because other sites will have a different one.
     if not 1 < len(persons_per_value) <= LISTED_VALUES_MAX:
         return
     values = sorted(persons_per_value["value"].to_pylist())
@@ -258,7 +274,7 @@ def _propose_column(proposed: ProposedTable, name: str, pairs: Any, column_type:
         proposed.keys[name] = f"[{', '.join(map(quote_toml_string, values))}]"
     if not is_whole:
         return
-    # A list of years would refuse the rows of the next year.
+    # Listing the years would cause next year's rows to be rejected.
     if all(int(value) in _YEARS for value in values):
         return
     if is_common:
@@ -266,14 +282,15 @@ def _propose_column(proposed: ProposedTable, name: str, pairs: Any, column_type:
         proposed.keys[name] = format_toml_value(f"{places}, values = {codes}") if places else codes
         return
     proposed.unlisted.append(name)
-    # A Table 1 would average unlisted codes instead of counting them. In a tiny sample, any number has few values.
+    # A Table 1 would average unlisted codes instead of counting them. Check that the codes repeat, because in a tiny
+    # sample every numeric column has few values.
     is_category = pc.mean(persons_per_value["person_count_distinct"]).as_py() >= GROUP_SIZE_MIN
     if is_category and not _AGE_OR_TIME.fullmatch(_normalize_column_name(name)):
         proposed.measures.pop(name, None)
 
 
 def _infer_column_roles(name: str, column_type: str, distinct: int, *, is_whole: bool) -> tuple[bool, bool]:
-    """Whether a column is a key, and whether it is a measure."""
+    """Return whether a column should be a key (to group and filter by), and whether it should be a measure (to sum)."""
     if column_type not in ("integer", "decimal", "float"):
         return True, False
     if distinct <= _TWO_VALUES:
@@ -289,7 +306,11 @@ def _infer_column_roles(name: str, column_type: str, distinct: int, *, is_whole:
 
 
 def _propose_bins(pairs: Any, *, is_whole: bool) -> str:
-    """Round edges, within the range that is left without the persons with the lowest and the highest values."""
+    """Return the TOML `bins` setting for a measure, or an empty string if the sample doesn't support any bins.
+
+    The bin edges are round numbers within the range that remains after excluding the people with the lowest and highest
+    values.
+    """
     extremes = pairs.group_by("person").aggregate([("value", "min"), ("value", "max")])
     tail = max(GROUP_SIZE_MIN, len(extremes) // _TAIL_DIVISOR)
     if len(extremes) <= 2 * tail:

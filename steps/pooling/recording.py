@@ -1,4 +1,4 @@
-"""Declares and records figures as the output of a step: a site's answer, or the asker's pooled figures."""
+"""Declares and records aggregates as a step's output: a site's response, or the requester's pooled result."""
 
 from __future__ import annotations
 
@@ -20,13 +20,17 @@ from comity.steps.storage.disk.sealed_files import create_sealing_writer
 from comity.steps.storage.interfaces import MeasuredVersion
 
 COUNTS_COLUMN: Final = "counts"
-"""The column that figures have even if the question names none."""
+"""The placeholder column that the output declares if the query references no columns."""
 
 
 def build_aggregates_output_spec(
     asset: str, media_type: str, plan: QueryPlan, sources: Mapping[str, str]
 ) -> OutputSpec:
-    """Rules see figures as a table of the columns that the question uses. `sources` has their names in the input."""
+    """Build the output declaration for a step that writes a pooled query's aggregates.
+
+    Policy rules see the aggregates as a table with the columns that the query uses. `sources` maps those columns to
+    their names in the input.
+    """
     notes = [ColumnAnnotationSpec(name, sources=[sources[name]]) for name in plan.columns if name in sources]
     columns = list(plan.columns) or [COUNTS_COLUMN]
     return OutputSpec(asset, "", columns, media_type, reversible=True, samples=False, column_notes=notes)
@@ -35,10 +39,14 @@ def build_aggregates_output_spec(
 def require_unrestricted_output(
     lifecycle: StepLifecycle, output: PermittedOutput, applied_obligations: Sequence[CodedReason] = ()
 ) -> None:
-    """Refuse a permit that restricts figures: they cannot lose a column or a person afterwards.
+    """Check that a permit doesn't restrict aggregates, because columns and people can't be removed from them later.
 
-    The step must be staged and not kept apart, with all columns. Its only obligations may be value obligations in
-    `met`, which were applied to the rows behind the figures.
+    The step must use the `staged` execution mode, must not be isolated from production data, and must be permitted all
+    columns. The only obligations allowed are the value obligations in `applied_obligations`, which were applied to the
+    rows before aggregation.
+
+    Raises:
+        `StepRefused`: if any of these conditions is not met.
     """
     response = lifecycle.response
     if response.way != "staged" or response.apart:
@@ -72,9 +80,12 @@ def create_salted_file(content: bytes) -> AggregatesFile:
 def record_aggregates(
     lifecycle: StepLifecycle, output: PermittedOutput, file: AggregatesFile, media_type: str
 ) -> tuple[str, AggregatesFile]:
-    """Have the node record figures, without their size, rows or duration.
+    """Have the node sign a materialization record for a file of aggregates.
 
-    Returns the id of the version, and its file as it may be stored: sealed, if policy seals it.
+    The record doesn't reveal the file's size, its row count, or the step's duration.
+
+    Returns:
+        The new version's ID, and the file to store, which is sealed if the policy requires it.
     """
     started_output, digest, seal = lifecycle.get_started_output(output), file.digest.hex(), b""
     for heading, key in started_output.sealing_keys.items():

@@ -1,7 +1,8 @@
-"""Applies the rule against subtraction to the sums of linearly related measures, as if they were one measure.
+"""Applies the differencing check to the sums of linearly related measures, as if they were one measure.
 
-A relation applies once every measure in it has a released sum. So `before` and `after` can both be released despite a
-dropout, and `change` is then withheld. Spec: docs/spec/pooling.md, "Related measures".
+A relation applies once every measure in it has a released sum. For example, the sums of `before` and `after` can both
+be released even if one patient dropped out, but the sum of `change` is then withheld. See "Related measures" in
+docs/spec/pooling.md.
 """
 
 from __future__ import annotations
@@ -20,11 +21,14 @@ from comity.steps.pooling.site_table import SiteTable
 from comity.steps.pooling.span_cache import LedgerContext, SpanBuilder
 
 _ACCEPTED_PRECEDENCE: Final = 2**62
-"""The precedence of sums that this answer has already accepted."""
+"""The precedence of sums that were already accepted for this response, which ensures that they are tested first."""
 
 
 class RelatedSumsChecker:
-    """Tests the sums of one answer, one measure at a time. With `let_go`, earlier answers are ignored."""
+    """The differencing check for one response's sums of linearly related measures, run one measure at a time.
+
+    If `ignore_history` is true, earlier responses are ignored.
+    """
 
     def __init__(
         self, table: SiteTable, memory: ResponseHistory, context: LedgerContext, *, let_go: bool
@@ -36,12 +40,15 @@ class RelatedSumsChecker:
         self._accepted: dict[str, list[AggregateLayer]] = {}
 
     def list_released(self, *names: str) -> list[AggregateLayer]:
-        """Return the layers of earlier answers that have sums of these measures, in order of release."""
+        """Return the history records (layers) of earlier responses that include sums of these measures, oldest first."""
         kind = AggregateKind(self._table.list_sum_families(names), "values")
         return list(filter(kind.includes, self._released_layers))
 
     def accept_safe_sums(self, name: str, layers: Sequence[AggregateLayer]) -> list[Array]:
-        """Return, for each layer of a measure's sums, which cells may be released."""
+        """Test the sums of measure `name`, and return a mask for each of `layers` of the groups that may be released.
+
+        The accepted sums are taken into account when the response's other measures are tested.
+        """
         is_refused = [np.zeros(layer.end, bool) for layer in layers]
         for refusals in self._run_differencing_tests(name, layers):
             is_refused = [old | new for old, new in zip(is_refused, refusals, strict=True)]
@@ -55,9 +62,13 @@ class RelatedSumsChecker:
         return admitted
 
     def _run_differencing_tests(self, name: str, layers: Sequence[AggregateLayer]) -> Iterator[list[Array]]:
-        """Yield the cells that fail on all rows, on each relation's exceptions, and on corrected rows."""
+        """Run the differencing check on a measure and its related measures, and yield the failing groups of each test.
+
+        The tests cover all rows, then the rows that are exceptions to each relation, and then the rows that were
+        corrected.
+        """
         table = self._table
-        # Counts by a key give its sum, so an asker can always use a key in a relation.
+        # Counts grouped by a key reveal the key's sum, so a requester can always use a key in a relation.
         available = [column.name for column in table.terms.columns if column.key]
         related = table.relations.find_related(name)
         available += [other for other in related if self._accepted.get(other) or self.list_released(other)]
@@ -78,9 +89,10 @@ class RelatedSumsChecker:
     def _test_jointly(
         self, names: Sequence[str], layers: Sequence[AggregateLayer], rows: Array | None
     ) -> list[Array] | None:
-        """Return the cells that fail in the joint span, or None if that span fails even without them.
+        """Test new sums together with the released sums of the measures `names`, and flag the groups that fail.
 
-        If `rows` is given, the span has only those row numbers.
+        Returns `None` if the released and accepted sums fail the differencing check even without the new sums. If
+        `rows` is given, only those row numbers are considered.
         """
         history = [_strip_values(old, old.has_sum) for old in self.list_released(*names)]
         accepted = [layer for name in names for layer in self._accepted.get(name, ())]
@@ -117,13 +129,16 @@ class RelatedSumsChecker:
         return np.bincount(labels[rows], minlength=layer.end) > 0
 
     def _flag_already_released(self, name: str, layer: AggregateLayer) -> Array:
-        """Flag the cells whose sum is known to have been released already."""
+        """Flag the groups in `layer` whose sum was already released for the same rows and values."""
         same = (old for old in self.list_released(name) if old.summed and old.amounts == layer.amounts)
         return np.isin(layer.fingerprints, [mark for old in same for mark in old.fingerprints[old.has_sum]])
 
 
 def _strip_values(layer: AggregateLayer, cells: Array) -> AggregateLayer:
-    """Return some cells of a layer, with one coordinate per row regardless of the measure."""
+    """Return a copy of an aggregate's record without its value hashes, and with only `cells` marked as released.
+
+    Each row then has one coordinate regardless of the measure, so that sums of different measures can be compared.
+    """
     return msgspec.structs.replace(layer, amounts=b"", shown=cells.tobytes())
 
 
@@ -134,7 +149,7 @@ def _drop_duplicates(row_sets: Sequence[Array]) -> list[Array]:
 def _restrict_context_to_rows(
     context: LedgerContext, layers: Sequence[AggregateLayer], rows: Array
 ) -> LedgerContext:
-    """Return a context in which these layers contain only the given row numbers."""
+    """Return a copy of `context` that reads the aggregates in `layers` as if they covered only the row numbers `rows`."""
     mask = np.packbits(np.bincount(rows, minlength=len(context.owners)) > 0)
     depths = {layer.planes: (layer.end - 1).bit_length() for layer in layers}
 

@@ -39,7 +39,7 @@ _PRECISION: Final = 1e-6
 
 
 class NumericColumn(NamedTuple):
-    """The value of each row, or 0 where `is_filled` is false."""
+    """A numeric column as two arrays: `values`, which has 0 for nulls, and `is_filled`, which is false for nulls."""
 
     values: Array
     is_filled: Array
@@ -70,7 +70,10 @@ def collect_columns(relations: Iterable[LinearRelation]) -> frozenset[str]:
 
 
 class RelationFinder:
-    """Searches one version of a table. `shuffled` lists its rows in the order in which they are sampled."""
+    """A search for linear relations between the numeric columns of one table version.
+
+    `shuffled` lists the table's row indexes in the order in which they are sampled.
+    """
 
     def __init__(self, columns: Mapping[str, NumericColumn], shuffled: Array) -> None:
         self._columns, self._common_sample = columns, shuffled[:SAMPLE_ROWS].copy()
@@ -174,7 +177,10 @@ class _Regression:
         return self._is_valid_without_trimming()
 
     def _is_valid_without_trimming(self) -> bool:
-        """Return whether the fit explains most rows that differ from the median. Two rare flags agree on the rest."""
+        """Check whether the regression also explains most of the untrimmed rows whose value differs from the median.
+
+        Rows at the median are ignored, because two unrelated flags that are rarely set would agree on those rows.
+        """
         values = self._sample[:, [0, *self.predictors]]
         values = values[~np.isnan(values).any(1)]
         informative = values[values[:, 0] != np.median(values[:, 0])]
@@ -186,7 +192,7 @@ class _Regression:
         return abs(values[:, 0] - weights[0] - values[:, 1:] @ weights[1:])
 
     def flag_exceptions(self, values: Array) -> Array:
-        """Flag the rows that the fit does not explain. `values` has the first column and then the predictors."""
+        """Flag the rows that the regression doesn't explain. `values` has the target column, then the predictors."""
         errors = self._compute_errors(values)
         # The fit is less precise far from the sample's center.
         leverage = 1 + abs(values).max(1) / len(self._values) ** 0.5

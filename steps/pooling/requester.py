@@ -1,4 +1,7 @@
-"""`comity.pool` and `comity pool`: ask the sites, wait for their answers, and pool them in a governed step."""
+"""The requester's side of a pooled query, which implements `comity.pool` and `comity pool`.
+
+It sends the query to the sites, waits for their responses, and combines the responses in a governed step.
+"""
 
 from __future__ import annotations
 
@@ -71,13 +74,17 @@ if TYPE_CHECKING:
     from comity.steps.storage.store import Store
 
 SITE_WORK_S_MAX: Final = 3_600.0
-"""The longest wait for a site that says that it is working. The first question loads its table."""
+"""The maximum time to wait for a site that reports that it is running the query. A site's first query also has to load
+its table.
+"""
 POLL_INTERVAL_S: Final = 1.0
-"""Time between two requests to a site that waits or is offline."""
+"""The interval between requests to a site that is waiting or offline."""
 DECISION_WAIT_S: Final = 20.0
-"""The shortest wait for the decision on the step that pools."""
+"""The minimum time to wait for a decision on the step that combines the responses."""
 CONFLICT_RETRIES_MAX: Final = 8
-"""Other programs that may pool the same question at the same time. Only one of them can record the next version."""
+"""The maximum number of retries after a conflict with another process that is pooling the same query. Only one process
+at a time can record the next version of the result.
+"""
 _CONFLICT_CAUSES: Final = ("slot_taken", "permit_used", "permit_of_another_run")
 SITE_STATE_MESSAGES: Final = {
     "answered": "has responded",
@@ -93,9 +100,11 @@ log = logging.getLogger("comity")
 
 @dataclass(frozen=True, slots=True)
 class PoolOptions:
-    """A question, and the options of `pool`. `table` is the governed asset for the result, with its store.
+    """A pooled query's SQL and the options passed to `pool`.
 
-    `notes` are added to those of the result.
+    Attributes:
+        table: the governed asset to store the result in, and that asset's store.
+        notes: additional notes to attach to the result.
     """
 
     sql: str
@@ -113,7 +122,12 @@ class PoolOptions:
 
 @dataclass(frozen=True, slots=True)
 class PoolResult:
-    """A pooled result. `version` is the id of its figures, and `table_version` that of the governed table."""
+    """The result of a pooled query, together with each site's response.
+
+    Attributes:
+        version: the version ID of the pooled aggregates.
+        table_version: the version ID of the governed asset that stores the result, if one was requested.
+    """
 
     question: PooledQueryEntry
     sites: Mapping[str, CollectResponse]
@@ -124,7 +138,7 @@ class PoolResult:
 
     @property
     def cuts(self) -> dict[str, int]:
-        """The time of the data cut of each site that has answered; 0 if it has made none."""
+        """The time of each responding site's data cut, or 0 for a site that has no data cut."""
         return {site: response.cut for site, response in self.sites.items() if response.state == "answered"}
 
     @property
@@ -132,7 +146,7 @@ class PoolResult:
         return format_data_cut_dates(self.cuts)
 
 
-def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by position
+def pool(  # noqa: PLR0913  # every option has a default and is keyword-only
     sql: str = "",
     *,
     describe: str = "",
@@ -219,7 +233,7 @@ def _log_site_state(site: str, response: CollectResponse) -> None:
 
 
 def _to_dataframe(table: Any) -> Any:
-    """The table in pandas. Counts stay integers even if one is missing."""
+    """Convert an Arrow table to pandas, using nullable integers so that counts with nulls don't become floats."""
     import pandas as pd
 
     from comity.steps.tables.arrow import pa
@@ -236,7 +250,11 @@ def resolve_result_asset(asset: str, store: StoreOrPath | None) -> tuple[AssetPa
 
 
 def write_proof(proof: PooledProof, path: Path) -> None:
-    """Only the owner can read the file. Raises: ConfigError: it cannot be written."""
+    """Write a pooled query's proof to `path`, creating the file so that only its owner can read it.
+
+    Raises:
+        `ConfigError`: if the file can't be written.
+    """
     try:
         path.touch(0o600)
         path.write_bytes(proof.to_bytes())
@@ -251,7 +269,14 @@ def format_site_state(site: str, response: CollectResponse) -> str:
 def build_query_sql(
     client: NodeClient, sql: str, describe: str, by: str, columns: Sequence[str], sites: Sequence[str]
 ) -> tuple[str, list[str]]:
-    """The question, and notes on columns that a Table 1 leaves out. Raises: ConfigError: the options do not fit."""
+    """Return the SQL to send to the sites, and notes about any columns that were omitted.
+
+    If `describe` is set, the SQL is a generated Table 1 query without the columns that some site doesn't offer.
+    Otherwise, it is `sql` unchanged.
+
+    Raises:
+        `ConfigError`: if the options are invalid or inconsistent.
+    """
     if isinstance(sites, str):
         raise ConfigError(f"`sites` must be a list of members. Use sites=[{sites!r}].")
     if isinstance(columns, str):
@@ -265,7 +290,7 @@ def build_query_sql(
                 " list instead."
             )
         return sql, []
-    _, table = compile_for_offered_table(client, f"SELECT count(*) FROM {quote_identifier(describe)}")  # noqa: S608  quoted
+    _, table = compile_for_offered_table(client, f"SELECT count(*) FROM {quote_identifier(describe)}")  # noqa: S608  the name is quoted
     offers = [offer for offer in table.offers if offer.site in (sites or [offer.site])]
     names, notes = list[str](), list[str]()
     for name in columns or [column.name for column in table.terms.columns]:
@@ -285,11 +310,15 @@ def build_query_sql(
         ", ".join(names) if columns or notes else "*",
         f" GROUP BY {quote_identifier(by)}" if by else "",
     )
-    return f"DESCRIBE SELECT {items} FROM {quote_identifier(table.terms.name)}{group}", notes  # noqa: S608  quoted
+    return f"DESCRIBE SELECT {items} FROM {quote_identifier(table.terms.name)}{group}", notes  # noqa: S608  the names are quoted
 
 
 def compile_for_offered_table(client: NodeClient, sql: str) -> tuple[CompiledPooledQuery, OfferedTable]:
-    """Raises: ConfigError: no site would answer the question as it is written."""
+    """Compile a pooled query against the offered tables, and return it with the table that it reads.
+
+    Raises:
+        `ConfigError`: if no site would accept the query as written.
+    """
     tables = pool_client.list_offered_tables(client)
     try:
         compiled = compile_pooled_query(sql, [table.terms for table in tables])
@@ -306,7 +335,11 @@ def compile_for_offered_table(client: NodeClient, sql: str) -> tuple[CompiledPoo
 def run_pooled_query(
     client: NodeClient, options: PoolOptions, on_state_change: SiteStateCallback
 ) -> PoolResult:
-    """Ask, collect and pool. `on_answer` hears of each site when its state changes. Raises as `pool`."""
+    """Send a query to the sites, collect their responses, and return the pooled result.
+
+    `on_state_change` is called whenever a site's state changes. The query is retried if it conflicts with another
+    process that is pooling it. Raises the same errors as `pool`.
+    """
     permit_requests.validate_wait_max(options.wait_max_s)
     for _ in range(CONFLICT_RETRIES_MAX):
         try:
@@ -341,7 +374,7 @@ def _run_pooled_query_once(
         )
         query = pool_client.submit_query(client.with_coalition(table.coalition), query_request)
         with ThreadPoolExecutor(len(sites) + 1) as threads:
-            # The packages are measured while the sites work.
+            # Record the installed packages while the sites run the query.
             packages = threads.submit(get_process_distributions)
             states = _await_sites(client, query, sites, options.wait_max_s, on_state_change, threads)
             responded = {site: response for site, response in states.items() if response.state == "answered"}
@@ -423,7 +456,7 @@ def _begin_step(
     query: PooledQueryEntry,
     responded: Mapping[str, CollectResponse],
 ) -> StepLifecycle:
-    """Have the step decided that reads the answers, and begin it."""
+    """Request a permit for the step that reads and combines the sites' responses, and start that step."""
     outputs = [recording.build_aggregates_output_spec(query.pooled_asset, POOLED_TYPE, compiled.plan, {})]
     if options.table is not None:
         empty = SiteResponse(
@@ -431,7 +464,7 @@ def _begin_step(
         )
         empty_result = build_result_table(compiled, dict.fromkeys(responded, empty), by_site=options.by_site)
         names, used = empty_result.table.column_names, compiled.plan.columns
-        # A column under another name may be computed from any column of the question.
+        # A result column with a new name may be computed from any column that the query uses.
         unrenamed_columns = () if compiled.plan.describes else used
         notes = [
             ColumnAnnotationSpec(name, sources=list(used))
@@ -485,7 +518,7 @@ def _begin_step(
 
 
 def _verify_and_unseal_response(lifecycle: StepLifecycle, response: CollectResponse) -> AggregatesFile:
-    """The file of an answer in clear, if it is the version that the permit names."""
+    """Return a site's response file, decrypted, after verifying that it is the version that the permit specifies."""
     file = response.file or AggregatesFile(b"")
     read = lifecycle.client.verify_input(
         ReadRequest(lifecycle.response.intent, response.asset, file.digest.hex(), PADDED_SIZE)

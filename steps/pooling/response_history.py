@@ -1,6 +1,7 @@
-"""A site's memory of the rows behind the figures that have left it: one SQLite file, used by one process.
+"""A site's response history, which records the rows that contributed to each aggregate that the site released.
 
-The file holds keyed hashes of values, and which rows were in one group. It is personal data.
+The differencing check compares new aggregates with this history. It is one SQLite file, used by one process. The file
+contains keyed hashes of values and records which rows were in the same group, so it is personal data.
 """
 
 from __future__ import annotations
@@ -28,20 +29,26 @@ from comity.steps.pooling.span_cache import DraftedSpan, LedgerContext, SpanBuil
 from comity.steps.tables.pandas_types import pd
 
 HISTORY_BYTES_MAX: Final = 16 * 1024**3
-"""About 20,000 different questions about a million rows."""
+"""The size limit of the history, which is enough for about 20,000 distinct queries on a million rows."""
 LAYERS_MAX: Final = 100_000
-"""Different figures that have left. Each answer reads their sizes."""
+"""The maximum number of distinct released aggregates. Drafting a response reads the group sizes of all of them."""
 DRAFT_RETENTION_S: Final = 15 * 86_400
-"""A draft is held a day longer than its question can stay open."""
+"""How long a draft response is retained, which is one day longer than its query can stay open."""
 _CACHED_BYTES: Final = 128 * 1_048_576
-"""Stored arrays that stay in RAM. They are read in turn, so the first ones stay."""
+"""The size of the in-memory cache of stored arrays. The arrays are scanned in order, so the first ones are cached and
+never evicted.
+"""
 _FORMAT: Final = 2
-"""Format 1 has the same tables. Its program, Comity 0.4, cannot compare the layers of this one."""
+"""The file format version. Format 1 has the same tables, but Comity 0.4, which uses it, can't compare the aggregates
+stored in this format.
+"""
 _DURABILITY_PRAGMAS: Final = "PRAGMA synchronous = EXTRA; PRAGMA fullfsync = ON"
-"""On macOS, only `fullfsync` flushes the drive's cache. An entry lost in a power cut would allow a subtraction."""
+"""On macOS, only `fullfsync` flushes the drive's cache. An entry lost in a power failure would allow a differencing
+attack.
+"""
 _LAST_VERSION: Final = b"last version"
 _ArrayLayouts: TypeAlias = dict[str, tuple[str, tuple[int, ...]]]
-"""The type and the shape of each array of a cached span."""
+"""The dtype and shape of each array in a cached `Span`."""
 _SCHEMA: Final = f"""
 PRAGMA page_size = 32768;
 BEGIN;
@@ -56,10 +63,14 @@ COMMIT;
 
 
 class HistoryEntry(msgspec.Struct, frozen=True):
-    """The layers of a draft and the arrays that they name. `latest` is the last layer that the draft has seen.
+    """The data that one draft response adds to the response history when the draft is committed.
 
-    `has_passed` the rule against subtraction: a draft of Comity 0.4 has not.
-    `related` lists the families of all measures that are linearly related to one of the draft's sums.
+    Attributes:
+        layers: a record of each aggregate in the response.
+        arrays: the arrays that `layers` refer to, by key.
+        latest: the ID of the newest layer that was in the history when the draft was made.
+        has_passed: whether the draft passed the differencing check. False for a draft made by Comity 0.4.
+        related: the family labels of all measures that are linearly related to one of the draft's sums.
     """
 
     memory: bytes
@@ -76,7 +87,14 @@ class HistoryEntry(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class RowNumbering:
-    """The ledger of a table in a memory, and the places of its columns there. `person` is the place of that column."""
+    """A reference to the ledger (the registry of row numbers) that the response history has for an offered table.
+
+    Attributes:
+        memory: the ID of the response history.
+        ledger: the ID of the ledger.
+        places: each column's index in the ledger.
+        person: the index of the person ID column, if there is one.
+    """
 
     memory: bytes
     ledger: int
@@ -85,7 +103,7 @@ class RowNumbering:
 
 
 class NumberedVersion(msgspec.Struct, frozen=True):
-    """The number and the person of each row of a version, as integers of 32 bits."""
+    """The stable row number and the person number of each row in a table version, as packed 32-bit integers."""
 
     digest: bytes
     numbering: RowNumbering
@@ -94,7 +112,10 @@ class NumberedVersion(msgspec.Struct, frozen=True):
 
 
 class ResponseHistory:
-    """An open memory. `name` tells it from every other memory."""
+    """An open response history: a site's database of the aggregates that it has released and their rows.
+
+    `name` is a random ID that distinguishes this history from all others.
+    """
 
     def __init__(self, database: sqlite3.Connection, key: bytes, clock: Callable[[], float]) -> None:
         self._database, self.key, self._clock = database, key, clock
@@ -107,7 +128,7 @@ class ResponseHistory:
 
     @staticmethod
     def create(path: Path) -> None:
-        """Write an empty memory, in the place of any file at this path."""
+        """Create an empty response history at `path`, replacing any existing file."""
         for stale in (path, path.with_name(f"{path.name}-journal")):
             stale.unlink(missing_ok=True)
         path.touch(0o600, exist_ok=False)
@@ -116,7 +137,10 @@ class ResponseHistory:
 
     @classmethod
     def open(cls, path: Path, key: bytes, clock: Callable[[], float] = time.time) -> ResponseHistory | None:
-        """Open and check a memory. None if it is missing, empty or damaged, or was first opened with another key."""
+        """Open a response history and verify its integrity.
+
+        Returns `None` if the file is missing, empty, or corrupt, or was first opened with a different key.
+        """
         with contextlib.suppress(sqlite3.Error, UnicodeDecodeError), contextlib.ExitStack() as cleanup:
             database = sqlite3.connect(
                 f"{path.absolute().as_uri()}?mode=rw", uri=True, check_same_thread=False
@@ -137,7 +161,7 @@ class ResponseHistory:
 
     @property
     def is_full(self) -> bool:
-        """Whether the memory has reached a bound. It then answers like a lost memory, and forgets nothing."""
+        """Whether the history has reached a size limit. A full history is treated as lost, but nothing is deleted."""
         pages = self._fetch_scalar("PRAGMA page_count") - self._fetch_scalar("PRAGMA freelist_count")
         return bool(
             pages * self._fetch_scalar("PRAGMA page_size") >= HISTORY_BYTES_MAX
@@ -149,7 +173,7 @@ class ResponseHistory:
         return int(self._fetch_scalar("SELECT max(id) FROM layers") or 0)
 
     def save_draft(self, name: str, entry: bytes) -> None:
-        """Keep the entry of a draft until it is committed. It influences no other answer."""
+        """Store a draft response's history entry under `name`. It doesn't affect other responses until it is committed."""
         with self._database:
             self._delete_expired_drafts()
             self._database.execute(
@@ -157,9 +181,10 @@ class ResponseHistory:
             )
 
     def commit_draft(self, name: str) -> bool:
-        """Remember a held entry, unless it conflicts with one that was committed since its draft.
+        """Add a saved draft to the history, and return whether its response may be sent.
 
-        Returns whether the answer may leave. A new entry under a committed name is checked and remembered, too.
+        The draft is rejected if it conflicts with an entry that was committed after the draft was made. A new draft
+        saved under a name that was already committed is checked and added like any other.
         """
         with self._database:
             self._delete_expired_drafts()
@@ -183,7 +208,7 @@ class ResponseHistory:
         return True
 
     def encode_entry(self, entry: HistoryEntry) -> bytes:
-        """An entry with only those arrays that its layers name and that the memory lacks."""
+        """Serialize a history entry, including only the arrays that it refers to and that aren't stored yet."""
         names = sorted({name for layer in entry.layers for name in (layer.planes, layer.amounts) if name})
         missing_names = (
             name for name in names if not self._fetch_scalar("SELECT 1 FROM parts WHERE name = ?", name)
@@ -193,7 +218,10 @@ class ResponseHistory:
         )
 
     def list_layers(self, ledger: int, after: int = 0) -> list[AggregateLayer]:
-        """The layers that have left about a table, in their order."""
+        """Return the records (layers) of the aggregates released for a table, oldest first.
+
+        `ledger` identifies the table. Only layers with an ID greater than `after` are returned.
+        """
         query = "SELECT part FROM layers WHERE ledger = ? AND id > ? ORDER BY id"
         names: list[bytes] = [name for (name,) in self._database.execute(query, (ledger, after))]
         for name in set(names) - self._layers.keys():
@@ -201,14 +229,14 @@ class ResponseHistory:
         return [self._layers[name] for name in names]
 
     def build_ledger_context(self, entry: HistoryEntry) -> LedgerContext:
-        """The context in which the layers of an entry are tested."""
+        """Return the row-to-person mapping and array reader needed to run the differencing check on `entry`."""
         if (entry.ledger, entry.person) not in self._row_persons:
             if entry.person is None:
                 row_persons = np.arange(1, len(self._read_blob(b"present %d" % entry.ledger)) + 1)
             else:
                 hashes = self._read_column_hashes(entry.ledger, entry.person)
                 persons = pd.factorize(hashes)[0]
-                # Persons are numbered in the order of their first rows.
+                # Each person is numbered after the position of their first row.
                 row_persons = (find_run_starts(np.maximum.accumulate(persons))[persons] + 1) * (hashes > 0)
             self._row_persons[entry.ledger, entry.person] = row_persons.astype(np.int32)
         row_persons = self._row_persons[entry.ledger, entry.person]
@@ -224,11 +252,12 @@ class ResponseHistory:
         zone: str,
         has_same_dates: Callable[[str], bool],
     ) -> tuple[RowNumbering, Array] | None:
-        """Number the rows of a version, from the hashes of its columns.
+        """Assign stable numbers to a table version's rows by matching its column hashes against earlier versions.
 
-        Returns None if figures have left about a table of this name, and its rows cannot be recognised. It also does if
-        `zone` gives rows other days than the ledger's zone. Rows then move along a chain of periods, and a sum over
-        several periods can reveal those of one midnight.
+        Returns `None` if aggregates were already released for a table with this name and the rows can't be matched.
+        Also returns `None` if aggregates were released and `zone` puts rows on different dates than the earlier time
+        zone did. Rows would then shift from each period to the next, so a sum over several periods could reveal the
+        rows around one midnight.
         """
         if not columns:
             return None
@@ -270,7 +299,7 @@ class ResponseHistory:
         self, number: int, ledger: RowLedger, table: str, zone: str, replaced: Sequence[int] = ()
     ) -> None:
         with self._database:
-            # Drafts about a ledger that this one replaces can no longer be committed.
+            # Drafts that refer to a replaced ledger can no longer be committed.
             self._database.executemany("DELETE FROM ledgers WHERE id = ?", [(old,) for old in replaced])
             self._database.execute("REPLACE INTO ledgers VALUES (?)", (number,))
             self._write_blob(
@@ -285,7 +314,10 @@ class ResponseHistory:
         self.drafted_spans.clear()
 
     def find_last_version(self, digest: bytes) -> NumberedVersion | None:
-        """The version that was numbered last, if it has this digest. A restart then need not recognise its rows."""
+        """Return the row numbers of the most recently numbered table version, or `None` if its digest isn't `digest`.
+
+        This avoids matching the rows again after a restart.
+        """
         stored = self._fetch_scalar("SELECT body FROM parts WHERE name = ?", _LAST_VERSION)
         version = msgpack.decode(stored, type=NumberedVersion) if stored else None
         return version if version is not None and version.digest == digest else None
@@ -300,7 +332,11 @@ class ResponseHistory:
         )
 
     def _can_commit(self, entry: HistoryEntry) -> bool:
-        """Whether the entry's ledger still exists, the memory has room, and the entry passes beside newer layers."""
+        """Check whether a draft's entry can still be committed to the response history.
+
+        The entry's table must still be in the history, the history must not be full, and the entry must pass the
+        differencing check together with the aggregates committed since it was drafted.
+        """
         if not entry.has_passed:
             return False
         # A draft from 0.5.0 was not checked for related measures or category codes.
@@ -311,7 +347,7 @@ class ResponseHistory:
         if self.is_full:
             return False
         newer = [] if entry.let_go else self.list_layers(entry.ledger, entry.latest)
-        # Testing related sums requires the table, so the answer has to be drafted again.
+        # Testing related sums requires the table, so the response has to be drafted again.
         if any(old.has_sum.any() for old in filter(AggregateKind(entry.related, "values").includes, newer)):
             return False
         ranges = {old.fingerprints[cell]: bounds[:2] for old in newer for cell, bounds in old.ranges.items()}
@@ -338,7 +374,7 @@ class ResponseHistory:
         }
 
     def load_cached_span(self, name: bytes) -> dict[str, Array]:
-        """The arrays of a span; none if it was never built."""
+        """Return the cached arrays of the differencing check's `Span` named `name`, or an empty dict if there are none."""
         stored = self._fetch_scalar("SELECT body FROM parts WHERE name = ?", b"span " + name)
         layouts = msgpack.decode(stored, type=_ArrayLayouts) if stored else {}
         return {
@@ -356,13 +392,16 @@ class ResponseHistory:
     def count_independent_aggregates(
         self, numbering: RowNumbering, min_group_size: int, kind: AggregateKind
     ) -> int:
-        """The independent figures in a span, when it was last used."""
+        """Return the number of linearly independent released aggregates of one kind, as of the last cached check."""
         name = b"span " + compute_span_key(numbering.ledger, numbering.person, min_group_size, kind)
         stored = self._fetch_scalar("SELECT body FROM parts WHERE name = ?", name)
         return msgpack.decode(stored, type=_ArrayLayouts)["prints"][1][0] if stored else 0
 
     def get_data_cut_mask(self, cut: str, ledger: int, *, is_new: bool) -> Array | None:
-        """For each row number, whether a data cut has the row. A new cut has the present rows. None if it is lost."""
+        """Return a mask, indexed by row number, of the rows that a data cut includes, or `None` if the cut is lost.
+
+        If `is_new` is true, the cut is first created from the table's current rows.
+        """
         name, present = b"cut %d %s" % (ledger, cut.encode()), self._read_blob(b"present %d" % ledger)
         if is_new:
             with self._database:
@@ -404,7 +443,10 @@ class ResponseHistory:
         return msgpack.decode(self._read_blob(b"names %d" % ledger), type=tuple[list[str], list[str]])
 
     def _read_time_zone(self, ledger: int) -> str:
-        """The zone in which a ledger's times have their days. A ledger of Comity 0.4 has no such part."""
+        """Return the time zone in which a table's timestamps were converted to dates.
+
+        Returns an empty string if none is stored, as in a history written by Comity 0.4.
+        """
         return bytes(
             self._fetch_scalar("SELECT body FROM parts WHERE name = ?", b"zone %d" % ledger) or b""
         ).decode()

@@ -1,7 +1,8 @@
-"""Writes the SQL for the asker's expressions, HAVING, ORDER BY and LIMIT over pooled figures and their ranges.
+"""Generates the SQL that evaluates a query's SELECT, HAVING, ORDER BY, and LIMIT on the pooled aggregates.
 
-It reads the columns `group_N`, and for each statistic `low_N`, `high_N`, `known_N` and `basis_N`. A statistic is known
-if it is one value, which may be null. Its basis names the sites that it rests on.
+The requester runs this SQL, and some of the aggregates are known only as ranges. The SQL reads the columns `group_N`
+and, for each statistic, `low_N`, `high_N`, `known_N`, and `basis_N`. A statistic is known if it has a single value,
+which may be null. Its basis lists the sites that contributed to it.
 """
 
 from __future__ import annotations
@@ -48,7 +49,11 @@ def _render_expression(node: SqlNode, bound: str = "low") -> str:
 
 
 def build_is_known_sql(node: SqlNode) -> str:
-    """Whether an expression has a value. One site's sum, divided by the count of three sites, has none."""
+    """Return a SQL condition that is true if an expression over pooled statistics has a well-defined value.
+
+    Every statistic in the expression must have a single value and be based on the same sites. For example, one site's
+    sum divided by three sites' count has no value.
+    """
     indexes = node.collect_texts("statistic")
     tests = [f"known_{index}" for index in indexes]
     tests += (f"basis_{index} = basis_{indexes[0]}" for index in indexes[1:])
@@ -61,12 +66,15 @@ def build_value_sql(node: SqlNode) -> str:
 
 @dataclass(frozen=True, slots=True)
 class RangeSqlBuilder:
-    """Writes the expressions that use the bounds of counts and quantiles."""
+    """A SQL generator for expressions over pooled counts and quantiles, which may be known only as ranges."""
 
     compiled: CompiledPooledQuery
 
     def has_bounds(self, node: SqlNode) -> bool:
-        """Whether the node is a count, a share or a quantile, perhaps rounded, or scaled by a positive constant."""
+        """Check whether an expression has lower and upper bounds.
+
+        This is true for a count, a proportion, or a quantile, even if it is rounded or scaled by a positive constant.
+        """
         match node:
             case SqlNode("statistic", _, index):
                 return self.compiled.statistics[int(index)].function in _WITH_BOUNDS
@@ -82,7 +90,7 @@ class RangeSqlBuilder:
                 return False
 
     def build_bounds_sql(self, node: SqlNode) -> tuple[str, str]:
-        """The least and the greatest value. A null is no bound."""
+        """Return SQL expressions for the lower and upper bounds of `node`. A bound evaluates to NULL if there is none."""
         return (
             (_render_expression(node), _render_expression(node, "high"))
             if self.has_bounds(node)
@@ -90,7 +98,11 @@ class RangeSqlBuilder:
         )
 
     def build_condition_sql(self, node: SqlNode, *, for_all_values: bool, negated: bool = False) -> str:
-        """Whether a condition is true for all values in the ranges (`surely`), or may be true for some."""
+        """Return SQL that evaluates a condition on statistics that may be known only as ranges.
+
+        If `for_all_values` is true, the SQL tests whether the condition is true for every value in the ranges.
+        Otherwise, it tests whether the condition could be true for some value.
+        """
         match node:
             case SqlNode("NOT", (operand,)):
                 return self.build_condition_sql(operand, for_all_values=for_all_values, negated=not negated)
@@ -128,7 +140,11 @@ class RangeSqlBuilder:
                 return "FALSE"
 
     def build_row_selection_sql(self) -> str:
-        """A query for the pooled rows that HAVING and LIMIT keep: their `place`, their `rank`, and `is_sure`."""
+        """Return a query that applies HAVING, ORDER BY, and LIMIT to the pooled rows.
+
+        The query returns each remaining row's index (`place`), its sort position (`rank`), and whether it satisfies
+        HAVING for certain (`is_sure`).
+        """
         compiled, keys = self.compiled, list[str]()
         for node, direction in compiled.order:
             low, high = self.build_bounds_sql(node)

@@ -1,8 +1,7 @@
-"""Computes the asker's result from pooled figures, words its cells and notes, and writes it as CSV or Parquet.
+"""Computes the requester's result from pooled aggregates, formats it, and saves it as CSV or Parquet.
 
-It applies the expressions, HAVING, ORDER BY and LIMIT of the question.
-
-This module does not import pandas. `pa.array` and DuckDB's parameters would, so the figures reach DuckDB as JSON.
+It applies the query's SELECT expressions, HAVING, ORDER BY, and LIMIT. This module avoids importing pandas. Because
+`pa.array` and DuckDB's query parameters would import it, the aggregates are passed to DuckDB as JSON.
 """
 
 from __future__ import annotations
@@ -59,7 +58,7 @@ from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 pa: Any = importlib.import_module("pyarrow")
 
 ALL_SITES: Final = "all"
-"""The `site` of a pooled row."""
+"""The value of the `site` column in a row that combines all sites."""
 _NOT_COMPUTED: Final = "not computed"
 _SETTINGS: Final[dict[str, Any]] = {
     "threads": 1,
@@ -74,17 +73,19 @@ _TABLE_ONE_COLUMN_TYPES: Final = {
     "sites": "VARCHAR",
     "exact": "BOOLEAN",
 }
-"""The columns of a Table 1 for programs."""
+"""The columns and SQL types of a Table 1 in its machine-readable format."""
 _FORMULA_START: Final = re.compile('((?:\\A|[;,\t\r\n])[\\s"]*+)([=+\\-@\uff1d\uff0b\uff0d\uff20])?')
-"""A place at which some spreadsheet begins a cell, and the sign that would begin a formula there."""
+"""Matches a position at which some spreadsheet program starts a cell, and the character that would start a formula
+there.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ResultTable:
-    """A result as a table of Arrow, and as texts for people. The schema depends only on the question.
+    """A pooled query's result, both as an Arrow table and as display strings. The schema depends only on the query.
 
-    With `is_table_one`, the texts are a Table 1, and a CSV file holds them, with the notes below.
-    The table then has a row for each figure.
+    If `is_table_one` is true, `texts` is a formatted Table 1, which is also what a CSV file contains, followed by the
+    notes. In that case, `table` has one row per statistic.
     """
 
     table: Any
@@ -107,11 +108,13 @@ def build_result_table(
     *,
     by_site: bool = False,
 ) -> ResultTable:
-    """The result of a question. With `by_site`, a row for each site follows each pooled row.
+    """Combine the sites' responses into the query's final result.
+
+    If `by_site` is true, each pooled row is followed by one row for each site.
 
     Raises:
-        DecodeError: as `pool_responses`, or counts exceed their total.
-        QuestionError: the answers have another plan, or an expression fails.
+        `DecodeError`: if `pool_responses` rejects the responses, or counts exceed their total.
+        `PooledQueryError`: if the responses are for a different query plan, or an expression can't be evaluated.
     """
     pooled = pool_responses(compiled.terms, responses, missing)
     if pooled.plan != compiled.plan:
@@ -152,7 +155,10 @@ def _build_table_one(compiled: CompiledPooledQuery, pooled: PooledResult) -> Res
 
 
 def _iter_table_one_rows(table: TableOne) -> Iterator[list[object]]:
-    """The rows with `_TABLE_ONE_COLUMN_TYPES`. As in other results, a partial mean has a value, and a range has none."""
+    """Yield one machine-readable row for each statistic in a Table 1, with the columns in `_TABLE_ONE_COLUMN_TYPES`.
+
+    As in other results, a mean that covers only some sites has a `value`, but a range has only bounds.
+    """
     for line in table.lines:
         for group, statistics in zip(table.groups, line.cells, strict=True):
             label = next((NO_VALUE if value is None else value for value in group), None)
@@ -170,7 +176,11 @@ def _iter_table_one_rows(table: TableOne) -> Iterator[list[object]]:
 
 
 def require_evaluable_expressions(compiled: CompiledPooledQuery) -> None:
-    """Raises: QuestionError: DuckDB cannot compute the expressions, whatever the sites answer."""
+    """Check that DuckDB can evaluate the query's result expressions, by running them on a placeholder row.
+
+    Raises:
+        `PooledQueryError`: if the expressions would fail regardless of the sites' responses.
+    """
     unset = [part for _ in compiled.statistics for part in (None, None, True, True, "", 0)]
     _run_query(
         compiled, [[0, 0, ALL_SITES, 0, 0, True, *[None] * len(_list_group_sql_types(compiled)), *unset]]
@@ -204,7 +214,7 @@ def _compute_statistic_value(
 def _iter_input_rows(
     compiled: CompiledPooledQuery, sources: Sequence[PooledResult]
 ) -> Iterator[list[object]]:
-    """The rows of the table `figures`, with the columns of `_build_input_schema`."""
+    """Yield the pooled aggregates as rows for DuckDB's `figures` table, with the columns from `_build_input_schema`."""
     for number, source in enumerate(sources):
         for index, row in enumerate(source.rows):
             cells, site_count = row.cells, len(source.sites) + len(source.missing)
@@ -242,7 +252,7 @@ def _build_input_schema(compiled: CompiledPooledQuery) -> dict[str, str]:
 
 
 def _create_input_table(database: Any, types: Mapping[str, str], inputs: Sequence[Sequence[object]]) -> None:
-    """Create the table `figures`."""
+    """Create the DuckDB table `figures` from the rows in `inputs`, with the column names and types in `types`."""
     numbered = enumerate(types.items(), 1)
     columns = (
         f"CAST(parts[{index}] AS {sql_type}) AS {quote_identifier(name)}"
@@ -281,7 +291,10 @@ def _run_query(compiled: CompiledPooledQuery, inputs: Sequence[Sequence[object]]
 def _assign_column_names(
     compiled: CompiledPooledQuery, *, by_site: bool
 ) -> tuple[dict[str, str], tuple[str, ...]]:
-    """The names of the computed columns in the result, and the headings. A name that is taken gets a number."""
+    """Return a mapping from internal column names to the result's column names, and the headings to display.
+
+    A name that is already in use gets a numeric suffix.
+    """
     names = {"site": "site"} if by_site else {}
     headings, taken = [*names], {*names, "sites", "exact"}
 
@@ -297,7 +310,7 @@ def _assign_column_names(
     suffixes_by_output = [
         ("", "_low", "_high") if sql_builder.has_bounds(node) else ("",) for _, node in compiled.outputs
     ]
-    # A name that the question gives wins over the name of a column of sites.
+    # Reserve the query's own column names first, so that they take priority over the generated `_sites` columns.
     chosen = [
         reserve_unique_name(preferred_name, suffixes_by_output[index])
         for index, (preferred_name, _) in enumerate(compiled.outputs)
@@ -390,7 +403,11 @@ def _iter_result_notes(
 
 
 def require_result_path(path: Path) -> None:
-    """Raises: ConfigError: `write_result` does not know the suffix, or the folder does not exist."""
+    """Check that a pooled query's result can be saved at `path`.
+
+    Raises:
+        `ConfigError`: if the suffix is not `.csv` or `.parquet`, or the parent directory doesn't exist.
+    """
     if path.suffix.lower() not in (".csv", ".parquet"):
         raise ConfigError(
             f"{path}: Results can be saved only as CSV or Parquet. Use a file name that ends in .csv or"
@@ -401,7 +418,11 @@ def require_result_path(path: Path) -> None:
 
 
 def write_result(result: ResultTable, path: Path) -> None:
-    """Write the whole file, or leave the path as it is. Raises: ConfigError."""
+    """Write a pooled query's result to a CSV or Parquet file atomically.
+
+    Raises:
+        `ConfigError`: if the file can't be written, in which case `path` is unchanged.
+    """
     require_result_path(path)
     temp_path = path.with_name(f".comity-{secrets.token_hex(8)}")
     try:
@@ -441,5 +462,5 @@ def _encode_csv(result: ResultTable) -> bytes:
     if not result.is_table_one:
         rows = [result.table.column_names, *(row.values() for row in result.table.to_pylist())]
     text = "".join(",".join(map(format_csv_field, row)) + "\r\n" for row in rows)
-    # Spreadsheets know UTF-8 only by its mark.
+    # Spreadsheet programs recognize UTF-8 only by its byte order mark.
     return text.encode("ascii" if text.isascii() else "utf-8-sig")

@@ -1,6 +1,7 @@
-"""Recognise the rows of an offered table in its earlier versions, by keyed hashes, so that each keeps its number.
+"""Matches an offered table's rows to those of its earlier versions, so that each row has a stable number.
 
-Equal rows match first. The other rows match by the columns that have not changed, and last by their person.
+Rows are compared by keyed hashes. Identical rows are matched first, then rows that agree in the columns that haven't
+changed, and finally rows that belong to the same person.
 """
 
 from __future__ import annotations
@@ -19,27 +20,29 @@ from comity.steps.tables.pandas_types import decode_dictionary, pa, pc, pd
 _HASH_BATCH_SIZE: Final = 262_144
 _NEARLY_ALL: Final = 0.9
 _REPLACED_MAX: Final = 0.25
-"""If a larger share of the rows has gone and as many are new, they may be the same rows in another form."""
+"""If more than this fraction of the rows has disappeared and as many are new, they may be the same rows in a different
+format.
+"""
 _FEW_ROWS: Final = 20
-"""Among fewer rows, any column may be distinct by chance."""
+"""With fewer rows than this, any column may be unique by chance."""
 _ROUNDS: Final = 3
 _NORMALIZATION_PATTERNS: Final = (
     (r"^(\d{4}-\d\d-\d\d)[t ]00:00:00(\.0+)?z?$", r"\1"),
     (r"^(-?\d+)(?:\.0*|(\.\d*[1-9])0+)$", r"\1\2"),
     (r"^0+(\d+)$", r"\1"),
 )
-"""The ways in which CSV and Parquet write one value differently."""
+"""Regex replacements that normalize the different ways in which CSV and Parquet files represent the same value."""
 
 
 @dataclass(slots=True)
 class RowLedger:
-    """All rows that a table has ever had, by their numbers.
+    """A registry of every row that an offered table has ever had, stored as hashes and indexed by stable row number.
 
     Attributes:
-        tables: the names of the terms under which it was offered.
+        tables: the table names under which the data was offered.
         names: the latest name of each column.
-        hashes: for each column, the latest hash in each row.
-        present: whether the latest version has the row.
+        hashes: for each column, the hash of each row's latest value.
+        present: for each row, whether it is in the latest version.
     """
 
     tables: list[str]
@@ -48,7 +51,7 @@ class RowLedger:
     present: Array
 
     def match_columns(self, columns: Mapping[str, Array]) -> dict[str, int]:
-        """The place of each known column: by its name, or by its values if it was renamed."""
+        """Return the ledger's index for each recognized column, matching by name or, for a renamed column, by values."""
         column_indexes = {name: self.names.index(name) for name in columns if name in self.names}
         renamed = [
             (_compute_overlap(columns[name], hashes[self.present]), name, column_index)
@@ -65,7 +68,7 @@ class RowLedger:
     def match_rows(
         self, columns: Mapping[str, Array], column_indexes: Mapping[str, int], person: str
     ) -> Array | None:
-        """The number of each row, or -1 for a new row. None if the rows cannot be recognised."""
+        """Return the existing number of each row, or -1 for a new row. Return `None` if the table isn't recognized."""
         new = {name: columns[name] for name in column_indexes}
         old = {name: self.hashes[column_index] for name, column_index in column_indexes.items()}
         has_persons = (
@@ -109,7 +112,11 @@ class RowLedger:
     def add_version(
         self, columns: Mapping[str, Array], column_indexes: dict[str, int], numbers: Array
     ) -> None:
-        """Take in a version. New rows get their numbers in `numbers`, and new columns their places in `places`."""
+        """Record a new version of the table in the ledger.
+
+        This modifies two arguments in place: new rows get their numbers in `numbers`, and new columns are added to
+        `column_indexes`.
+        """
         known_count, added = len(self.present), int((numbers < 0).sum())
         numbers[numbers < 0] = np.arange(known_count, known_count + added)
         self.present = np.zeros(known_count + added, bool)
@@ -124,7 +131,7 @@ class RowLedger:
 
 
 def hash_column_values(cells: Any, key: bytes) -> Array:
-    """32 bits of SipHash for each value, whatever type it is stored in. Only a missing value has 0."""
+    """Return a keyed 32-bit SipHash of each value that doesn't depend on its storage type. Only nulls hash to 0."""
     encoded = pc.dictionary_encode(decode_dictionary(cells).combine_chunks(), null_encoding="encode")
     hash_key = bytes(byte & 127 for byte in hmac.digest(key, b"values", "sha256")[:16]).decode()
     hashes = np.zeros(len(encoded.dictionary), "<u4")
@@ -141,7 +148,7 @@ def hash_column_values(cells: Any, key: bytes) -> Array:
 
 
 def _salt_hashes_by_column(columns: Mapping[str, Array], rows: Array) -> dict[str, Array]:
-    """Hashes that differ from column to column, so that their sum stands for a row."""
+    """Rehash the given rows with a different salt for each column, so that the sum across columns identifies a row."""
     return {
         name: hash_splitmix64(hashes[rows].astype(np.uint64) + np.uint64(column_index << 32))
         for column_index, (name, hashes) in enumerate(columns.items())
@@ -153,7 +160,10 @@ def _combine_row_hashes(columns: Mapping[str, Array], names: Sequence[str]) -> A
 
 
 def _compute_unique_row_keys(columns: Mapping[str, Array], names: Sequence[str], rows: Array) -> Array:
-    """A key for each of some rows. Duplicates are told apart by counting them."""
+    """Return a hash key for each of `rows`, based on the columns `names`.
+
+    Duplicate rows get different keys, because each key includes the row's occurrence number.
+    """
     keys: Array = np.zeros(len(rows), np.uint64)
     for name in names:
         keys = hash_splitmix64(keys + columns[name][rows])
@@ -164,7 +174,7 @@ def _compute_unique_row_keys(columns: Mapping[str, Array], names: Sequence[str],
 
 
 def _compute_overlap(new_hashes: Array, old_hashes: Array) -> float:
-    """The share of the shorter array's values that have a partner of their own in the other."""
+    """Return the fraction of the shorter array's elements that have a one-to-one match in the other array."""
     left, left_counts = np.unique(new_hashes, return_counts=True)
     right, right_counts = np.unique(old_hashes, return_counts=True)
     _, in_left, in_right = np.intersect1d(left, right, assume_unique=True, return_indices=True)
@@ -175,7 +185,7 @@ def _compute_overlap(new_hashes: Array, old_hashes: Array) -> float:
 def _find_unchanged_columns(
     new_hashes: Mapping[str, Array], old_hashes: Mapping[str, Array], person: str, *, has_persons: bool
 ) -> list[str]:
-    """Columns in which most of these rows have kept their values, if they are enough to recognise a row."""
+    """Return the columns whose values are unchanged in most rows, or an empty list if they can't identify a row."""
 
     def compute_column_overlap(names: Sequence[str]) -> float:
         return (

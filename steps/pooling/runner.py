@@ -1,8 +1,10 @@
-"""The runner of a site. It reads the offered tables under their permits, and makes each answer as a step.
+"""The subprocess that computes a site's responses to pooled queries.
 
     python -m comity.steps.pooling.runner SETTINGS
 
-The step has two outputs: the extract, to which the table's rules apply, and the answer. Extracts stay in memory.
+It reads the offered tables under their permits, and computes each response in a governed step. The step has two
+outputs: the extract (the table's rows after its policy rules are applied) and the response. Extracts exist only in
+memory.
 """
 
 from __future__ import annotations
@@ -66,9 +68,9 @@ from comity.steps.tables.arrow import pa
 from comity.steps.tables.batches import collect_table
 
 CACHED_TABLES_MAX: Final = 4
-"""Offered tables that stay in memory: those that were used last."""
+"""The number of most recently used offered tables that are cached in memory."""
 NICENESS: Final = 5
-"""The node's votes come before the figures."""
+"""The runner lowers its CPU priority so that computing aggregates doesn't delay the node's votes."""
 _DATA_CUT_MISSING_MESSAGE: Final = (
     "A data cut requires a non-empty table whose rows the response history recognizes. No responses will be"
     " sent until you accept the loss of the response history with --accept-loss, or offer the table without"
@@ -79,7 +81,12 @@ _POSITION_COLUMN: Final = "comity_row_position"
 
 @dataclass(frozen=True, slots=True)
 class _CachedExtract:
-    """An extract in memory. `basis` stands for all that it was made from, and the node has admitted `reads`."""
+    """The permitted rows of an offered table, cached in memory between queries.
+
+    Attributes:
+        cache_key: a hash of everything that the rows were derived from.
+        reads: the read requests that the node allowed when the table was loaded.
+    """
 
     cache_key: bytes
     table: SiteTable
@@ -90,14 +97,14 @@ class _CachedExtract:
 
 
 class SiteRunner(Runner):
-    """The extracts and the memories of a site."""
+    """The job runner for a site's pooled queries, which manages the site's cached tables and response histories."""
 
     def __init__(self, settings: RunnerSettings) -> None:
         super().__init__(settings)
         self._cached_extracts: dict[bytes, _CachedExtract] = {}
         self._histories: dict[str, ResponseHistory] = {}
         self._file: Any = None
-        """The offered file, if this job has read it."""
+        """The contents of the offered file, if the current job has read it."""
         self._creates_data_cut = False
 
     def _dispatch_job(self, job: Job) -> JobResult:
@@ -123,7 +130,7 @@ class SiteRunner(Runner):
             self._file, self._creates_data_cut = None, False
 
     def _open_history(self, data: OfferedData) -> ResponseHistory | None:
-        """None if the memory is lost or full."""
+        """Return an offer's response history, opening it if necessary, or `None` if the history is lost or full."""
         if data.memory in self._histories and not Path(data.memory).exists():
             self._histories.pop(data.memory).close()
         if data.memory not in self._histories:
@@ -197,7 +204,7 @@ class SiteRunner(Runner):
         except NodeError as exc:
             if exc.code != "purpose_unknown":
                 raise
-            # Only the site's own coalition decides on this step, and it may not know the partners' purpose.
+            # Only the site's own coalition votes on this step, and it may not recognize the partners' purpose.
             lifecycle = self._begin_step(data, request)
         return self._get_permitted_table(lifecycle, data)
 
@@ -206,7 +213,7 @@ class SiteRunner(Runner):
         if history is None:
             return JobResult(lacks_memory=True)
         for sql in job.questions:
-            # The terms may have changed since the question.
+            # The table definition may have changed since the query was first run.
             with suppress(PooledQueryError):
                 plan = compile_pooled_query(sql, [job.data.terms]).plan
                 history.save_draft("recalled", draft_response(table, plan, job.least_group, history).entry)
@@ -235,7 +242,7 @@ class SiteRunner(Runner):
         try:
             draft = draft_response(table, plan, job.least_group, history, let_go=job.let_go)
         except PooledQueryError as exc:
-            # Even the size of an answer waits for its approval.
+            # If approval is required, even the size of a response must not be revealed before it is approved.
             raise ConfigError(str(exc)) if job.needs_approval else exc from None
         response = downgrade_to_fifth_edition(draft.response) if job.is_fifth_edition else draft.response
         file = recording.create_salted_file(msgspec.json.encode(response))
@@ -244,20 +251,25 @@ class SiteRunner(Runner):
         version, file = recording.record_aggregates(
             lifecycle, lifecycle.require_permitted_output(job.asset, ""), file, ANSWER_TYPE
         )
-        # The names of small groups are values of the table.
+        # The labels of small groups are values from the table, so they are omitted if the data is sealed.
         withheld = [] if lifecycle.has_sealed_data else draft.withheld
         return JobResult(version=version, file=file, lacks_memory=history is None, withheld=withheld)
 
     def _commit_response(self, job: RecordResponseJob) -> bool:
-        """An answer that was made without the memory has only ranges. It may leave while the memory is still lost."""
+        """Commit a drafted response to the response history, and return whether the response may be sent.
+
+        A response that was drafted without a history contains only ranges, so it may be sent as long as the history is
+        still unavailable.
+        """
         history = self._open_history(job.data)
         return job.lacks_memory if history is None else history.commit_draft(job.digest)
 
     def _begin_step(self, data: OfferedData, request: StepRequest) -> StepLifecycle:
-        """Add the extract to a step, have it decided, and begin its work."""
+        """Add the offered table's extract to a step's outputs, request a decision, and start the step."""
         outputs, columns = list(request.outputs), self._list_offered_columns(data)
         if data.is_governed:
-            # A file has no version, so its classes and its coalitions reach the answer through the extract.
+            # A plain file has no version, so the response inherits the file's classes and coalitions through the
+            # extract.
             outputs = [replace(output, reads=None if data.table else [data.asset]) for output in outputs]
             outputs.insert(
                 0,
@@ -324,7 +336,10 @@ class SiteRunner(Runner):
         return self._file
 
     def _get_permitted_table(self, lifecycle: StepLifecycle, data: OfferedData) -> SiteTable:
-        """The extract under the step's permit. A kept one serves only if it would be made in the same way now."""
+        """Return the offered table with the step's permit applied.
+
+        A cached copy is reused only if loading the table again would use the same data, settings, and restrictions.
+        """
         started_output = (
             lifecycle.get_started_output(lifecycle.require_permitted_output(_get_extract_name(data), ""))
             if data.is_governed
@@ -410,12 +425,16 @@ class SiteRunner(Runner):
 
 
 def _get_extract_name(data: OfferedData) -> str:
-    """The name of the extract. No step has applied any rule to a file, so the members decide as on the asset itself."""
+    """Return the asset name under which an offer's extract (its permitted rows) is declared.
+
+    A plain file uses the asset's own name. No step has applied any rules to the file yet, so the members must evaluate
+    it as they would the asset itself.
+    """
     return data.asset if data.table is None else build_extract_id(get_member_id(data.asset), data.asset)
 
 
 if __name__ == "__main__":
-    # The systemd unit forbids the call.
+    # The systemd unit blocks this system call.
     with suppress(OSError):
         os.nice(NICENESS)
     main(msgspec.json.decode(sys.argv[1], type=RunnerSettings), SiteRunner)

@@ -1,6 +1,6 @@
-"""Prepares a site's table once for many questions, and runs each question's filter and groups on it in DuckDB.
+"""Prepares a site's table once for many pooled queries, and runs each query's filter and grouping in DuckDB.
 
-The table is fitted to the terms and ordered by person, and its rows are numbered.
+Preparation converts the table to its definition, sorts it by person, and assigns stable row numbers.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ from comity.steps.tables.pandas_types import pa, pc, pd
 from comity.steps.tables.parquet_reader import restore_spark_time_zones
 
 OTHER_COLUMNS_MAX: Final = 16
-"""Columns outside of the terms that help to recognise a row. Each costs the memory four bytes a row."""
+"""The maximum number of columns outside the table definition that are used to recognize rows. Each adds four bytes per
+row to the response history.
+"""
 _SETTINGS: Final[dict[str, Any]] = {
     "temp_directory": "",
     "threads": 1,
@@ -43,24 +45,27 @@ _SETTINGS: Final[dict[str, Any]] = {
 
 
 class DataCut(NamedTuple):
-    """The data cut of an offer. If it `is_new`, it is made of the present rows."""
+    """An offer's data cut. If `is_new` is true, the cut is created from the table's current rows."""
 
     name: str
     is_new: bool = False
 
 
 class SiteTable:
-    """The rows of `kept`, which a permit has made of the rows of `source` at `positions`.
+    """A site's offered table, prepared for pooled queries.
 
-    Persons and the identity of rows come from `source`. Keys and measures come from `kept`.
+    `source` is the original table, and `permitted_rows` is the result of applying a permit to it. `positions` contains
+    each permitted row's index in `source`. Person IDs and row identities come from `source`, while keys and measures
+    come from `permitted_rows`.
 
     Attributes:
-        misfits: a sentence for the operator about each column that questions cannot use.
-        assumptions: sentences for the operator about the encoding and the time zone.
-        is_unrecognised: figures have left about an earlier version whose rows cannot be matched with these rows.
-            The table then answers as if the memory were lost.
-        waiting_rows: the rows that have come since the data cut. They are no part of the table.
-        lacks_cut: the memory does not know which rows the data cut has. The table then answers nothing.
+        column_errors: a message for the operator about each column that queries can't use.
+        assumptions: messages for the operator about the encoding and the time zone that were assumed.
+        is_unrecognized: whether aggregates were released for an earlier version whose rows can't be matched to these
+            rows. If so, the site responds as if its response history were lost.
+        rows_after_cut: the number of rows added after the data cut, which are excluded from the table.
+        lacks_cut: whether the response history has no record of the data cut's rows. If so, the site responds to no
+            queries.
     """
 
     def __init__(
@@ -146,7 +151,7 @@ class SiteTable:
         return RelationFinder(numeric, np.argsort(self.hashed_row_numbers))
 
     def list_sum_families(self, names: Iterable[str]) -> tuple[str, ...]:
-        """Return the families under which the memory stores the sums of these columns."""
+        """Return the labels (families) under which the response history stores the sums of these columns."""
         measures = (self.measures[name] for name in sorted(names) if name in self.measures)
         return tuple(family for measure in measures for family in measure.get_aggregate_kind("sum").families)
 
@@ -159,7 +164,10 @@ class SiteTable:
         zone: str,
         has_same_dates: Callable[[str], bool],
     ) -> tuple[Array, Array]:
-        """The person and the number of each row. Without a numbering, a row's number is its place."""
+        """Return each source row's person number and stable row number.
+
+        If the response history can't number the rows, a row's number is its position in `source`.
+        """
         numbers = np.arange(source.num_rows)
         person, ids = numbers + 1, None
         if history is not None and history.is_full:
@@ -192,7 +200,7 @@ class SiteTable:
         return person, numbers
 
     def _flag_rows_in_data_cut(self, cut: DataCut, history: ResponseHistory | None, numbers: Array) -> Array:
-        """Whether the data cut has each row. It has none if the memory does not know it."""
+        """Return a mask of the rows that the data cut includes, which is all false if the cut has been lost."""
         by_number = None
         if history and self.numbering:
             by_number = history.get_data_cut_mask(cut.name, self.numbering.ledger, is_new=cut.is_new)
@@ -205,9 +213,9 @@ class SiteTable:
     def _hash_source_columns(
         self, source: Table, ids: Any, columns: Mapping[str, str], history: ResponseHistory
     ) -> tuple[dict[str, Array], str]:
-        """The hashes by which the memory recognises rows, and the name of the person's column."""
+        """Return the column hashes that the response history uses to recognize rows, and the person ID column's name."""
         offered = [name for column in self.terms.names if (name := find_site_column(source, column, columns))]
-        # pandas and R write the positions of rows into such columns. A position does not identify a row.
+        # pandas and R write row positions to these columns, and a position doesn't identify a row.
         others = [
             name for name in source.column_names if not name.startswith(("Unnamed: ", "__index_level_"))
         ]
@@ -215,16 +223,17 @@ class SiteTable:
         person = "" if ids is None else offered[0]
         hashes: dict[str, Array] = {}
         for name in (*offered, *others):
-            # Nested and binary values have no text.
+            # Nested and binary values can't be converted to strings.
             with contextlib.suppress(pa.ArrowException, KeyError):
                 cells = ids if name == person else replace_view_types(source.select([name])).column(0)
                 hashes[name] = hash_column_values(cells, history.key)
         return hashes, person
 
     def filter_and_group(self, plan: QueryPlan) -> tuple[GroupedRows, list[Any]]:
-        """The rows that pass a plan's filter in their groups, and for each part of a group its text in each row.
+        """Apply a query plan's filter and grouping, and return the grouped rows and their labels.
 
-        The groups are ordered by their texts, with missing values last.
+        The labels are a list with one array for each grouping expression, which contains the expression's value for
+        each row as a string. Groups are sorted by label, with nulls last.
         """
         if not (plan.where or plan.groups):
             return self.all_rows, []
@@ -247,7 +256,10 @@ class SiteTable:
         return GroupedRows.from_unsorted(rows, cell + 1, self.person[rows], end + 1), texts
 
     def _evaluate_sql(self, sql: str) -> tuple[Any, Array]:
-        """The results of an expression, and for each row the place of its result."""
+        """Evaluate a SQL expression on the table, and return its results and each row's index into those results.
+
+        An expression over one column is evaluated only once for each distinct value.
+        """
         arguments = {name: cells for name, cells in self._cells.items() if quote_identifier(name) in sql}
         if len(arguments) > 1:
             indexes = np.arange(self.rows)
@@ -264,7 +276,7 @@ class SiteTable:
         try:
             results = pa.table(self._database.from_arrow(pa.table(arguments)).project(sql).arrow())
         except (duckdb.Error, pa.ArrowException, OSError):
-            # DuckDB's message may quote a value.
+            # DuckDB's error message may contain a value from the table.
             raise PooledQueryError(
                 "The site could not evaluate a filter or GROUP BY expression. Simplify the expression."
             ) from None
@@ -272,11 +284,11 @@ class SiteTable:
 
 
 def hash_arrow_table(table: Table) -> str:
-    """The digest of a table's batches."""
+    """Return the SHA-256 hex digest of an Arrow table's schema and serialized record batches."""
     digest = hashlib.sha256(table.schema.serialize())
     for batch in table.to_batches(max_chunksize=262_144):
         digest.update(batch.serialize())
-        # A batch has only the indices of an encoded column.
+        # A serialized batch contains only the indices of a dictionary column, so hash the dictionary too.
         for cells in (cells for cells in batch.columns if pa.types.is_dictionary(cells.type)):
             digest.update(pa.record_batch([cells.dictionary], ["values"]).serialize())
     return digest.hexdigest()

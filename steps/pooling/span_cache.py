@@ -1,6 +1,8 @@
-"""Builds the span of each kind of figure from a memory's layers, chooses the persons that it watches, and caches it.
+"""Builds and caches the span of each kind of released aggregate, which the differencing check tests against.
 
-The test may ignore any persons, because `SpanExtension` refuses each figure that is derivable only without them.
+A span is the set of all linear combinations of the aggregates in the response history. This module also chooses the
+people that the check covers, who are called watched. The check can safely ignore any people, because `SpanExtension`
+rejects every aggregate that is derivable from earlier aggregates only when those people are ignored.
 """
 
 from __future__ import annotations
@@ -29,17 +31,23 @@ from comity.steps.pooling.spans import EMPTY_SPAN, SPAN_AGGREGATES_MAX, Aggregat
 from comity.steps.tables.pandas_types import pd
 
 ATOMS_MAX: Final = 50_000
-"""Beyond so many atoms, a span watches only a sample with about so many coordinates."""
+"""If a span has more atoms (sets of rows that no aggregate separates) than this, the check covers only a sample of
+about this many rows.
+"""
 WATCHED_GROUPS: Final = 20
-"""A sample has so many least groups of persons from each figure, if it has them: 100 persons by default."""
+"""The number of people sampled from each aggregate, if it has that many, as a multiple of the minimum group size. That
+is 100 people by default.
+"""
 _ROWS_PER_PERSON: Final = 16
-"""A figure whose rows in the sample would be enough for persons with so many rows needs no further persons."""
+"""An aggregate needs no additional sampled people if its rows in the sample would be enough even if each person had
+this many rows.
+"""
 _AggregateId: TypeAlias = tuple[bytes, bytes, int]
-"""The arrays that a layer names, and one of its cells."""
+"""Identifies one group of an aggregate by its layer's two array keys and its cell number."""
 
 
 class SpanStore(Protocol):
-    """The parts of a memory that spans need."""
+    """The subset of the `ResponseHistory` interface that `SpanBuilder` needs."""
 
     key: bytes
     drafted_spans: dict[bytes, DraftedSpan]
@@ -51,12 +59,13 @@ class SpanStore(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class LedgerContext:
-    """The rows of a table in a memory.
+    """The information about an offered table's rows that the differencing check needs from the response history.
 
     Attributes:
-        owners: the person of each row number: 1 more than its lowest row number, or 0 without an id.
-        person: the place of the column that `owners` come from.
-        read: the reader of the arrays that layers name.
+        row_persons: the person for each row number. A person is identified by their lowest row number plus 1, and 0
+            means no ID.
+        person: the index of the column that `owners` is derived from.
+        read: a function that returns a stored array by its key.
     """
 
     ledger: int
@@ -68,7 +77,10 @@ class LedgerContext:
 
 @dataclass(frozen=True, slots=True)
 class _WatchedPersons:
-    """The watched persons: a keyed sample of `share` and those `added`, without those set `aside`."""
+    """The set of people that the differencing check covers.
+
+    It consists of a keyed random sample of the fraction `share`, plus the people in `added`, minus those in `excluded`.
+    """
 
     share: float = 1.0
     added: Array = field(default_factory=lambda: np.zeros(0, np.int64))
@@ -76,7 +88,10 @@ class _WatchedPersons:
 
 
 class _SpanState(NamedTuple):
-    """The span of the first `layers` layers of its kind. `has_failed` if those layers fail the test together."""
+    """The span (all linear combinations) of the first `layers` released aggregates of one kind.
+
+    `has_failed` is true if those aggregates together fail the differencing check.
+    """
 
     span: Span
     watch: _WatchedPersons
@@ -85,7 +100,10 @@ class _SpanState(NamedTuple):
 
 
 class DraftedSpan(NamedTuple):
-    """The span of a draft. It saves the work of growing `state` again, if just its `figures` leave."""
+    """The differencing check's state after adding a draft response's aggregates.
+
+    If exactly the set `aggregates` ends up released, `state` is reused instead of being computed again.
+    """
 
     state: _SpanState
     aggregates: set[_AggregateId]
@@ -100,9 +118,14 @@ def compute_span_key(ledger: int, person: int | None, min_group_size: int, kind:
 
 
 class SpanBuilder:
-    """The span of one kind of figure. `amounts` stands in for those of a layer of Comity 0.4 that names none.
+    """A builder and cache for the span of one kind of aggregate, which new aggregates are tested against.
 
-    `history` replaces the store's layers of this kind. The span is cached, so that list may only grow at its end.
+    The span is the set of all linear combinations of the aggregates that were already released.
+
+    Args:
+        amounts: the key of the value hashes to use for a layer from Comity 0.4 that doesn't specify any.
+        history: the layers to use instead of those in `store`. The span is cached, so this list may only be appended to
+            between uses.
     """
 
     def __init__(
@@ -129,7 +152,11 @@ class SpanBuilder:
         return not self._layers
 
     def evaluate_layers(self, layers: Sequence[AggregateLayer], precedence: Sequence[Array]) -> list[Array]:
-        """For each layer, the verdict on each exact cell. Cells are tried by falling precedence. Nothing is added."""
+        """Run the differencing check on new aggregates, and return an array for each layer with each group's verdict.
+
+        Only groups that are marked as exact are tested, in descending order of `precedence`. Nothing is added to the
+        response history.
+        """
         state, known_aggregates = self.update_span(), self._collect_exact_aggregate_ids(self._layers)
         watch, verdicts = (
             self._choose_watched_persons(state.watch, layers),
@@ -170,7 +197,10 @@ class SpanBuilder:
         return verdicts
 
     def update_span(self) -> _SpanState:
-        """The span of all layers that have left. It passes the test."""
+        """Return the span (all linear combinations) of the released aggregates, updating the cache if it is stale.
+
+        The returned span passes the differencing check.
+        """
         state, drafted = (
             self._load_cached_state() or _SpanState(EMPTY_SPAN, _WatchedPersons(), 0),
             self._store.drafted_spans.get(self._cache_key),
@@ -211,7 +241,11 @@ class SpanBuilder:
         return _SpanState(span, state.watch, len(self._layers), has_failed or len(state.watch.excluded) > 0)
 
     def _exclude_exposed_persons(self, state: _SpanState) -> _SpanState:
-        """Set persons aside until the test passes: for a memory of Comity 0.4, an officer's leave, or a larger k."""
+        """Exclude the most exposed people from the differencing check until the released aggregates pass it.
+
+        Released aggregates can fail if the history comes from Comity 0.4, an approver waived the check, or the minimum
+        group size was increased.
+        """
         while len(state.span.prints) < SPAN_AGGREGATES_MAX:
             exposed, excluded = (
                 self._create_extension(state.span, []).find_exposed_persons(),
@@ -223,12 +257,16 @@ class SpanBuilder:
             state = self._add_pending_layers(_SpanState(EMPTY_SPAN, watch, 0))
         return state
 
-    # The sample
+    # Sampling
 
     def _choose_watched_persons(
         self, watch: _WatchedPersons, layers: Sequence[AggregateLayer]
     ) -> _WatchedPersons:
-        """The same watch, unless these layers alone have too many atoms, or a figure with too few watched persons."""
+        """Return the set of people that the differencing check should cover when it tests `layers`.
+
+        `watch` is returned unchanged, unless the layers alone split the rows into more than `ATOMS_MAX` distinct sets,
+        or an aggregate has too few people in the current sample.
+        """
         if watch.share == 1:
             if math.prod(layer.end for layer in layers) <= ATOMS_MAX:
                 return watch
@@ -243,7 +281,7 @@ class SpanBuilder:
         watched = self._build_watched_mask(replace(watch, excluded=_WatchedPersons().excluded))
         for layer in layers:
             cells, persons = self._list_persons_in_small_cells(layer, watch.share)
-            # Each change builds the span again, so a quarter of the wanted persons is enough.
+            # Every change rebuilds the span, so a quarter of the target sample size is accepted as enough.
             needed = np.minimum(np.bincount(cells, minlength=layer.end), self._target_sample_size // 4)
             if (np.bincount(cells[watched[persons]], minlength=layer.end) < needed).any():
                 return self._sample_persons(watch, layers)
@@ -266,11 +304,11 @@ class SpanBuilder:
         )
 
     def _compute_sampling_keys(self) -> Array:
-        """A secret number between 0 and 1 for each person."""
+        """Return a secret pseudorandom number between 0 and 1 for each person, which decides who is sampled."""
         return hash_splitmix64(np.arange(len(self._context.owners) + 1) ^ self._salt[0]) / 2.0**64
 
     def _build_watched_mask(self, watch: _WatchedPersons) -> Array:
-        """Whether each person is watched."""
+        """Return a mask, indexed by person, of the people that the differencing check covers."""
         watched = (
             self._compute_sampling_keys() < watch.share
             if watch.share < 1
@@ -286,13 +324,16 @@ class SpanBuilder:
         return unpack_cell_labels(self._context.read(layer.planes), layer.end, len(self._context.owners))
 
     def _list_cell_person_pairs(self, layer: AggregateLayer, is_chosen: Array) -> tuple[Array, Array]:
-        """Each of some cells with each of its persons."""
+        """Return the distinct (group, person) pairs in the chosen groups of an aggregate, as two parallel arrays."""
         labels = self._read_cell_labels(layer)
         rows = np.flatnonzero(is_chosen.take(labels) & (self._context.owners > 0))
         return find_distinct_pairs(labels[rows], self._context.owners[rows])
 
     def _compute_coordinates(self, amounts: bytes) -> tuple[Array, Array, Array]:
-        """The coordinate of each row number, and the two parts of its secret number. Their sums are exact."""
+        """Return each row's vector coordinate, and the real and imaginary parts of the row's secret number.
+
+        The secret numbers are summed to fingerprint an aggregate. They have few enough bits that those sums are exact.
+        """
         if amounts not in self._secrets:
             coordinates = np.arange(len(self._context.owners)) << 32
             if amounts:
@@ -309,9 +350,9 @@ class SpanBuilder:
         released_fingerprints: Array,
         known_aggregates: set[_AggregateId],
     ) -> tuple[Array, AggregateVectors]:
-        """The exact cells of a layer that have not left before, and their vectors on the watched row numbers.
+        """Return an aggregate's exact groups that weren't released before, and their 0/1 vectors over the watched rows.
 
-        `known` only saves time.
+        `known_aggregates` is only an optimization, which skips a layer whose groups are all known.
         """
         if known_aggregates.issuperset(self._list_aggregate_ids(layer, layer.exact)):
             empty = np.zeros(0, np.int64)
@@ -332,7 +373,7 @@ class SpanBuilder:
             aggregate, coordinates[rows][is_pair], fingerprints[is_new]
         )
 
-    # The cache
+    # Caching
 
     def _load_cached_state(self) -> _SpanState | None:
         arrays = {} if self._is_fresh else self._store.load_cached_span(self._cache_key)

@@ -1,6 +1,8 @@
-"""The span of all exact figures of one kind, and how it grows by the figures that pass the rule against subtraction.
+"""Maintains the span of the released exact aggregates, and extends it with those that pass the differencing check.
 
-A figure is a vector of 0 and 1. An atom holds the coordinates that no figure separates, so all work is done on atoms.
+Each aggregate is a 0/1 vector with a coordinate for each row, and the span is the set of all linear combinations of the
+aggregates of one kind. Coordinates that no aggregate separates form an atom, so all computations use atoms instead of
+rows.
 """
 
 from __future__ import annotations
@@ -15,15 +17,20 @@ from comity.steps.pooling.layers import Array, hash_splitmix64, np
 from comity.steps.tables.pandas_types import pd
 
 SPAN_AGGREGATES_MAX: Final = 3_000
-"""Independent figures in one span. Its factor then takes 72 MB."""
+"""The maximum number of linearly independent aggregates in one span. At this size, the span's `factor` matrix takes 72
+MB.
+"""
 NEW_AGGREGATES_MAX: Final = 1_000
-"""Independent figures that one answer adds to a span. So no single question fills it."""
+"""The maximum number of independent aggregates that one response adds to a span, so that no single query can fill it.
+"""
 _BATCH: Final = 64
 _BLOCK: Final = 65_536
 _ZERO_TOLERANCE: Final = 1e-10
-"""A smaller squared remainder is an error of rounding."""
+"""A squared residual below this value is treated as a rounding error."""
 _SQUARED_RESIDUAL_MIN: Final = 1e-4
-"""A figure with a smaller squared remainder is refused, unless it is derivable. It would make the factor imprecise."""
+"""An aggregate with a smaller squared residual is rejected, unless it is derivable from the span, because it would make
+the `factor` matrix imprecise.
+"""
 _FINGERPRINT_TOLERANCE: Final = 1e-6
 
 
@@ -34,10 +41,13 @@ class IsolationVerdict(IntEnum):
 
 
 class AggregateVectors(NamedTuple):
-    """Some figures: each pair of a figure's place and a watched coordinate, and the fingerprint of each figure.
+    """A set of aggregates as sparse 0/1 vectors that show which rows each aggregate includes.
 
-    A coordinate is a row number, times 2**32, plus the hash of a value. A fingerprint is the sum of a secret complex
-    number for each coordinate, watched or not.
+    Attributes:
+        aggregate, coordinate: parallel arrays of the nonzero entries, limited to the rows that the differencing check
+            covers. A coordinate is a row number times 2**32, plus the hash of the row's value.
+        fingerprints: for each aggregate, the sum of a secret complex number for each of its coordinates, including
+            those that the check doesn't cover.
     """
 
     aggregate: Array
@@ -46,14 +56,19 @@ class AggregateVectors(NamedTuple):
 
 
 class Span(NamedTuple):
-    """A basis of figures on the watched coordinates.
+    """A basis for all linear combinations of the released aggregates of one kind, used by the differencing check.
+
+    Each aggregate is a 0/1 vector with a coordinate for each row that the check covers. Coordinates that no aggregate
+    separates form an atom.
 
     Attributes:
-        coordinates, atom: each watched coordinate of any figure, and its atom.
-        members: for each figure of the basis, the bitmap of its atoms.
-        factor: its rows combine these figures to an orthonormal basis. So it inverts a factor of their Gram matrix.
-        diagonal: for each atom, the entry of a coordinate in the diagonal of the projection onto the span.
-        prints: the fingerprints of the basis. `left` has those of all figures, also outside of it.
+        coordinates, atom: every coordinate that occurs in an aggregate, and the atom that it belongs to.
+        members: for each aggregate in the basis, a bitmap of its atoms.
+        factor: a matrix whose rows combine those aggregates into an orthonormal basis. It is the inverse of a factor of
+            their Gram matrix.
+        diagonal: for each atom, the diagonal entry of the projection onto the span for one of the atom's coordinates.
+        prints: the fingerprints of the aggregates in the basis.
+        left: the fingerprints of all released aggregates, including those that aren't in the basis.
     """
 
     coordinates: Array
@@ -77,12 +92,16 @@ EMPTY_SPAN: Final = Span(
 
 
 class SpanExtension:
-    """A span whose atoms are split by some further figures. The figures are numbered through all of their layers."""
+    """A working copy of a `Span`, used to test new aggregates and add those that pass the differencing check.
+
+    The span's atoms (sets of rows that no aggregate separates) are subdivided by the new aggregates, which are numbered
+    consecutively across all of `layers`.
+    """
 
     def __init__(self, span: Span, layers: Sequence[AggregateVectors], owners: Array, least: int) -> None:
         self._span, self._row_persons, self._min_group_size = span, owners, least
         self._coordinates, indexes = _index_coordinates(span.coordinates, layers, len(owners))
-        # A coordinate that no earlier figure has gets the atom after the last one.
+        # Coordinates that are in no earlier aggregate are assigned to one additional atom.
         earlier = np.full(len(self._coordinates), len(span.diagonal))
         earlier[: len(span.atom)] = span.atom
         offsets = np.cumsum([0, *(len(layer.fingerprints) for layer in layers)])
@@ -130,7 +149,10 @@ class SpanExtension:
         )
 
     def add_aggregates(self, order: Array, *, is_released: bool = False) -> Array:
-        """Add each figure in turn, if it passes. Returns the verdicts by figure. One that `has_left` is not tested."""
+        """Add each new aggregate that passes the differencing check, in the given order, and return all the verdicts.
+
+        If `is_released` is true, the aggregates were already released, so they are added without the check.
+        """
         verdicts = np.zeros(len(self._new_fingerprints), np.uint8)
         rank_max = (
             SPAN_AGGREGATES_MAX if is_released else min(SPAN_AGGREGATES_MAX, self._rank + NEW_AGGREGATES_MAX)
@@ -146,7 +168,8 @@ class SpanExtension:
                     weights[index] -= parts @ weights[added]
                 square = residuals[index] ** 2 @ self._sizes
                 if square < _ZERO_TOLERANCE:
-                    # It is derivable on the watched coordinates. On the others it may not be.
+                    # The aggregate is derivable on the watched coordinates. Its fingerprint shows whether it is on the
+                    # others too.
                     fingerprint_error = (
                         self._new_fingerprints[aggregate] + weights[index] @ self._fingerprints
                     )
@@ -187,10 +210,10 @@ class SpanExtension:
         return vectors
 
     def _compute_residuals(self, vectors: Array) -> tuple[Array, Array]:
-        """The part of each vector that is orthogonal to the span, and the weights of the basis that it has added."""
+        """Return each vector's component orthogonal to the span, and the basis weights that were added to get it."""
         rank, residuals = self._rank, vectors.astype(float)
         factor, weights = self._factor[:rank, :rank], np.zeros((len(vectors), self._capacity))
-        # The second round removes the errors of the first.
+        # The second pass removes the rounding errors of the first.
         for _ in range(2 if rank else 0):
             weighted = residuals * self._sizes
             overlaps = np.zeros((len(vectors), rank))
@@ -203,7 +226,7 @@ class SpanExtension:
         return residuals, weights
 
     def _iter_basis_blocks(self) -> Iterator[tuple[slice, Array]]:
-        """The basis on some atoms at a time, so that it stays in the processor's cache."""
+        """Yield the basis matrix in blocks of columns that fit in the CPU cache, each with its column slice."""
         for columns in _iter_slices(self.atoms, max(_BATCH, _BLOCK // self._rank)):
             yield columns, self._members[: self._rank, columns].astype(float)
 
@@ -225,14 +248,17 @@ class SpanExtension:
         return basis.T @ basis
 
     def find_exposed_persons(self) -> Array:
-        """Nobody if the span passes the test. Otherwise the persons in its rare atoms, the most exposed first."""
+        """Return the people whom the aggregates risk isolating, with the most exposed first.
+
+        The result is empty if the aggregates pass the differencing check.
+        """
         merged = pd.factorize(self._merged)[0]
         if self._isolation.is_safe(merged, self._diagonal, partial(self._compute_projection, self._rank)):
             return np.zeros(0, np.int64)
         return self._isolation.rank_exposed_persons(merged, self._diagonal)
 
     def to_span(self) -> Span:
-        """The span with the added figures, and only the atoms that they separate."""
+        """Return a `Span` that includes the accepted aggregates, merging the sets of rows that none of them separates."""
         rank, (merged, distinct) = self._rank, pd.factorize(self._merged)
         examples = np.zeros(len(distinct), np.int64)
         examples[merged] = np.arange(self.atoms)
@@ -254,7 +280,7 @@ def _iter_slices(length: int, size: int = _BATCH) -> Iterator[slice]:
 def _index_coordinates(
     known_coordinates: Array, layers: Sequence[AggregateVectors], rows: int
 ) -> tuple[Array, list[Array]]:
-    """The known coordinates and the new ones, and the places of each layer's coordinates among them."""
+    """Append the layers' new coordinates to the known ones, and return that array and each layer's indexes into it."""
     latest = np.full(rows, -1)
     latest[known_coordinates >> 32] = np.arange(len(known_coordinates))
     indexes: list[Array] = []

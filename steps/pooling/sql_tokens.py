@@ -1,7 +1,8 @@
-"""Checks the words of a question before sqlglot parses them.
+"""Validates and sanitizes a pooled query's tokens before sqlglot parses them.
 
-sqlglot takes exponential time for some nested forms, and its releases read keywords and functions differently. So its
-parser gets only a few keywords. Every other word is a quoted name, and every function is one that it does not know.
+sqlglot takes exponential time on some nested constructs, and its releases differ in how they parse keywords and
+functions. Its parser therefore receives only a few allowlisted keywords. Every other word becomes a quoted identifier,
+and every function is renamed so that sqlglot doesn't recognize it.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ from sqlglot.tokens import Token, TokenType  # pyright: ignore[reportPrivateImpo
 from comity.protocol.pooling.aggregates import PooledQueryError
 
 NESTING_MAX: Final = 12
-"""Brackets and CASE within each other. The parser needs some thirty frames of the stack for each."""
+"""The maximum nesting depth of parentheses and CASE expressions. The parser needs about 30 stack frames for each level.
+"""
 NEGATIONS_MAX: Final = 64
-"""The parser recurses for each NOT."""
+"""The maximum number of NOT operators in a query, because the parser recurses for each one."""
 CALL_PREFIX: Final = "call_"
 """The prefix that hides a function's name from sqlglot."""
 EXAMPLE_QUERY: Final = "SELECT ward, count(*) FROM visits GROUP BY ALL"
@@ -59,7 +61,11 @@ _CONSTANTS: Final = {TokenType.STRING: "'", TokenType.NUMBER: "0", TokenType.IDE
 
 
 def sanitize_tokens(sql: str, tokens: Sequence[Token]) -> list[Token]:
-    """The tokens for the parser, without comments and last semicolons. Raises: QuestionError."""
+    """Return the tokens of a pooled query in a form that is safe to parse, without comments or trailing semicolons.
+
+    Raises:
+        `PooledQueryError`: if the query isn't a single SELECT, contains an unsupported token, or is too deeply nested.
+    """
     token_texts = [
         _CONSTANTS.get(token.token_type) or " ".join(sql[token.start : token.end + 1].upper().split())
         for token in tokens
@@ -137,7 +143,7 @@ def _validate_nesting_and_clauses(token_texts: Sequence[str]) -> None:
 
 
 def extract_select_items(sql: str, tokens: Sequence[Token]) -> list[str]:
-    """Each item of the SELECT as it is written, without comments."""
+    """Return the source text of each item in the SELECT list, without comments."""
     texts, depth, end = [""], 0, 0
     for token in tokens[1:]:
         depth += (token.token_type == TokenType.L_PAREN) - (token.token_type == TokenType.R_PAREN)

@@ -1,4 +1,4 @@
-"""Reads a question into a small tree of its own, by an allow-list over sqlglot's nodes and their arguments."""
+"""Parses a pooled query into a small syntax tree, accepting only allowlisted sqlglot nodes and arguments."""
 
 from __future__ import annotations
 
@@ -23,11 +23,15 @@ from comity.steps.pooling.sql_tokens import (
 )
 
 DEPTH_MAX: Final = 40
-"""Operators within each other. All walks of a tree recurse."""
+"""The maximum nesting depth of operators, because the code that traverses the tree is recursive."""
 SIZE_MAX: Final = 3 * QUERY_CHARS_MAX
-"""The nodes and characters of a tree. Aliases that name each other could double it again and again."""
+"""The maximum size of a tree, in nodes plus characters. Aliases that refer to each other could otherwise double it
+repeatedly.
+"""
 ITEMS_MAX: Final = 200
-"""Items of one clause: a baseline table with five figures for each of forty measures."""
+"""The maximum number of items in one clause, which allows a baseline table with five statistics for each of 40
+measures.
+"""
 COMPARISONS: Final = {"EQ": "=", "NEQ": "<>", "LT": "<", "LTE": "<=", "GT": ">", "GTE": ">="}
 _BINARY: Final = COMPARISONS | {
     "Add": "+",
@@ -64,7 +68,7 @@ _ALLOWED_ARGUMENTS: Final = {
     "Ordered": "this desc nulls_first",
     "Window": "this partition_by over",
 }
-"""The classes of sqlglot that a question may have, each with the arguments that may be set."""
+"""The sqlglot node classes that a query may contain, each with the arguments that may be set."""
 _UNSUPPORTED_CONSTRUCT_HINTS: Final = {
     "joins": ONE_TABLE_HINT,
     "db": "Use the table name without a schema.",
@@ -90,7 +94,9 @@ _AMBIGUOUS_PRECEDENCE: Final = re.compile(
     r"\bIS (NOT )?(NULL|TRUE|FALSE) (PLUS|DASH|STAR|SLASH|DIV|DPIPE|DCOLON|N?EQ|[LG]TE?|NOT|LIKE|IN|BETWEEN|IS)\b"
     r"|\b(N?EQ|[LG]TE?) NOT\b"
 )
-"""Kinds of tokens: an operator after an IS test, or before a NOT. sqlglot's releases group these differently."""
+"""Matches token types for an operator that follows an IS test or precedes NOT. sqlglot's releases differ in how they
+group these.
+"""
 _AMBIGUOUS_PRECEDENCE_MESSAGE: Final = (
     "The operator precedence is ambiguous. Put parentheses around any condition that is used as an operand"
     " of another operator."
@@ -100,10 +106,13 @@ _TYPE: Final = re.compile(r"(BIG|SMALL)?INT|DOUBLE|FLOAT|TEXT|VARCHAR|DATE|BOOLE
 
 @dataclass(frozen=True, slots=True)
 class SqlNode:
-    """An expression. `kind` is an operator of SQL, or a word in lower case, such as `call`, `name` or `number`.
+    """An expression in the syntax tree of a pooled query.
 
-    `text` is the name of a function, a column or a type, or a constant. A `case` has pairs of condition and value, and
-    then its last value. An `over` has a function, and then the groups of its PARTITION BY.
+    Attributes:
+        kind: a SQL operator, or a lowercase tag such as `call`, `name`, or `number`.
+        parts: the child nodes. For `case`, these are alternating conditions and values, followed by the ELSE value. For
+            `over`, they are the function, followed by the PARTITION BY keys.
+        text: the name of a function, column, or type, or the text of a constant.
     """
 
     kind: str
@@ -125,7 +134,7 @@ class SqlNode:
             stack += reversed(node.parts)
 
     def collect_texts(self, kind: str) -> list[str]:
-        """The distinct texts of all nodes of one kind."""
+        """Return the distinct `text` values of all nodes of the given kind in this expression."""
         return list(dict.fromkeys(node.text for node in self.walk() if node.kind == kind))
 
 
@@ -153,9 +162,11 @@ class SelectItem:
 
 @dataclass(frozen=True, slots=True)
 class ParsedSelect:
-    """A question as it is written. `order` has each expression with its direction in SQL.
+    """The parsed clauses of a pooled query, before names are resolved.
 
-    With `describes`, the text begins with DESCRIBE, and asks for a Table 1.
+    Attributes:
+        order: each ORDER BY expression, with its sort direction as SQL.
+        describes: whether the query starts with DESCRIBE, which requests a Table 1.
     """
 
     table: str
@@ -170,7 +181,11 @@ class ParsedSelect:
 
 
 def parse_select(sql: str) -> ParsedSelect:
-    """Raises: QuestionError: the text is not a SELECT of the allowed forms."""
+    """Parse a pooled query's SQL into its clauses.
+
+    Raises:
+        `PooledQueryError`: if the SQL is not a SELECT statement, or uses unsupported syntax.
+    """
     tree, texts, describes = _parse_with_sqlglot(sql.removeprefix("\ufeff"))
     for node in tree.walk():
         _require_allowed_node(node)
@@ -225,7 +240,7 @@ def _parse_with_sqlglot(sql: str) -> tuple[Any, list[str], bool]:
     except RecursionError as exc:
         raise PooledQueryError(TOO_COMPLEX_MESSAGE) from exc
     except (ParseError, AttributeError, LookupError, TypeError, ValueError) as exc:
-        # sqlglot has no error of its own for some malformed texts.
+        # For some malformed input, sqlglot raises built-in exceptions instead of its own.
         errors = exc.errors[:1] if isinstance(exc, ParseError) else []
         location = "".join(f" near {error['highlight']!r:.40} on line {error['line']}" for error in errors)
         raise PooledQueryError(
@@ -256,7 +271,8 @@ def _require_allowed_node(node: Any) -> None:
     arguments = {name for name, value in node.args.items() if value}
     if unknown := arguments.difference(_ALLOWED_ARGUMENTS[_get_class_name(node)].split()):
         raise _build_unsupported_error(min(unknown))
-    # DuckDB and sqlglot agree on the order of two tests only if the outer one is IS, or the only comparison.
+    # DuckDB and sqlglot agree on the precedence of two predicates only if the outer one is IS, or is the only
+    # comparison.
     parent = _get_class_name(node.parent)
     if parent in COMPARISONS:
         is_ambiguous = _get_class_name(node) in COMPARISONS
@@ -356,7 +372,10 @@ class _TreeConverter:
 
 
 def _fix_is_operator_precedence(node: Any) -> Any:
-    """DuckDB reads `a > b IS TRUE` as `(a > b) IS TRUE`. Most releases of sqlglot give IS only the right operand."""
+    """Regroup `a > b IS TRUE` as `(a > b) IS TRUE`, which is how DuckDB parses it.
+
+    Most sqlglot releases apply IS to the right operand only.
+    """
     if _get_class_name(node) not in COMPARISONS:
         return node
     outer = node.expression

@@ -1,4 +1,7 @@
-"""Gives each statistic of a question its own cell: totals from the plan's parts, shares, and a histogram's counts."""
+"""Derives a value (cell) for each statistic in a pooled query from the sites' aggregates.
+
+This includes window totals, which come from the plan's subplans, as well as proportions and histogram counts.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,10 @@ from comity.steps.pooling.group_and_filter_sql import require_key_or_measure
 def compute_statistic_rows(
     compiled: CompiledPooledQuery, source: PooledResult, pooled: PooledResult
 ) -> PooledResult:
-    """The rows of `source`, with a cell for each statistic. `source` is `pooled`, or one site with the same rows."""
+    """Return a copy of `source` whose rows have one value for each statistic in the query.
+
+    `source` is either `pooled`, which combines all sites, or one site's result with the same rows.
+    """
     if compiled.is_histogram:
         return replace(source, rows=tuple(_iter_histogram_rows(compiled, source, pooled)))
     columns = [_compute_statistic_cells(statistic, source) for statistic in compiled.statistics]
@@ -69,7 +75,7 @@ def _compute_statistic_cells(statistic: Statistic, source: PooledResult) -> Sequ
 def _iter_histogram_rows(
     compiled: CompiledPooledQuery, source: PooledResult, pooled: PooledResult
 ) -> Iterator[PooledRow]:
-    """A row for each interval. Its group ends with the two bounds of the interval."""
+    """Yield a row for each histogram interval of each group, with the interval's two bounds appended to the group key."""
     edges = require_key_or_measure(compiled.terms, compiled.plan.figures[0].column).edges
     bounds = ("-inf", *edges, "inf")
     for row, pooled_row in zip(source.rows, pooled.rows, strict=True):

@@ -1,6 +1,7 @@
-"""The day of a time with a zone. All such times of an offer get their day in one zone, from CSV and from Parquet alike.
+"""Converts timezone-aware timestamps in an offered table to dates, using one time zone for the whole offer.
 
-A CSV file shows the zone of the program that wrote it, but Parquet often keeps only the instant.
+This makes CSV and Parquet files agree. A CSV file shows the time zone of the program that wrote it, whereas Parquet
+often stores only the instant.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _DAY_S: Final = 86_400
 
 
 def require_known_time_zone(zone: str) -> None:
-    """Raise `ConfigError` unless the zone is empty or known."""
+    """Raise `ConfigError` unless `zone` is empty or is a time zone that is available on this machine."""
     try:
         convert_timestamps_to_dates(pa.array([0], pa.timestamp("s", "UTC")), zone)
     except pa.ArrowInvalid:
@@ -31,14 +32,14 @@ def require_known_time_zone(zone: str) -> None:
 
 
 def has_time_zone(cells: Any) -> bool:
-    """Whether a column has a time with a zone, by its type or in a text."""
+    """Check whether a column has timezone-aware timestamps, either as its type or as strings with a UTC offset."""
     if cells.type in STRING_TYPES:
         return bool(pc.any(pc.match_substring_regex(pc.unique(cells), _ZONED)).as_py())
     return bool(getattr(cells.type, "tz", None))
 
 
 def describe_time_zone_use(columns: Sequence[str], zone: str) -> list[str]:
-    """A sentence if some columns have times with a zone."""
+    """Return a list with a message about the time zone used to convert `columns` to dates, if there are any columns."""
     names = ", ".join(map(repr, columns))
     if zone:
         message = (
@@ -54,7 +55,7 @@ def describe_time_zone_use(columns: Sequence[str], zone: str) -> list[str]:
 
 
 def explain_time_zone_change(earlier_zone: str) -> str:
-    """Why the memory does not recognise a table whose earlier answers had another zone."""
+    """Return a message explaining that the table can't be matched because earlier responses used another time zone."""
     zone = earlier_zone or "the file's time zone (often UTC for Parquet)"
     return (
         f"Earlier responses used dates in {zone}, so some rows now fall on a different date. Subtracting old"
@@ -64,19 +65,23 @@ def explain_time_zone_change(earlier_zone: str) -> str:
 
 
 def convert_timestamps_to_dates(times: Any, zone: str) -> Any:
-    """The days of a column of timestamps. A time without a zone keeps its day."""
+    """Convert a timestamp column to dates in the time zone `zone`. A timestamp without a time zone keeps its date."""
     if not (zone and times.type.tz):
         return times.cast(pa.date32(), safe=False)
-    # UTC needs no database of zones.
+    # UTC doesn't require a time zone database.
     local = times.cast(pa.timestamp(times.type.unit, None if zone == "UTC" else zone))
     days = local.cast(pa.date32(), safe=False)
-    # The last moment of 9999 stands for an open end, in every zone.
+    # The last moment of the year 9999 means "no end date" in every time zone, so clamp the result.
     days = pc.min_element_wise(days, date.max, skip_nulls=False)
     return pc.max_element_wise(days, date.min, skip_nulls=False)
 
 
 def convert_timestamp_strings_to_dates(texts: Any, written_dates: Any, zone: str) -> Any:
-    """The days of texts, from the days that they show. A text without a zone keeps its day."""
+    """Convert timestamp strings to dates in the time zone `zone`.
+
+    `written_dates` contains the date part of each string, which is returned unchanged for a string that has no time
+    zone.
+    """
     if not zone:
         return written_dates
     parts = pc.extract_regex(texts, _ZONED)

@@ -1,8 +1,8 @@
-"""Refuses an output that Comity could not hold to its permit: before the work if that can be known, or else after it.
+"""Refuses an output whose permit Comity can't enforce: before the step runs if possible, or otherwise afterward.
 
-A permit that withholds something needs a table from which Comity can take it out. A policy's list of columns only needs
-a look at the result. Columns that the asset's own definition declares are checked wherever Comity sees them. They need
-a look, too, if a class would end by them.
+A permit that withholds data requires a table that Comity can remove that data from. A policy's column allowlist only
+requires that Comity can inspect the result. Columns that the asset's own definition declares are checked whenever
+Comity can see them, and inspection becomes mandatory if the declaration would cause a data class to be dropped.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from comity.steps.enforcement.restriction import RestrictedTable
 
 NON_DATA_TYPES: Final = (NoneType, int, float, str, bytes, PurePath)
-"""Classes of values that only tell of data which the function has stored by itself."""
+"""Return types that contain no rows, and only describe data that the function has already stored directly."""
 
 
 def describe_non_table_return(value_type: type) -> str:
-    """Say that a function's value of this class is not a table."""
+    """Return a message fragment saying that the asset's function returns `value_type` instead of a table."""
     return (
         "its function returns no value"
         if value_type is NoneType
@@ -38,17 +38,19 @@ def describe_non_table_return(value_type: type) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ValueSummary:
-    """A description of the value that an IO manager of the project got.
+    """A summary of the value that was passed to one of the project's own IO managers.
 
     Attributes:
-        restricted: what was taken out, without the table.
-        names: the columns; None if the value has none.
-        rows: the number of rows; 0 if they are not computed yet.
-        had_data: whether the store is known to have held data of the output before.
-        distinct: by column of an obligation, the number of its values. A store may merge rows that have one key.
-        is_counted: whether the value is a table, and `rows` is the number of its rows.
-        hashes: False if a frame of Spark is to go without a digest.
-        count: counts the rows of a value that is not counted yet, after its write. None if nothing can count them.
+        restricted: a report of the data that was withheld, without the table itself.
+        names: the column names, or `None` if the value has no columns.
+        rows: the number of rows, or 0 if they haven't been computed yet.
+        had_data: whether the store is known to have contained data for this output before the write.
+        distinct: the number of distinct values in each column that an obligation uses. This is needed because a store
+            may merge rows that have the same key.
+        is_counted: whether the value is a table and `rows` is its row count.
+        hashes: false if no digest should be computed for a Spark DataFrame.
+        count: a function that counts the rows after the write if they aren't counted yet, or `None` if that is
+            impossible.
     """
 
     restricted: RestrictedTable | None = None
@@ -61,7 +63,11 @@ class ValueSummary:
     count: Callable[[], int] | None = None
 
     def list_columns_with_older_data(self, stored: Sequence[str], rows: int) -> Sequence[str]:
-        """The columns of a stored table with so many rows that show values which this value has not brought."""
+        """Return the columns of a stored table that contain data from before the current write.
+
+        `stored` and `rows` are the stored table's columns and row count. If the table has more rows than were written,
+        all of its columns are returned.
+        """
         if self.is_counted and rows > self.rows:
             return stored
         return [
@@ -71,12 +77,13 @@ class ValueSummary:
 
 @dataclass(frozen=True, slots=True)
 class OutputUnderPermit:
-    """An output under its permit.
+    """A step's output together with its permit, used to decide whether Comity can enforce that permit.
 
     Attributes:
-        permitted: one of its partitions, a restricted one if there is any.
-        declared: the columns that its definition declares. Without any, the permit's columns are a policy's list.
-        place: the declared place of its data, unless that is a table in an engine.
+        permitted: the permit for one of the output's partitions, preferring a partition that is restricted.
+        declared: the columns that the asset's definition declares. If there are none, the permit's columns come from a
+            policy's allowlist.
+        location: the declared location of the output's data, unless that is a table in a database or Spark.
     """
 
     response: StepResponse
@@ -90,24 +97,24 @@ class OutputUnderPermit:
 
     @property
     def is_strict(self) -> bool:
-        """Whether a policy limits the content, so that a result which nobody has seen gets no record."""
+        """Whether a policy limits the output's content, in which case a result that can't be inspected isn't recorded."""
         return self.is_restricted or (bool(self.permitted.columns) and not self.declared)
 
     @property
     def requires_inspection(self) -> bool:
-        """Whether a result gets no record unless Comity has seen its columns."""
+        """Whether Comity must inspect the output's columns before it can record the result."""
         return self.is_strict or bool(self.permitted.ended)
 
     def needs_declared_location(self, value_type: type) -> bool:
-        """Whether only the declared place can show the columns of an output with such a value."""
+        """Check whether the output must be inspected at its declared location, because `value_type` has no rows."""
         return self.requires_inspection and not self.is_restricted and issubclass(value_type, NON_DATA_TYPES)
 
     def explain_unenforceable(self, value_type: type, *, store_can_enforce: bool = False) -> str:
-        """Why an output with a value of this class cannot be held to the permit; empty if it may be possible.
+        """Explain why the permit can't be enforced on a value of this type, or return an empty string if it may be.
 
         Args:
-            kind: `NoneType` if there is no value, and `object` if the class is not known.
-            is_held: whether one of Comity's stores can hold such a value to the permit.
+            value_type: the value's type. Pass `NoneType` if there is no value, and `object` if the type is unknown.
+            store_can_enforce: whether one of Comity's stores can enforce the permit on a value of this type.
         """
         return_description = describe_non_table_return(value_type)
         if self.needs_declared_location(value_type) and self.location is None:
@@ -145,7 +152,7 @@ class OutputUnderPermit:
         return reason and f"The permit allows only part of {self.permitted.asset} to be written. {reason}"
 
     def explain_uninspectable_columns(self, reason: str) -> str:
-        """The sentence for a result whose columns Comity cannot compare with those of the permit."""
+        """Return the error message for a result whose columns Comity can't compare with the permit."""
         asset = self.permitted.asset
         remedy = f"Return a table, or specify the table's location in the asset's `{DATA}` metadata."
         if not (classified_columns := self._describe_undeclared_columns()):
@@ -163,7 +170,7 @@ class OutputUnderPermit:
         )
 
     def _describe_undeclared_columns(self) -> str:
-        """The classed columns that the definition leaves out, in words."""
+        """Describe the classified columns that the asset's definition doesn't declare, for use in an error message."""
         declared = set(map(fold_case, self.declared))
         phrases = [
             f"column {name!r} with the class {label}" if name else f"a column with the class {label}"
@@ -173,11 +180,11 @@ class OutputUnderPermit:
         return ", ".join(phrases[:ERROR_COLUMNS_MAX])
 
     def _allows_all_declared_columns(self) -> bool:
-        """Whether the permit allows all that the definition declares."""
+        """Check whether the permit has no obligations and allows every column that the asset's definition declares."""
         return not self.permitted.obligations and set(self.permitted.columns).issuperset(self.declared)
 
     def format_post_run_refusal(self, text: str, value: object = None) -> str:
-        """The reason of a refusal, for a function that has run and may have stored data by itself."""
+        """Extend the refusal message `text` with a warning that the function has run and may have stored data directly."""
         location = value if isinstance(value, PurePath) else self.location
         where = "wherever the function writes"
         if location is not None:
@@ -190,7 +197,7 @@ class OutputUnderPermit:
         )
 
     def describe_withholding_reasons(self) -> str:
-        """The reasons for which columns are left out, with the names of their rules."""
+        """Return a message that lists the reasons why columns are withheld, including the names of the rules."""
         reasons = {
             cause.describe()
             + (f" (rule {cause.rule})" if cause.rule and cause.rule not in cause.describe() else ""): None

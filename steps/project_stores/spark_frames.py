@@ -1,6 +1,6 @@
-"""Restricts, checks and hashes Spark data frames for a project's own store. Their rows stay in Spark's executors."""
+"""Restricts, checks, and hashes Spark DataFrames for a project's own store, leaving the rows in Spark's executors."""
 
-# ruff: noqa: S608  # statements consist of quoted names
+# ruff: noqa: S608  # the statements are built from quoted names
 
 from __future__ import annotations
 
@@ -34,7 +34,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class PermittedFrame:
-    """The permitted part of a frame. `rows` is None unless it is materialized; `distinct` is as in `ValueSummary`."""
+    """A Spark DataFrame with a permit applied, and a report of what was withheld.
+
+    Attributes:
+        rows: the row count, or `None` if the DataFrame hasn't been computed.
+        distinct: the number of distinct values in each column that an obligation filters on.
+    """
 
     frame: Any
     restricted: RestrictedTable
@@ -43,7 +48,7 @@ class PermittedFrame:
 
 
 class FrameRows(EngineRows):
-    """The rows of a frame. Their values are tested by the executors, so only numbers reach this process."""
+    """A Spark DataFrame's rows, for checking against a permit. The executors run the checks and return only counts."""
 
     def satisfies_obligation(
         self,
@@ -51,7 +56,10 @@ class FrameRows(EngineRows):
         values: PermitValues,
         convert: ColumnFunction = lambda batch: batch,
     ) -> bool:
-        """As `TableToCheck.satisfies_obligation`. `tested` may give the values in another type."""
+        """Check whether every value in the obligation's column satisfies the obligation.
+
+        `convert` is applied to each batch of values first, and can convert them to another type.
+        """
         from comity.steps.enforcement.masking import satisfies_obligation
         from comity.steps.tables.arrow import pa
 
@@ -74,18 +82,20 @@ class FrameRows(EngineRows):
         )
 
     def count_rows_and_distinct_values(self, names: Sequence[str]) -> list[int]:
-        """The number of rows, and then the number of distinct values in each of some columns."""
+        """Return the number of rows, followed by the number of distinct values in each column in `names`."""
         distinct = (f"count(distinct {self.engine.quote_identifier(name)})" for name in names)
         return self.engine.compute_aggregates(self.source, ["count(*)", *distinct])
 
 
 @contextlib.contextmanager
 def open_frame_as_view(frame: Any, *, redact: bool) -> Generator[tuple[SparkEngine, str]]:
-    """The engine of a frame, and the name of its rows there. `hides` is as in `Engine.format_error`.
+    """Register a Spark DataFrame as a view, and yield the Spark engine and the view's name.
+
+    If `redact` is true, error messages that could contain data are hidden, as in `Engine.format_error`.
 
     Raises:
-        UnwritableError: the frame is a stream.
-        EngineFailedError: Spark fails.
+        `UnwritableError`: if the DataFrame is streaming.
+        `EngineFailedError`: if Spark fails.
     """
     if frame.isStreaming:
         text = (
@@ -103,7 +113,11 @@ def open_frame_as_view(frame: Any, *, redact: bool) -> Generator[tuple[SparkEngi
 
 @contextlib.contextmanager
 def open_frame_as_query(frame: Any, target: ConnectedTable) -> Generator[Query]:
-    """The query for the rows of a frame. Raises: UnwritableError: the table is not in the frame's session."""
+    """Yield a SQL query that selects all rows of a Spark DataFrame.
+
+    Raises:
+        `UnwritableError`: if `target` is not in the DataFrame's Spark session.
+    """
     with open_frame_as_view(_strip_ml_metadata(frame), redact=True) as (_, rows):
         if target.engine.dialect != SparkEngine.dialect or target.engine.find_table((rows,)) is None:
             text = (
@@ -115,13 +129,14 @@ def open_frame_as_query(frame: Any, target: ConnectedTable) -> Generator[Query]:
 
 
 def restrict_spark_frame(frame: Any, permitted: PermittedOutput) -> PermittedFrame:
-    """Apply a permit to a frame. Obligations are applied now, because Spark loses the old rows if a write fails.
+    """Apply a permit to a Spark DataFrame.
 
-    The rows of an export with kept text are computed now, too, so that the store gets the rows that were searched.
+    Obligations are applied eagerly, because Spark loses the table's old rows if a write fails. An export with text
+    columns is computed eagerly too, so that the store receives exactly the rows that were scanned for PII.
 
     Raises:
-        UnwritableError: the frame cannot be brought within the permit.
-        EngineFailedError: Spark fails.
+        `UnwritableError`: if the DataFrame can't be made to satisfy the permit.
+        `EngineFailedError`: if Spark fails.
     """
     validate_obligations(permitted.obligations)
     frame = _strip_ml_metadata(frame) if is_withholding_data(permitted) else frame
@@ -131,7 +146,7 @@ def restrict_spark_frame(frame: Any, permitted: PermittedOutput) -> PermittedFra
             return PermittedFrame(
                 frame.drop(*part.withheld), build_withheld_report(part.withheld, 0, permitted)
             )
-        # The checkpoint has neither the withheld values nor the function with the key.
+        # The checkpoint contains neither the withheld values nor the function that has the secret key.
         checkpoint = engine.checkpoint_query(part.build_select(), eager=True)
         try:
             checked = FrameRows(
@@ -152,7 +167,10 @@ def restrict_spark_frame(frame: Any, permitted: PermittedOutput) -> PermittedFra
 
 @contextlib.contextmanager
 def redact_spark_errors() -> Generator[None]:
-    """Hide the text of Spark's errors while the project writes a frame. Its plan still reads the withheld columns."""
+    """Hide the text of Spark errors that are raised while the project's code writes a DataFrame.
+
+    The DataFrame's query plan still reads the withheld columns, so an error could contain their values.
+    """
     try:
         yield
     except Exception as exc:
@@ -166,7 +184,10 @@ def redact_spark_errors() -> Generator[None]:
 
 
 def _strip_ml_metadata(frame: Any) -> Any:
-    """Spark's ML keeps the values of a column in the metadata of another one, and Parquet files would get them."""
+    """Remove Spark ML's `ml_attr` metadata from a DataFrame's columns.
+
+    Spark ML stores one column's values in another column's metadata, which would be written to Parquet files.
+    """
     labeled, quote = (
         {col.name for col in frame.schema if "ml_attr" in col.metadata},
         SparkEngine(None).quote_identifier,
@@ -179,7 +200,11 @@ def _strip_ml_metadata(frame: Any) -> Any:
 
 
 def arrange_frame_columns(frame: Any, sources: Mapping[str, str | None], original_frame: Any) -> Any:
-    """As `original_types.arrange_columns`. A column without values gets the type that it has in the whole frame."""
+    """Select and rename a Spark DataFrame's columns, as `arrange_columns` does for other tables.
+
+    `sources` maps each new name to its source column. A source of `None` creates a null column with the type that the
+    column has in `original_frame`.
+    """
     quote, types = (
         SparkEngine(None).quote_identifier,
         {name.lower(): kind for name, kind in original_frame.dtypes},
@@ -193,9 +218,9 @@ def arrange_frame_columns(frame: Any, sources: Mapping[str, str | None], origina
 
 
 def release_checkpoint(frame: Any, loaded: Any) -> None:
-    """Free the checkpoint of a frame that is stored, unless the store loads its frame from a checkpoint.
+    """Free a stored DataFrame's checkpoint, unless `loaded`, which the store returned, reads from a checkpoint.
 
-    Spark frees all other checkpoints some time after their last reference.
+    Spark frees any remaining checkpoint some time after the last reference to it is gone.
     """
     with contextlib.suppress(Exception):
         plan = loaded._jdf.queryExecution().analyzed().toString() if is_spark_batch_frame(loaded) else ""  # noqa: SLF001
@@ -204,21 +229,25 @@ def release_checkpoint(frame: Any, loaded: Any) -> None:
 
 
 def measure_spark_frame(frame: Any) -> MeasuredVersion:
-    """The digest, the number of rows and the columns of a frame. Raises: EngineFailedError: Spark fails."""
-    # Nobody knows yet which values it has.
+    """Return the digest, row count, and columns of a Spark DataFrame.
+
+    Raises:
+        `EngineFailedError`: if Spark fails.
+    """
+    # Redact errors, because it isn't known yet what kind of values the DataFrame contains.
     with open_frame_as_view(frame, redact=True) as (engine, rows):
         return measure_rows(engine, rows, is_applied=False)
 
 
 def mark_permit_applied(measurement: MeasuredVersion) -> MeasuredVersion:
-    """The content of a stored frame that Comity has brought within its permit."""
+    """Return a Spark DataFrame's measurement with the media type that shows that Comity has applied the permit."""
     if measurement.media_type != build_engine_media_type(SparkEngine.dialect, is_applied=False):
         return measurement
     return replace(measurement, media_type=build_engine_media_type(SparkEngine.dialect, is_applied=True))
 
 
 def measure_columns_only(frame: Any, permitted: PermittedOutput) -> MeasuredVersion:
-    """The content of a stored frame whose rows nobody reads back."""
+    """Return a measurement with only the permitted columns and no digest, for a DataFrame that is never read back."""
     columns = tuple(find_allowed_columns(frame.columns, permitted, fold_case).values())
     return replace(
         UNBOUND, media_type=build_engine_media_type(SparkEngine.dialect, is_applied=True), columns=columns
@@ -228,7 +257,10 @@ def measure_columns_only(frame: Any, permitted: PermittedOutput) -> MeasuredVers
 def collect_frame_subjects(
     frame: Any, column: str, parts: Mapping[str, PartitionFilter]
 ) -> tuple[Any, dict[str, SubjectSet]]:
-    """A frame whose rows no longer change, and their subjects in each partition. Raises as `restrict_spark_frame`."""
+    """Checkpoint a Spark DataFrame so that its rows can't change, and return it with each partition's data subjects.
+
+    `column` contains the IDs of the data subjects. Raises the same errors as `restrict_spark_frame`.
+    """
     with open_frame_as_view(frame, redact=True) as (engine, rows):
         checkpoint = engine.checkpoint_query(f"select * from {rows}", eager=True)
         target = ConnectedTable(engine, (engine.create_temporary_view(checkpoint),), Table("frame", engine))
@@ -241,7 +273,10 @@ def collect_frame_subjects(
 
 
 def load_with_merged_schema(frame: Any, load: Callable[[], object]) -> object:
-    """Load a table with the columns of all its files. By itself, the session of a frame takes those of one file."""
+    """Call `load` with Spark's schema merging enabled, so that the table has the columns of all its files.
+
+    By default, the Spark session of `frame` takes the schema from a single file.
+    """
     settings = frame.sparkSession.conf
     before = {
         name: settings.get(name) for name in ("spark.sql.parquet.mergeSchema", "spark.sql.orc.mergeSchema")

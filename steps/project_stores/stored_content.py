@@ -1,4 +1,4 @@
-"""Hashes an asset in a project's own store: a file, a folder, a loaded value, or the place that `comity/data` names."""
+"""Hashes an asset in a project's own store: a file, a directory, a loaded value, or a `comity/data` location."""
 
 from __future__ import annotations
 
@@ -40,10 +40,12 @@ PICKLE_MEDIA_TYPE: Final = "application/vnd.python.pickle"
 FOLDER_MEDIA_TYPE: Final = "application/vnd.comity.folder.v1"
 
 _FETCH_METHODS: Final = ("collect", "compute", "to_batches", "open", "__next__", "__fspath__")
-"""The methods of values that only lead to data, whichever library they are of."""
+"""Methods that indicate, in any library, that a value is a handle for fetching data rather than the data itself."""
 _SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, date, datetime, Decimal})
 _PARTS_MAX: Final = 100_000
-"""Most parts of a value that are searched, which takes less than a second. A larger value is data itself."""
+"""The maximum number of nested objects to inspect in a value, which takes less than a second. A larger value is assumed
+to be actual data.
+"""
 _URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]{0,30}://\S+")
 _FILE_MANAGER_FILES: Final = {
     r"\.DS_Store": rb"\x00\x00\x00\x01Bud1.*",
@@ -54,20 +56,25 @@ _FILE_MANAGER_FILES: Final = {
 """The names and contents of the files that Finder and Explorer create. A glob such as `*.csv` matches `._rows.csv`, so
 that kind of file must not contain lines."""
 _FILE_MANAGER_BYTES_MAX: Final = 16 * 1_048_576
-"""Such a file is read into memory. A larger one is hashed like any other file."""
+"""The size limit for a Finder or Explorer metadata file, which is read into memory. A larger file is hashed like any
+other.
+"""
 
 UNREAD: Final = object()
-"""Stands for the value of an input that was hashed as bytes, and is not loaded yet."""
+"""A placeholder for the value of an input that was hashed as bytes and hasn't been loaded yet."""
 
 DataLocation: TypeAlias = "Path | str | Table | Callable[..., object]"
-"""The place of an asset's data. A path can contain `{partition}`. A function is called with the partition."""
+"""The declared location of an asset's data. A path can contain `{partition}`, and a function is called with the
+partition key.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ProjectStoreInput:
-    """An input in a store of the project, which keeps one version. Implements `InputAsset`.
+    """An input in one of the project's own stores, which retains only one version. Implements `InputAsset`.
 
-    `content` finds the content of a partition, and perhaps its value.
+    `content` is a function that takes a partition key and returns that partition's measurement and, if it was loaded,
+    its value.
     """
 
     name: str
@@ -90,10 +97,10 @@ class ProjectStoreInput:
 def measure_loaded_value(
     value: object, should_hash: Callable[[], object] = lambda: True
 ) -> tuple[MeasuredVersion, object]:
-    """The content of a value that a store returned, and the value to use. The content is `UNBOUND` if nothing binds it.
+    """Hash a value that a store returned, and return the measurement and the value that the step should use.
 
-    A query is executed here, once: the step gets the rows that were hashed. A frame of Spark is hashed in Spark, if
-    `hashes` says that its digest is wanted.
+    The measurement is `UNBOUND` if the value can't be hashed. A lazy query is executed here, once, so that the step
+    gets the same rows that were hashed. A Spark DataFrame is hashed in Spark, and only if `should_hash` returns true.
     """
     from comity.steps.storage.content_digest import compute_content_digest
     from comity.steps.tables.arrow import is_batch_reader, is_lazy_frame
@@ -109,7 +116,7 @@ def measure_loaded_value(
     if is_batch_reader(value):
         table = source.read_all()
         return compute_content_digest(table), table.to_reader()
-    # A value's own class may raise anything.
+    # A user-defined type may raise any exception.
     with contextlib.suppress(Exception):
         if not is_data_reference(value):
             return compute_content_digest(value), value
@@ -117,9 +124,10 @@ def measure_loaded_value(
 
 
 def is_data_reference(value: object) -> bool:
-    """Whether a value, or a part of it, only leads to data: a query, a path, an open file, or an iterator.
+    """Check whether a value is or contains a mere reference to data, such as a query, path, open file, or iterator.
 
-    Such values have methods that fetch the data. Their pickled form holds the way to the data, and not the data.
+    These objects are recognized by their methods for fetching data. Pickling them captures how to reach the data, not
+    the data itself.
     """
     pending, seen = [value], dict[int, object]()
     while pending and len(seen) < _PARTS_MAX:
@@ -134,7 +142,7 @@ def is_data_reference(value: object) -> bool:
             return True
         parts = _get_container_items(part)
         if not parts and kind not in _SCALAR_TYPES and not hasattr(kind, "dtype"):
-            # A value without a pickled form has no digest either, so `content_digest` finds it.
+            # Ignore pickling errors: such a value can't be hashed either, so `content_digest` will detect it.
             with contextlib.suppress(Exception):
                 parts = part.__reduce_ex__(4)[1:3]
         pending += [inner for inner in parts if type(inner) not in _SCALAR_TYPES]
@@ -142,20 +150,20 @@ def is_data_reference(value: object) -> bool:
 
 
 def is_path_or_url_value(value: object) -> bool:
-    """Whether a value is nothing but the path of a file or folder that exists, or a URL; or several of them."""
+    """Check whether a value is a string that is a URL or an existing path, or a collection of such strings only."""
     texts = _get_container_items(value) or (value,)
     return all(isinstance(text, str) and _is_existing_path_or_url(text) for text in texts)
 
 
 def _get_container_items(value: object) -> Collection[object]:
-    """The values in a container of Python; none for any other value."""
+    """Return the values in a mapping, list, tuple, or set, or an empty tuple for any other type."""
     if isinstance(value, Mapping):
         return cast("Mapping[object, object]", value).values()
     return cast("Collection[object]", value) if isinstance(value, (list, tuple, set, frozenset)) else ()
 
 
 def _is_existing_path_or_url(text: str) -> bool:
-    # Unlike those of `Path`, these functions take any text.
+    # Unlike the methods of `Path`, these functions accept any string.
     is_path = os.path.isfile(text) or ("/" in text and os.path.isdir(text))  # noqa: PTH112, PTH113
     return is_path or _URL.fullmatch(text) is not None
 
@@ -163,17 +171,18 @@ def _is_existing_path_or_url(text: str) -> bool:
 def add_table_shape(
     measurement: MeasuredVersion, value: object, restricted: RestrictedTable | None
 ) -> MeasuredVersion:
-    """The content with the rows and columns of a table. The levels of a named index count as columns.
+    """Return `measurement` with the row count and column names of `value`, if `value` is a table.
 
-    If a value is no table and only leads to its data, this is `UNBOUND`.
+    The levels of a named pandas index count as columns. Returns `UNBOUND` if the value isn't a table and was stored as
+    a mere reference to its data.
 
     Raises:
-        UnwritableError: a column has no name.
+        `UnwritableError`: if a column has no name.
     """
     if is_spark_batch_frame(value):
         return replace(measurement, columns=cast("Any", value).columns)
     if not is_table(value) or is_spark_class(type(value)):
-        # A store that pickles keeps a value as it is. Others write the data to which it leads.
+        # A store that pickles saves the reference itself. Other stores write the data that it refers to.
         is_stored_as_is = restricted is None and (
             measurement.media_type == PICKLE_MEDIA_TYPE or measurement.bound_by == "value"
         )
@@ -196,7 +205,11 @@ def add_table_shape(
 
 
 def measure_path(path: AnyPath) -> MeasuredVersion:
-    """The content of a file, or of a folder without the files of file managers. Raises `OSError`."""
+    """Return the digest and size of a file or directory, ignoring files that Finder or Explorer created in a directory.
+
+    Raises:
+        OSError: if a file can't be read.
+    """
     files: dict[str, list[Any]] = {}
     first_byte = b""
     for name, file_path in iter_named_files(path):
@@ -232,22 +245,25 @@ def _is_from_file_manager(file: AnyPath, size: int) -> bool:
 
 
 def resolve_declared_location(location: DataLocation, partition: str) -> object:
-    """The path of one partition in its declared place, or the value that the function of the place returns."""
+    """Return the path of a partition at an asset's declared location.
+
+    If the location is a function that returns something other than a path, that value is returned instead.
+    """
     value: object = location
     if callable(location):
         value = location(partition) if partition else location()
-        is_path = isinstance(value, Path) or (isinstance(value, str) and os.path.exists(value))  # noqa: PTH110  # any text
+        is_path = isinstance(value, Path) or (isinstance(value, str) and os.path.exists(value))  # noqa: PTH110  # accepts any string
         if not is_path:
             return value
     return Path(str(value).replace("{partition}", partition))
 
 
 def measure_declared_location(location: DataLocation, partition: str) -> tuple[MeasuredVersion, object]:
-    """The content of one partition in its declared place, and `UNREAD`.
+    """Hash one partition at an asset's declared location, and return the measurement and the `UNREAD` placeholder.
 
     Raises:
-        OSError: a file cannot be read.
-        Exception: whatever the function raises.
+        OSError: if a file can't be read.
+        Exception: anything that the location's function raises.
     """
     path = resolve_declared_location(location, partition)
     if not isinstance(path, Path):
@@ -257,7 +273,10 @@ def measure_declared_location(location: DataLocation, partition: str) -> tuple[M
 
 
 def _read_table_shape(path: Path) -> tuple[int, tuple[str, ...]]:
-    """The rows and columns of a table in a file; none for another file. The permit may withhold columns."""
+    """Return the row count and column names of a table file, or `(0, ())` for any other path.
+
+    The column names are needed because the permit may withhold columns.
+    """
     file_format = FORMATS.get(path.suffix.removeprefix(".").lower())
     if file_format is None or not path.is_file():
         return 0, ()
@@ -274,10 +293,12 @@ def _read_table_shape(path: Path) -> tuple[int, tuple[str, ...]]:
 
 @dataclass(frozen=True, slots=True)
 class ExistingTable:
-    """A table that exists: its name, its columns in their order, and the columns that take no missing value.
+    """The schema of a table that already exists in a project's store.
 
     Attributes:
-        may_differ: whether the store may take a table with other columns, as a file does that is replaced.
+        columns: the column names, in order.
+        required: the columns that don't accept nulls.
+        may_differ: whether the store may accept a table with different columns, as it does when it replaces a file.
     """
 
     name: str

@@ -1,8 +1,9 @@
-"""Restricts a value and fits it to the existing table of a project's store, then checks that store's older rows.
+"""Restricts a value, aligns it with the existing table in a project's store, and checks the store's older rows.
 
-The value keeps the class and the columns that its store expects. A store may keep old rows beside the new ones, and a
-function may write by itself. So the record names the columns of the stored table, and there is no record if that table
-has more than the permit allows. Importing this module imports pandas and pyarrow.
+The value keeps the Python type and the columns that its store expects. A store may retain old rows alongside the new
+ones, and a function may write data directly. The materialization record therefore lists the stored table's columns, and
+no record is created if that table contains more than the permit allows. Importing this module imports pandas and
+pyarrow.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ from comity.steps.tables.pandas_types import STRING_TYPES
 from comity.steps.tables.table_inspection import InspectedTable, find_column_names, inspect_table_value
 
 _INDEX_COLUMN_NAME: Final = re.compile(r"|index|Unnamed: 0|__index_level_0__")
-"""The names under which stores keep the row numbers of pandas."""
+"""Matches the column names under which stores save a pandas row index."""
 
 
 def restrict_for_store(
@@ -74,14 +75,17 @@ def restrict_for_store(
     *,
     had_data: bool,
 ) -> tuple[Any, ValueSummary]:
-    """The part of a value that may be stored, and its description. A value that may be stored whole stays the same.
+    """Apply a permit to a value that is about to be stored, and return the permitted part and a summary of it.
+
+    If nothing has to be withheld, the value is left as it is.
 
     Args:
-        table_kept: gives the table that the store has, if new rows must fit it. It gets the withheld columns.
+        find_existing_table: a function that takes the withheld column names and returns the store's existing table, if
+            new rows must match its schema.
 
     Raises:
-        UnwritableError: the value cannot be held to the permit, the permit differs by partition, or the table that
-            exists has other columns.
+        `UnwritableError`: if the permit can't be enforced on the value, the permit differs between partitions, or the
+            existing table has different columns.
     """
     first, kind = output.permitted, value.__class__
     if is_spark_frame_class(kind):
@@ -101,7 +105,7 @@ def restrict_for_store(
     summary = ValueSummary(None, names, len(value) if is_counted else 0, had_data, is_counted=is_counted)
     part = restrict_table(value, first, preserve_type=True)
     if part.value is not value or part.table is not None:
-        # The step lasts as long as its run, and the table does not have to.
+        # The step lives as long as its run, so don't let the summary keep the table in memory.
         value, summary = part.value, replace(summary, restricted=replace(part, table=None, value=None))
     if part.table is not None:
         require_uniform_partitions(permitted)
@@ -125,7 +129,10 @@ def _restrict_spark_frame_for_store(
     *,
     had_data: bool,
 ) -> tuple[Any, ValueSummary]:
-    """As `narrowed`, for a data frame of Spark. Its rows are counted only if the permit has obligations."""
+    """Apply a permit to a Spark DataFrame that is about to be stored, and return the permitted part and a summary.
+
+    The rows are counted only if the permit has obligations. See `restrict_for_store` for the arguments and errors.
+    """
     summary = ValueSummary(None, frame.columns, had_data=had_data)
     if not has_output_constraints(first):
         return frame, summary
@@ -138,7 +145,7 @@ def _restrict_spark_frame_for_store(
         )
     if (existing_table := find_existing_table(withheld)) is None:
         return part.frame, summary
-    # Spark's own writers refuse other columns, unless they replace the table or change its schema.
+    # Spark's writers already reject different columns, unless they replace the table or change its schema.
     existing_table, arrange = (
         replace(existing_table, may_differ=not existing_table.name),
         partial(arrange_frame_columns, original_frame=frame),
@@ -156,13 +163,13 @@ def _align_with_existing_table(
     *,
     has_rows: bool,
 ) -> Any:
-    """The table with the columns of the one that exists, in their order. Withheld ones have no values."""
+    """Return `value` with the existing table's columns in the same order, filling withheld columns with nulls."""
     names = (
         list(map(str, value.columns)) if isinstance(value, pd.DataFrame) else find_column_names(value) or []
     )
     levels = set(find_column_names(value) or ()).difference(names)
     columns = [name for name in existing_table.columns if name not in levels]
-    # A table without rows may have no columns either, such as `[]` in a JSON file.
+    # An empty table may have no columns either, such as `[]` in a JSON file.
     if columns == names or not existing_table.columns or not (names or has_rows):
         return value
     returned = [*names, *withheld]
@@ -197,7 +204,7 @@ def _align_with_existing_table(
 
 
 def count_distinct_filter_values(table: Table, permitted: PermittedOutput) -> dict[str, int]:
-    """The number of values in each column of a table by which a permit leaves out rows."""
+    """Return the number of distinct values in each column that the permit uses to filter rows."""
     return {
         name: len(_get_distinct_strings(table, name))
         for name in find_filter_columns(table.column_names, permitted)
@@ -207,11 +214,12 @@ def count_distinct_filter_values(table: Table, permitted: PermittedOutput) -> di
 def verify_declared_location(
     location: DataLocation, output: OutputUnderPermit, summary: ValueSummary, *, requires_inspection: bool
 ) -> MeasuredVersion:
-    """The content of a partition in its declared place.
+    """Check a partition at its declared location against the permit, and return its measurement.
 
     Raises:
-        UnwritableError: it has more than the permit allows, or it has to be seen and shows no table.
-        Exception: whatever the function of the place raises.
+        `UnwritableError`: if the data contains more than the permit allows, or if `requires_inspection` is true and the
+            location has no readable table.
+        Exception: anything that the location's function raises.
     """
     partition = output.permitted.partition
     try:
@@ -231,7 +239,7 @@ def verify_declared_location(
             output.explain_uninspectable_columns("its declared location does not contain a table"),
         )
     if seen is not None and requires_inspection and not seen.count_rows():
-        # The place may show only the columns of its table.
+        # The location may expose only its table's columns, without any rows.
         allowed = find_allowed_columns(seen.names, output.permitted, fold_case)
         if forbidden := set(seen.names).difference(allowed):
             name = min(forbidden)
@@ -250,7 +258,11 @@ def verify_declared_location(
 def check_declared_location_if_written(
     output: OutputUnderPermit, summary: ValueSummary, *, requires_inspection: bool
 ) -> None:
-    """Check the declared place of an output whose function also returns a value. Refuses as `verify_declared_location`."""
+    """Check the declared location of an output whose function also returns a value.
+
+    Raises `UnwritableError` in the same cases as `verify_declared_location`. Any other error is taken to mean that the
+    function wrote nothing to the location.
+    """
     try:
         if output.location is not None:
             verify_declared_location(
@@ -258,15 +270,19 @@ def check_declared_location_if_written(
             )
     except UnwritableError:
         raise
-    except Exception:  # noqa: BLE001  # the project's own code may raise anything
-        # The function has written nothing there.
+    except Exception:  # noqa: BLE001  # the project's code may raise any exception
+        # The function didn't write anything to the location.
         return
 
 
 def verify_stored_table(
     measurement: MeasuredVersion, seen: InspectedTable, output: OutputUnderPermit, summary: ValueSummary
 ) -> MeasuredVersion:
-    """The content with a stored table's rows and permitted columns. Data beyond the permit raise `UnwritableError`."""
+    """Check a stored table against the permit, and return `measurement` with its row count and permitted columns.
+
+    Raises:
+        `UnwritableError`: if the table contains data that the permit doesn't allow.
+    """
     if seen.spark_frame is None:
         return _verify_against_permit(measurement, _StoredTable(seen, output, summary))
     if is_engine_table(measurement.media_type) and measurement.bound_by == "table":
@@ -277,7 +293,7 @@ def verify_stored_table(
 
 
 def _verify_against_permit(measurement: MeasuredVersion, stored: _StoredTable) -> MeasuredVersion:
-    # Comity has applied the obligations to the new rows. A store may merge these into older ones.
+    # Comity has already applied the obligations to the new rows, but a store may merge them into older rows.
     obligations = list(stored.output.permitted.obligations) if stored.summary.had_data else []
     try:
         if (
@@ -293,7 +309,7 @@ def _verify_against_permit(measurement: MeasuredVersion, stored: _StoredTable) -
         raise build_unwritable_error(
             "column_not_permitted", str(exc), advice, **exc.cause.parameters
         ) from None
-    except Exception as exc:  # noqa: BLE001  # its text may hold values
+    except Exception as exc:  # noqa: BLE001  # the error message may contain data
         text = f"Cannot check the stored table against the permit ({type(exc).__name__})."
         raise build_unwritable_error(NOT_ENFORCEABLE, text) from None
     if measurement is UNBOUND:
@@ -306,10 +322,12 @@ def _verify_against_permit(measurement: MeasuredVersion, stored: _StoredTable) -
 
 
 class _StoredTable(TableToCheck):
-    """A table in a store of the project. It may have other types and letter case than it got, and empty columns.
+    """A table that was read back from a project's store, to be checked against the permit.
+
+    The store may have changed the column types or the case of the column names, or added empty columns.
 
     Attributes:
-        has_own_column: the store has added a column that the definition does not declare.
+        has_store_added_column: whether the store added a column that the asset's definition doesn't declare.
     """
 
     def __init__(self, seen: InspectedTable, held: OutputUnderPermit, summary: ValueSummary) -> None:
@@ -356,7 +374,7 @@ class _StoredTable(TableToCheck):
         )
 
     def scan_for_pii(self, permitted: PermittedOutput) -> ContactFindings:
-        """The new rows were searched before the store got them."""
+        """Scan the stored table for PII if it has older rows. The new rows were scanned before they were stored."""
         if not self.summary.had_data or not get_columns_to_scan(self.names, permitted):
             return {}
         return self._scan_all_rows(permitted) if self.has_older_rows() else {}
@@ -365,7 +383,7 @@ class _StoredTable(TableToCheck):
         return super().scan_for_pii(permitted)
 
     def has_older_rows(self) -> bool:
-        """Whether the table has other rows beside the new ones."""
+        """Check whether the stored table contains rows other than those that were just written."""
         return self.seen.count_rows() > self.summary.rows or any(
             len(pc.unique(pa.chunked_array(list(self._iter_distinct_strings(name)), pa.string()))) > count
             for column, count in self.summary.distinct.items()
@@ -381,7 +399,7 @@ class _StoredTable(TableToCheck):
 
 
 class _StoredSparkTable(_StoredTable):
-    """A stored table that Spark reads. Only numbers reach this process."""
+    """A stored table that is checked against the permit inside Spark, so that only counts reach this process."""
 
     def __init__(
         self, seen: InspectedTable, held: OutputUnderPermit, summary: ValueSummary, rows: FrameRows
@@ -423,7 +441,7 @@ class _StoredSparkTable(_StoredTable):
 
 
 def _get_distinct_strings(part: Table, name: str) -> Any:
-    """The distinct values of a column as texts, without missing ones. A store may return other types than it got."""
+    """Return a column's distinct, non-empty values as strings, because a store may return types other than it received."""
     if name not in part.column_names:
         return pa.array([], pa.string())
     column = part.column(name).drop_null()

@@ -1,1 +1,1 @@
-"""`comity.step`: governs the work of a script, a notebook, or a task of any orchestrator."""
+"""Implements `comity.step`, which governs a block of code in a script, a notebook, or any orchestrator's task."""

@@ -1,4 +1,7 @@
-"""`comity.Asset`: declares and validates an input or output of `comity.step`, and picks its store (`COMITY_STORE`)."""
+"""Defines `comity.Asset`, which declares and validates an input or output of `comity.step`, and resolves its store.
+
+The default store comes from `COMITY_STORE`.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,9 @@ from comity.steps.tables.formats import FORMATS
 STORE_VARIABLE: Final = "COMITY_STORE"
 """Environment variable: the store that `comity.step` uses. Defaults to `data` in the working directory."""
 DEFAULT_STORE: Final = "data"
-"""The folder of the tables, in the working directory, if neither the step nor the environment names a store."""
+"""The directory for tables, relative to the working directory, if neither the step nor `COMITY_STORE` specifies a
+store.
+"""
 _DUCKDB_SUFFIXES: Final = (".duckdb", ".ddb", ".db")
 
 StoreOrPath: TypeAlias = Store | Path | str
@@ -142,7 +147,7 @@ class Asset:
         return AssetPartition.from_name(self.name, self.partition)
 
     def build_column_annotations(self) -> list[ColumnAnnotationSpec]:
-        """The classes and sources of the columns, for the intent."""
+        """Return the declared classes and source columns of each column, in the format that the intent uses."""
         return [
             ColumnAnnotationSpec(
                 column,
@@ -155,7 +160,10 @@ class Asset:
     def validate_column_annotations(
         self, written: Sequence[str] | None, read: Collection[str] | None
     ) -> None:
-        """Refuse a misspelled column in `classes` or `sources`. None stands for columns that nobody has seen."""
+        """Raise `ConfigError` if `classes` or `sources` refers to a column that doesn't exist.
+
+        Pass `None` for `output_columns` or `input_columns` if those columns are unknown, which skips their check.
+        """
         for column in (*self.classes, *self.sources):
             if written is not None and not find_matching_columns(written, column):
                 raise ConfigError(
@@ -169,7 +177,10 @@ class Asset:
                 )
 
     def resolve_store(self, default: Store) -> Store:
-        """The store of an asset that has no `load`."""
+        """Return the store for this asset's `file` or `store` option, or `default` if neither is set.
+
+        This doesn't apply to an asset that uses `load`.
+        """
         if self.file is not None:
             file = Path(parse_local_path("file", self.file))
             return NamedFileStore(file.parent, name=file.name, format=file.suffix[1:].lower())
@@ -182,7 +193,11 @@ class Asset:
 
 
 def parse_assets(entries: Iterable[Asset | str] | Asset | str, option: str) -> list[Asset]:
-    """The assets that `inputs` or `outputs` names. An invalid or repeated asset raises `ConfigError`."""
+    """Convert the `inputs` or `outputs` argument of `comity.step` to a list of `Asset` objects.
+
+    Raises:
+        `ConfigError`: if an asset is invalid or is listed more than once.
+    """
     if isinstance(entries, Mapping):
         raise ConfigError(
             f"`{option}` must be a list, not a mapping. To specify an asset's location, use"
@@ -198,10 +213,12 @@ def parse_assets(entries: Iterable[Asset | str] | Asset | str, option: str) -> l
 
 
 def resolve_store_option(store: StoreOrPath | None) -> Store:
-    """The store that an option names, else the environment. A path is a folder of files, or a DuckDB database.
+    """Return the store for a `store` argument, falling back to `COMITY_STORE` and then to the `data` directory.
+
+    A path refers to a DuckDB database if it has a database suffix, and otherwise to a directory of files.
 
     Raises:
-        ConfigError: it names no place on this machine.
+        `ConfigError`: if the value is not a path on this machine.
     """
     if isinstance(store, Store):
         return store
@@ -217,7 +234,7 @@ def resolve_store_option(store: StoreOrPath | None) -> Store:
 
 
 def require_string_list(description: str, values: Iterable[object]) -> None:
-    """Raises: ConfigError: the values are no list of texts."""
+    """Raise `ConfigError` unless `values` is a collection of strings. A single string is rejected too."""
     if isinstance(values, str):
         raise ConfigError(f"Expected a list for {description}, got a string. Use [{values!r}].")
     for value in values:

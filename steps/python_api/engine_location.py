@@ -1,4 +1,7 @@
-"""Reads, writes and checks an asset of `comity.step` with `table=`, and refuses a query of undeclared inputs."""
+"""Reads, writes, and checks a `comity.step` asset that is declared with `table=`, in a database or Spark.
+
+It also refuses a query that reads governed tables that the step doesn't declare as inputs.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,10 @@ from comity.steps.tables.formats import build_unwritable_error, is_spark_batch_f
 
 
 class EngineTableLocation(AssetLocation):
-    """A table that Comity fills from a query, or that the block writes by itself. `inputs` are those of its step."""
+    """The location of an asset in a database or Spark table, which is written by a query or directly by the step.
+
+    `inputs` are the input assets of the step.
+    """
 
     def __init__(self, asset: Asset, table: Table, inputs: Sequence[Asset] = ()) -> None:
         super().__init__(asset)
@@ -81,7 +87,7 @@ class EngineTableLocation(AssetLocation):
         with open_table(self._table, self.asset.name) as target:
             if not isinstance(target.engine, SparkEngine):
                 return super().read_spark_frame(read_version)
-            # The table was verified before the block.
+            # The table was already verified before the step's block started.
             with target.engine.translate_errors(f"Cannot read {target}"):
                 return target.engine.to_dataframe(target.build_partition_subquery(self._partition_filter))
 
@@ -137,7 +143,7 @@ class EngineTableLocation(AssetLocation):
 
     def publish(self, lifecycle: StepLifecycle, permitted: PermittedOutput | None) -> PublishResult:
         export = permitted or build_audit_mode_export(lifecycle.response, self.name)
-        # A frame of Spark is noted when it is handed over.
+        # For a Spark DataFrame, the export was already recorded when the step passed it to Comity.
         export_recorder = defer_column_reports(
             export if isinstance(self._query, Query) else None, lifecycle.exports.report_columns
         )
@@ -173,7 +179,7 @@ class EngineTableLocation(AssetLocation):
     def _require_declared_inputs(
         self, lifecycle: StepLifecycle, target: ConnectedTable, query: Query
     ) -> None:
-        """Refuse a query that reads the table of a governed asset which is no input, and warn of other tables."""
+        """Refuse a query that reads a governed table that isn't a declared input. Warn about other undeclared tables."""
         engine, read = target.engine, find_referenced_tables(target, query.sql)
         for name in sorted(
             read.difference(target.find_matching_assets(read, self._declared_tables).values())
@@ -208,7 +214,7 @@ class _TableOutput(EngineOutput):
 
 
 def _find_undeclared_assets(lifecycle: StepLifecycle, dataset: DatasetLocation | None) -> list[str]:
-    """The governed assets that the node knows in a table, if the step declares none of them."""
+    """Return the governed assets that the node has recorded in the table `dataset`, if the step declares none of them."""
     if dataset is None:
         return []
     inputs = sorted({entry.asset for entry in lifecycle.request.inputs})
@@ -216,7 +222,7 @@ def _find_undeclared_assets(lifecycle: StepLifecycle, dataset: DatasetLocation |
     try:
         return lifecycle.client.find_undeclared_assets(TableReadRequest(dataset, inputs, outputs)).undeclared
     except NotFoundError:
-        # An earlier release of the node does not know this request.
+        # Older releases of the node don't support this request.
         return []
     except NodeError as exc:
         raise translate_node_error(
@@ -225,7 +231,10 @@ def _find_undeclared_assets(lifecycle: StepLifecycle, dataset: DatasetLocation |
 
 
 def _list_step_table_names(lifecycle: StepLifecycle) -> list[str]:
-    """The last parts of the names of a step's assets. Tables with these names are not child tables."""
+    """Return the last component of the name of each of the step's input and output assets.
+
+    A table with one of these names is not treated as a dlt child table of an output.
+    """
     assets = [entry.asset for entry in lifecycle.request.inputs] + [
         entry.asset for entry in lifecycle.request.outputs
     ]

@@ -1,4 +1,7 @@
-"""Verifies and prepares a Delta or Iceberg table that `load` returns in `comity.step`: `write_mode`, `merge_on`."""
+"""Verifies and prepares Delta and Iceberg tables that an asset's `load` function returns in `comity.step`.
+
+This module implements the `write_mode` and `merge_on` options.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ _SCHEMA_CHANGE_ADVICE: Final = (
 
 
 def get_lake_snapshot(asset: Asset, loaded: object, *, as_loaded: bool = False) -> LakeSnapshot | None:
-    """The snapshot of an asset's partition; None if `load` has returned another kind of table."""
+    """Return a snapshot of an asset's partition, or `None` if `loaded` is not a Delta or Iceberg table."""
     with translate_lake_errors():
         return load_lake_snapshot(loaded, _build_partition_filter(asset), use_loaded_version=as_loaded)
 
@@ -46,7 +49,11 @@ def _build_partition_filter(asset: Asset) -> dict[str, str]:
 def measure_lake_input(
     lake: LakeSnapshot, recorded_media_type: str, get_new_snapshot: Callable[[], LakeSnapshot | None]
 ) -> tuple[MeasuredVersion, object]:
-    """The content of an input, hashed as its record says. Its rows may come from a function, after the verification."""
+    """Hash a Delta or Iceberg input the same way as its record did, and return the measurement and the rows.
+
+    The rows may be returned as a function to call after verification. That function raises an error if the table
+    changes while it is being read.
+    """
     with translate_lake_errors():
         if recorded_media_type and not recorded_media_type.startswith(LAKE_TABLE_MEDIA_TYPE):
             return measure_loaded_value(lake.read_table())
@@ -66,12 +73,15 @@ def measure_lake_input(
 
 
 def may_be_lake_table(lifecycle: StepLifecycle, asset: Asset) -> bool:
-    """Whether `load` is called before the work. That may be costly, so other stores are spared it if possible."""
+    """Check whether an output might be a Delta or Iceberg table, in which case `load` is called before the step runs.
+
+    Calling `load` can be expensive, so it is avoided for other stores where possible.
+    """
     if is_lake_library_imported() or asset.merge_on or asset.partition_column or asset.write_mode != "append":
         return True
     if not can_import_lake_library():
         return False
-    # `load` itself may import the library.
+    # The library may not be imported until `load` runs.
     recorded_media_type = compare_with_record(
         lifecycle, lifecycle.require_permitted_output(asset.name, asset.partition), UNBOUND
     ).media_type
@@ -89,11 +99,14 @@ def build_not_inspected_error(lake: LakeSnapshot, asset: str) -> UnwritableError
 def prepare_lake_output(
     lifecycle: StepLifecycle, asset: Asset, load: Callable[[], object]
 ) -> LakeOutput | None:
-    """An output whose table has passed the check before the work; None if `load` shows no lake table."""
+    """Check that a Delta or Iceberg output can be written under its permit, before the step runs.
+
+    Returns the checked output, or `None` if `load` doesn't reveal a Delta or Iceberg table.
+    """
     lake = None
     try:
         loaded = load()
-    except Exception as exc:  # noqa: BLE001  # the caller's own code may raise anything
+    except Exception as exc:  # noqa: BLE001  # the caller's code may raise any exception
         if type(exc).__name__ not in _TABLE_NOT_FOUND_ERRORS:
             return None
         if type(exc).__name__ == _TABLE_NOT_FOUND_ERRORS[0]:

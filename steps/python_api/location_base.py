@@ -1,4 +1,4 @@
-"""The base class of the places where `comity.step` reads and writes. It refuses values that are not tables."""
+"""The base class for the locations that `comity.step` reads and writes, and the check that a value is a table."""
 
 from __future__ import annotations
 
@@ -24,12 +24,14 @@ from comity.steps.tables.formats import build_unwritable_error, is_spark_class
 
 
 class AssetLocation(ABC):
-    """One partition of an asset in its place. An output is written, and later verified and committed, or dropped.
+    """The location of one asset partition in `comity.step`, with methods to read and write it.
+
+    An output is first written, and later either verified and committed, or discarded.
 
     Attributes:
-        name: the asset as the intent names it.
-        is_partners: whether it is a partner's, whose bytes are always verified.
-        is_callers: whether the caller's functions `load` and `save` reach it.
+        name: the asset's name as it appears in the intent.
+        is_partner_asset: whether the asset belongs to a partner, in which case its data is always verified.
+        uses_load_and_save: whether the data is accessed through the caller's `load` and `save` functions.
     """
 
     uses_load_and_save = False
@@ -40,21 +42,25 @@ class AssetLocation(ABC):
 
     @property
     def store(self) -> Store | None:
-        """The store of Comity that keeps the asset; None if the place cannot stage a version."""
+        """The Comity store that contains the asset, or `None` if the location can't stage a version."""
         return None
 
     @abstractmethod
     def to_input_asset(self, lifecycle: StepLifecycle, *, loads: bool) -> InputAsset[Any]:
-        """The asset, to be found and verified. Unless the block `loads` it, its rows may stay where they are."""
+        """Return the asset as an input whose stored version can be found and verified.
+
+        `loads` indicates whether the step will load the rows. If it is false, the rows don't have to be fetched.
+        """
 
     @abstractmethod
     def parse_version(self, version: StoredVersion[Any]) -> object:
-        """The table that was found, of Arrow or of pandas."""
+        """Parse a stored version of the asset into an Arrow or pandas table."""
 
     def read_spark_frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
-        """The table as a data frame of Spark. `find_permitted_partition` verifies it.
+        """Return the asset as a Spark DataFrame. `read_version` is a function that reads and verifies the asset.
 
-        Raises: ConfigError: Spark does not have it.
+        Raises:
+            `ConfigError`: if the asset is not stored in Spark.
         """
         del read_version
         raise ConfigError(
@@ -62,14 +68,17 @@ class AssetLocation(ABC):
             " function that returns a Spark DataFrame."
         )
 
-    def require_writable(self, lifecycle: StepLifecycle) -> None:  # noqa: B027  # most places have room
-        """Check before the work that the output could be kept."""
+    def require_writable(self, lifecycle: StepLifecycle) -> None:  # noqa: B027  # most locations need no check
+        """Check that the output can be stored at this location, before the step runs."""
 
-    def begin_output(self, lifecycle: StepLifecycle) -> None:  # noqa: B027  # most places need nothing
-        """Check before the work, when the permit has its keys and lists, that the output could be kept."""
+    def begin_output(self, lifecycle: StepLifecycle) -> None:  # noqa: B027  # most locations need no preparation
+        """Run the pre-write checks that need the permit's keys and filter lists, before the step runs."""
 
     def require_no_isolation(self, lifecycle: StepLifecycle, writer: str) -> None:
-        """Raises: WriteRefused: the output has to be kept apart from production's, and its writer cannot do that."""
+        """Raise `WriteRefused` if the output must be isolated from production data, as it must be in a preview.
+
+        `writer` describes, for the error message, the operation that would overwrite production data.
+        """
         if get_output_folder(lifecycle.response) != IN_PLACE:
             text = (
                 f"{self.name} is being materialized in {get_output_folder(lifecycle.response)}, but {writer} would"
@@ -83,7 +92,11 @@ class AssetLocation(ABC):
             )
 
     def validate_output_value(self, value: object) -> object:
-        """A value that the block writes, as `write` takes it. Raises: UnwritableError: it is no table."""
+        """Validate a value that the step writes, and return it in the form that `write` accepts.
+
+        Raises:
+            `UnwritableError`: if the value is not a table.
+        """
         if isinstance(value, WrittenFile):
             file_format = "csv" if Path(value.path).suffix.lower() == ".csv" else "parquet"
             if isinstance(self.store, Files) and (
@@ -97,25 +110,38 @@ class AssetLocation(ABC):
 
     @abstractmethod
     def write(self, lifecycle: StepLifecycle, table: object) -> None:
-        """Take the permitted part of a table. No reader sees it yet, and later changes of the table do not reach it."""
+        """Accept the permitted part of `table` as the output, without making it visible to readers yet.
+
+        Later changes to `table` don't affect the output.
+        """
 
     def verify(self, lifecycle: StepLifecycle) -> NewVersion | None:
-        """Check what was written, before any output is committed. Returns the version if it has a problem."""
+        """Check the written output before any output is committed. Return its version if it has a problem, else `None`."""
         if lifecycle.has_permit:
             lifecycle.require_code_unchanged()
         return None
 
     @abstractmethod
     def commit(self, lifecycle: StepLifecycle) -> NewVersion | None:
-        """Have what was written recorded, and put it in place. Returns None if no policy covers it."""
+        """Have the node record the written output, and make it the current version.
+
+        Returns the new version, or `None` if no policy covers the asset.
+        """
 
     @abstractmethod
     def discard_output(self) -> None:
-        """Forget what was written. A version that the node may have recorded stays for the next process."""
+        """Discard the written output.
+
+        A version that the node may already have recorded is left for the next process to recover.
+        """
 
 
 def require_table(value: object, description: str) -> object:
-    """Raises: UnwritableError: the value is no table that this process can hold."""
+    """Return `value` if it is a table that this process can load, converting a pandas Series to a DataFrame.
+
+    Raises:
+        `UnwritableError`: if the value is not a table, or is a Spark object.
+    """
     if isinstance(value, pd.Series):
         return pd.DataFrame(value)
     if not is_table_source(value) or is_spark_class(type(value)):

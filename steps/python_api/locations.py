@@ -1,6 +1,6 @@
-"""Picks the place of each asset of `comity.step`, and reads and writes those in Comity's stores.
+"""Chooses the location of each asset in `comity.step`, and reads and writes the assets in Comity's stores.
 
-The other places are imported when an asset needs them, because each step may be a new process.
+The other location types are imported only when an asset needs them, because each step may run in a new process.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ log = logging.getLogger("comity")
 
 
 class StoreLocation(AssetLocation):
-    """An asset in one of Comity's stores."""
+    """The location of an asset in one of Comity's stores, which stage each version before committing it."""
 
     def __init__(self, asset: Asset, store: Store) -> None:
         super().__init__(asset)
@@ -95,7 +95,10 @@ class StoreLocation(AssetLocation):
 
 
 class PartnerNodeLocation(AssetLocation):
-    """A partner's asset that its writer's node sends. `limits` is the store whose limit for partners' tables holds."""
+    """The location of a partner's asset that is fetched from the partner's node.
+
+    `limits` is the store whose size limit for partners' tables applies.
+    """
 
     def __init__(self, asset: Asset, limits: Store) -> None:
         super().__init__(asset)
@@ -117,17 +120,19 @@ class PartnerNodeLocation(AssetLocation):
         raise ConfigError(f"Cannot write {self.name}, because it is a partner's asset.")
 
     def discard_output(self) -> None:
-        """Do nothing: it is never an output."""
+        """Do nothing, because a partner's asset is never an output."""
 
 
 def resolve_locations(
     inputs: Sequence[Asset], outputs: Sequence[Asset], store: StoreOrPath | None, node: NodeLocation | None
 ) -> tuple[list[AssetLocation], list[AssetLocation]]:
-    """The places of the inputs and of the outputs. Under the rules of a local node, results stay in its folder.
+    """Return the locations of a step's inputs and the locations of its outputs.
+
+    With a local node that enforces a policy, all outputs are stored in that node's directory.
 
     Raises:
-        ConfigError: there is no asset, or an output has no place of its own.
-        InputMissing: under a local node, a partner's asset has no made-up rows.
+        `ConfigError`: if the step has no assets, several outputs share a file, or an output has `load` without `save`.
+        `InputMissing`: if a local node is used and there are no sample rows for a partner's asset.
     """
     if not inputs and not outputs:
         raise ConfigError("A step must have at least one input or output.")
@@ -161,7 +166,7 @@ def _resolve_input_location(asset: Asset, default: Store, node: NodeLocation | N
         return location
     if location.store.has_location_for(asset.name):
         return location
-    # The step reads the list again, and reports if it cannot.
+    # The step reads the list of governed assets again later, and reports the error then.
     with suppress(ConfigError):
         location.is_partner_asset = not is_own_asset(asset.name, read_governed_assets(node))
     return PartnerNodeLocation(asset, location.store) if location.is_partner_asset else location
@@ -180,7 +185,11 @@ def _create_location(asset: Asset, default: Store, inputs: Sequence[Asset] = ())
 
 
 def _resolve_local_node_input(asset: Asset, default: Store, node: LocalNode) -> AssetLocation:
-    """The place of an input. A local node has records only of its own results, and never reads partners' data."""
+    """Return the location of an input for a step that uses a local node.
+
+    A local node has records only for its own results, so other inputs are read without verification. It never reads
+    partners' data, and uses a sample file instead.
+    """
     from comity.steps.python_api.unstaged_locations import LocalNodeLocation
 
     if has_member_prefix(asset.name):

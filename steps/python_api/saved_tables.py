@@ -1,4 +1,7 @@
-"""Restricts a table of `comity.step` for `save` or a local node, which cannot stage. It waits until the block ends."""
+"""Applies the permit to a `comity.step` output that can't be staged, and buffers it until the block exits.
+
+This applies to assets with a `save` function, and to assets that a local node stores.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,10 @@ from comity.steps.tables.subjects import collect_subjects
 
 
 class SavedTable(SavedOutput):
-    """The permitted part of a table waits in memory, and that of a frame in Spark. `look` is as `content`."""
+    """The permitted part of an output table, buffered in memory (or in Spark) until it is saved.
+
+    `verify_stored` is a function that checks and measures the data after it has been saved.
+    """
 
     def __init__(
         self,

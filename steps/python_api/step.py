@@ -1,4 +1,4 @@
-"""`comity.step`: the block in which a program reads verified inputs and writes permitted outputs."""
+"""`comity.step`, the context manager in which a program reads verified inputs and writes permitted outputs."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ class Version:
     rows_withheld: int
 
 
-def step(  # noqa: PLR0913  # every option has a default; nobody gives them by position
+def step(  # noqa: PLR0913  # every option has a default and is keyword-only
     *,
     inputs: Iterable[Asset | str] = (),
     outputs: Iterable[Asset | str] = (),
@@ -364,7 +364,7 @@ class Step:
         return matches
 
     def _read_input_version(self, location: AssetLocation, *, loads: bool = False) -> StoredVersion[Any]:
-        """The version of an input, verified if a policy covers it."""
+        """Return the stored version of an input, verified against its record if it is governed or a partner's asset."""
         asset, partition = location.to_input_asset(self._lifecycle, loads=loads), location.asset.partition
         try:
             if not self._needs_verification(location):
@@ -395,7 +395,7 @@ class Step:
         return version
 
     def _retry_partner_copies(self, location: AssetLocation, version: StoredVersion[Any]) -> None:
-        """Retry the copies of an own input that were refused or have failed."""
+        """Retry copying an input to partners, if it is this organization's asset and a copy was refused or failed."""
         store = location.store
         if location.is_partner_asset or not isinstance(store, Files) or not store.publish:
             return
@@ -414,7 +414,7 @@ class Step:
         return location.is_partner_asset or self._lifecycle.should_verify_input(location.name)
 
     def _prefetch_partner_inputs(self) -> None:
-        """Have the writers of shared inputs give a first range. So the block does not run if one of them refuses."""
+        """Start downloading each input that a partner shares, so that the block doesn't run if a partner refuses."""
         shared = [location for location in self._inputs if isinstance(location, PartnerNodeLocation)]
         first = {
             location.name: location
@@ -425,14 +425,17 @@ class Step:
                 location.to_input_asset(self._lifecycle, loads=False)
 
     def _verify_engine_inputs(self) -> None:
-        """Verify the inputs in engines. The block reads them with its own SQL."""
+        """Verify inputs that are database or Spark tables up front, because the block reads them with its own SQL."""
         for location in self._inputs:
             if location.asset.table is not None and self._needs_verification(location):
                 with _translate_errors(ReadRefused, f"Cannot verify {location.name}", self._lifecycle):
                     self._read_input_version(location)
 
     def _verify_unread_inputs(self) -> None:
-        """The records name every input, and the block may have opened one by itself."""
+        """Verify the inputs that the block didn't read through Comity.
+
+        The step's records list every input, and the block may have opened an input directly.
+        """
         for location in self._inputs:
             if (location.name, location.asset.partition) in self._lifecycle.reads:
                 continue
@@ -442,7 +445,7 @@ class Step:
 
     def _commit(self) -> None:
         """Check all outputs, and only then record them."""
-        # A query may read a table that the block has written, so such tables are checked first.
+        # A query may read a table that the block wrote directly, so those tables are checked first.
         self._written = {id(out): out for out in self._outputs if out.asset.writes_itself} | self._written
         lifecycle, written = self._lifecycle, list(self._written.values())
         for location in self._outputs:
@@ -455,9 +458,10 @@ class Step:
         for location in written:
             with _translate_errors(WriteRefused, f"{location.name} was not written", lifecycle):
                 if location.verify(lifecycle) is not None:
-                    # This records why the version is discarded, and raises the error.
+                    # Committing a failed version records why it is discarded, and raises the error.
                     location.commit(lifecycle)
-        # A place that cannot stage is checked only once it has the table. No staged version is recorded before that.
+        # A location that can't stage is checked only after the table is stored. Commit those first, so that no staged
+        # version is recorded before they pass.
         for location in sorted(written, key=lambda location: location.store is not None):
             what = (
                 "was not written"
@@ -472,7 +476,7 @@ class Step:
                 self._report_version(location.asset, version)
 
     def _report_version(self, asset: Asset, version: NewVersion) -> None:
-        """Note a recorded version, and warn of what differs from the table that the block wrote."""
+        """Add a recorded version to `versions`, and log warnings about how it differs from what the block wrote."""
         lifecycle, restricted_table, content = self._lifecycle, version.restricted, version.measured
         messages = [message for _, message in iter_withheld_log_messages(asset.name, [version])]
         written = content.columns if content is not None else ()
@@ -507,7 +511,7 @@ class Step:
     def _close(self) -> None:
         self._is_open = False
         for location in self._outputs:
-            # The next writer deletes a staged version that the disk does not let go now.
+            # If a staged version can't be deleted now, the next writer deletes it.
             with contextlib.suppress(FileError):
                 location.discard_output()
 
@@ -521,15 +525,15 @@ def _run_governed_block(
     inputs: Sequence[AssetLocation],
     outputs: Sequence[AssetLocation],
 ) -> Generator[Step]:
-    """Take a block through the course of a step."""
-    # The frame with the `with` statement. The one in between is contextlib's.
+    """Run a `with` block as a governed step: get a permit, yield the `Step`, and then commit its outputs."""
+    # Frame 2 contains the `with` statement, and frame 1 belongs to contextlib.
     scan = cache(partial(find_direct_writes_in_block, sys._getframe(2)))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     lifecycle = _request_permit(request, code, node, wait_max_s, [*inputs, *outputs])
     block = Step(lifecycle, inputs, outputs)
     try:
         block._prefetch_partner_inputs()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         if causes := [cause for output in lifecycle.response.left_out for cause in output.causes]:
-            # The permit is for the other outputs, and a block cannot leave one out.
+            # The permit covers only the other outputs, but a block can't skip one of its outputs.
             raise StepRefused(
                 f"Step {request.step} was refused: {permit_requests.format_reasons(causes)}.",
                 causes,
@@ -578,7 +582,12 @@ def _request_permit(
     wait_max_s: float,
     locations: Sequence[AssetLocation],
 ) -> StepLifecycle:
-    """Ask the node. Raises: StepError: the work may not be done. ConfigError: the name of an asset is wrong."""
+    """Submit the step's intent to the node, wait for a decision, and return the lifecycle of the permitted step.
+
+    Raises:
+        `StepError`: if the step may not run.
+        `ConfigError`: if an asset's name is invalid.
+    """
     start_time, wait_s = (
         time.monotonic(),
         min(wait_max_s, permit_requests.WAIT_SLICE_S) or permit_requests.FIRST_WAIT_S,
@@ -604,7 +613,7 @@ def _request_permit(
         asset, store, is_input = location.asset, location.store, number < len(request.inputs)
         if problem := explain_invalid_asset_name(location.name, governed):
             raise ConfigError(problem)
-        # A local node's samples and its inputs from outside have other names than their records.
+        # A local node renames its samples and external inputs, so their names don't match their records.
         if isinstance(store, NamedFileStore) and not location.name.startswith(EXTERNAL_DOMAIN):
             problem = explain_file_asset_mismatch(
                 asset.name, asset.partition, store.file, governed, is_input=is_input
@@ -628,7 +637,10 @@ def _request_permit(
 
 @contextlib.contextmanager
 def _translate_errors(kind: type[StepRefused], what: str, lifecycle: StepLifecycle) -> Generator[None]:
-    """As `refusing`. A version stays recorded if its copy for partners fails."""
+    """Convert errors raised in the context into the refusal type `kind`, as `translate_store_errors` does.
+
+    A failed copy to partners gets its own message, because the version remains recorded in that case.
+    """
     try:
         yield
     except CopyFailedError as exc:
@@ -636,7 +648,7 @@ def _translate_errors(kind: type[StepRefused], what: str, lifecycle: StepLifecyc
             kind, "The asset was materialized, but has not been copied to partners yet", exc
         ) from exc
     except Exception:
-        # A second intent may have replaced the answer meanwhile.
+        # Look up the response only now, because a second intent may have replaced it.
         with translate_store_errors(kind, what, lifecycle.response):
             raise
 
@@ -673,6 +685,6 @@ def _build_output_spec(location: AssetLocation) -> OutputSpec:
         external_effect=asset.external_effect,
         sign=_describe_export_indicator(location),
         column_notes=asset.build_column_annotations(),
-        # Nobody can tell beforehand whether `save` replaces the table.
+        # There is no way to know in advance whether `save` replaces the table.
         keeps_rows=location.uses_load_and_save or asset.writes_itself,
     )

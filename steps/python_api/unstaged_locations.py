@@ -1,4 +1,4 @@
-"""Reads and writes the assets of `comity.step` where nothing is staged: with `load` and `save`, or at a local node."""
+"""Reads and writes `comity.step` assets that can't be staged: those with `load` and `save`, or on a local node."""
 
 from __future__ import annotations
 
@@ -43,7 +43,10 @@ from comity.steps.tables.table_inspection import inspect_table_value
 
 
 class UnstagedLocation(AssetLocation):
-    """An asset in a place that cannot stage. The permitted table waits in memory, and is recorded once it is stored."""
+    """An asset location that can't stage a version.
+
+    The permitted table is buffered in memory until the block exits, and is recorded after it has been stored.
+    """
 
     def __init__(self, asset: Asset) -> None:
         super().__init__(asset)
@@ -57,7 +60,11 @@ class UnstagedLocation(AssetLocation):
     def _verify_stored(
         self, lifecycle: StepLifecycle, output_permit: OutputUnderPermit, summary: ValueSummary
     ) -> MeasuredVersion:
-        """The content that the place holds after `_save`. Raises `UnwritableError` if it is beyond the permit."""
+        """Return the measurement of the data that the location contains after `_save`.
+
+        Raises:
+            `UnwritableError`: if the data contains more than the permit allows.
+        """
 
     def write(self, lifecycle: StepLifecycle, table: object) -> None:
         if lifecycle.has_permit:
@@ -88,7 +95,7 @@ class UnstagedLocation(AssetLocation):
 
 
 class LoadSaveLocation(UnstagedLocation):
-    """An asset in a store of the caller, who gives the functions that load and save it."""
+    """The location of an asset in the caller's own store, accessed through its `load` and `save` functions."""
 
     uses_load_and_save = True
 
@@ -155,7 +162,7 @@ class LoadSaveLocation(UnstagedLocation):
         if is_spark_batch_frame(loaded):
             return measure_loaded_value(loaded)
         table = require_table(loaded, "The return value of `load`")
-        # A query is executed once, so that the block gets the rows that were hashed.
+        # Execute a lazy query once, so that the block gets the same rows that were hashed.
         return measure_loaded_value(convert_to_arrow(table) if is_lazy(table) else table)
 
     def _save(self, summary: ValueSummary) -> None:
@@ -200,18 +207,18 @@ class LoadSaveLocation(UnstagedLocation):
 
 
 class LocalNodeLocation(UnstagedLocation):
-    """An asset in the folder of a local node. It is kept there as Dagster's steps keep theirs: as a pickle."""
+    """The location of an asset in a local node's directory, where it is stored as a pickle, as it is in Dagster."""
 
     def __init__(self, asset: Asset, folder: Path) -> None:
         super().__init__(asset)
         self._folder = AssetFolder(folder, shared=False)
-        # The path has checked parts, without the ending that a table would have.
+        # Use `path` to validate the asset's name, and remove the file extension that it adds.
         base_path = self._folder.resolve_path(asset.slot.path, "", "pickle").with_suffix("")
         parts = asset.partition.replace("|", "/").split("/")
         self.file = base_path.joinpath(*(part for part in parts if part not in ("", ".", "..")))
 
     def parse_version(self, version: StoredVersion[Any]) -> object:
-        # Only this user can write the folder, and the node has vouched for these bytes if a policy covers them.
+        # Only this user can write to the directory, and the node has verified these bytes if a policy covers them.
         return convert_to_arrow(pickle.loads(version.content))  # noqa: S301
 
     def _read_and_measure(self) -> tuple[MeasuredVersion, object]:

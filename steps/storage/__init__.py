@@ -1,4 +1,5 @@
-"""Versions of assets in Comity's two stores, `files` and `duckdb`, and their `exchange` with partners.
+"""Stores asset versions in Comity's two stores, `files` and `duckdb`, and copies them to partners (`exchange`).
 
-Begin with `store`, which is what a step sees, and with `port`, which says what the place of a store has to do.
+Start with `steps/storage/store.py`, the interface that a step uses, and `steps/storage/interfaces.py`, the interface
+that a storage backend implements.
 """

@@ -1,8 +1,8 @@
-"""Hashes a table or other value from a project's own store, which may change its form but not its meaning.
+"""Hashes a table or other value from a project's own store, independently of how the store represents it.
 
-A store that is not Comity's returns a table with other types, or with its rows in another order. So this digest covers
-what the cells mean: 3 equals 3.0, and a missing value equals NaN. docs/spec/table.md section 5 defines it for tables.
-Other values are hashed by their structure. Importing this module imports pandas and pyarrow.
+A store that isn't Comity's may return a table with different types or with its rows in a different order. The digest
+therefore covers what the cells mean: 3 equals 3.0, and null equals NaN. docs/spec/table.md section 5 defines it for
+tables. Other values are hashed by their structure. Importing this module imports pandas and pyarrow.
 """
 
 from __future__ import annotations
@@ -25,20 +25,25 @@ TABLE_CONTENT_MEDIA_TYPE: Final = "application/vnd.comity.table-content.v1"
 VALUE_CONTENT_MEDIA_TYPE: Final = "application/vnd.comity.value-content.v1"
 
 EXACT_INTEGER_MAX: Final = 2**53
-"""From here on a double no longer holds every whole number."""
+"""Above this value, a double can't represent every integer."""
 _SAFE_BITS: Final = 32
-"""Whole numbers of so many bits are below it."""
+"""Integers with at most this many bits are always below `EXACT_INTEGER_MAX`."""
 DIGITS_EXACT: Final = 15
-"""Every number with so many digits is the nearest one to some double, and to no other."""
+"""Every decimal number with this many digits survives a round trip through a double."""
 ELEMENTS_MAX: Final = 1_000_000
-"""Most parts of a value that is no table, for example the entries of its dictionaries. Their digest takes seconds."""
+"""The maximum number of elements, such as dictionary entries, in a value that isn't a table. Hashing this many takes
+seconds.
+"""
 
 
 def compute_content_digest(value: object) -> MeasuredVersion:
-    """SHA-256 (hex) of what a value means, as a store returned it, and the number of bytes that were hashed.
+    """Hash a value's content independently of its representation, such as column types and row order.
+
+    Returns a measurement with the SHA-256 hex digest and the number of bytes that were hashed.
 
     Raises:
-        UnhashableError: the value has too many parts, or parts without a lasting form, such as an open file.
+        `UnhashableError`: if the value has too many elements, or contains something that can't be serialized, such as
+            an open file.
     """
     try:
         if is_table(value):
@@ -50,14 +55,14 @@ def compute_content_digest(value: object) -> MeasuredVersion:
         )
     except UnhashableError:
         raise
-    except Exception as exc:  # a value's own class may raise anything
+    except Exception as exc:  # a user-defined type may raise any exception
         raise UnhashableError(
             f"cannot hash {add_indefinite_article(type(value).__name__)}: {type(exc).__name__}"
         ) from exc
 
 
 def _hash_table_content(value: object) -> MeasuredVersion:
-    # An index that holds data is kept by some stores. Row numbers are not data.
+    # Include an index that contains data, because some stores preserve it. Plain row numbers are not data.
     table = pa.Table.from_pandas(value) if isinstance(value, pd.DataFrame) else pa.table(value)
     hashed = compute_table_digest(canonicalize_table(table))
     return MeasuredVersion(
@@ -71,14 +76,17 @@ def _hash_table_content(value: object) -> MeasuredVersion:
 
 
 def canonicalize_table(table: Table) -> Table:
-    """The table as docs/spec/table.md section 5 hashes it: columns by name, few types, and rows in order."""
+    """Return a table in the canonical form for hashing: sorted columns, normalized types, and sorted rows.
+
+    The form is specified in docs/spec/table.md section 5.
+    """
     names: list[str] = []
     columns: list[Any] = []
     for name in sorted(map(str, table.column_names)):
         for column in _canonicalize_column(table.column(name)):
             names.append(name)
             columns.append(column)
-    # Names can occur twice, so the rows are sorted by the columns' numbers.
+    # A name can occur twice, so refer to the columns by position when sorting the rows.
     numbered = pa.Table.from_arrays(columns, names=list(map(str, range(len(columns)))))
     if columns and table.num_rows > 1:
         numbered = numbered.take(
@@ -88,7 +96,11 @@ def canonicalize_table(table: Table) -> Table:
 
 
 def _canonicalize_column(column: Any) -> Iterable[Any]:
-    """One column of a canonical type, or two: doubles, and the exact text of numbers that doubles do not hold."""
+    """Convert a column to its canonical type for hashing, and return it as one or two columns.
+
+    A numeric column becomes doubles, plus a second column of exact strings if doubles can't represent all of its
+    values.
+    """
     column = decode_dictionary(column)
     kind, types = column.type, pa.types
     if column.null_count == len(column):
@@ -119,7 +131,7 @@ def _canonicalize_numeric_column(column: Any) -> Iterable[Any]:
     doubles = column.cast(pa.float64(), safe=False)
     exact: Any = None
     if pa.types.is_floating(kind):
-        # NaN counts as a missing value, and there is one zero.
+        # Treat NaN as null, and normalize -0.0 to 0.0.
         doubles = pc.if_else(pc.is_nan(doubles), None, pc.add(doubles, 0.0))
     elif pa.types.is_decimal(kind) and kind.precision > DIGITS_EXACT:
         exact = [None if cell is None else _format_if_double_is_inexact(cell) for cell in column.to_pylist()]
@@ -136,7 +148,7 @@ def _canonicalize_numeric_column(column: Any) -> Iterable[Any]:
 
 
 def _format_if_double_is_inexact(number: Decimal) -> str | None:
-    """The digits of a number, if the nearest double stands for another number."""
+    """Return a number's exact digits if converting it to a double would change its value, or `None` otherwise."""
     nearest = float(number)
     represented = Decimal(nearest) if abs(nearest) >= EXACT_INTEGER_MAX else Decimal(repr(nearest))
     return None if represented == number else _format_decimal(number)
@@ -154,7 +166,10 @@ def _hash_cell(value: object) -> bytes:
 
 
 class _StructureHasher:
-    """Hashes the structure of a value: each part with its kind and its length, so that no two structures are alike."""
+    """A hasher for nested Python values.
+
+    Each element is prefixed with its type and length, so that different structures never produce the same input.
+    """
 
     def __init__(self, left: int = ELEMENTS_MAX) -> None:
         self.digest = hashlib.sha256()
@@ -189,7 +204,7 @@ class _StructureHasher:
         self._ancestor_ids.pop()
 
     def _add_object(self, value: object) -> None:
-        """Hash what pickling would keep: the class, and the state."""
+        """Add an arbitrary object to the hash, using what pickling would save: its class and its state."""
         kind, arguments, *state = cast("tuple[Any, ...]", value.__reduce_ex__(4))
         self._update("object", f"{kind.__module__}.{kind.__qualname__}".encode())
         self.add_value(arguments)
@@ -199,7 +214,7 @@ class _StructureHasher:
             self.add_value(list(items) if items is not None else None)
 
     def _hash_unordered_element(self, value: object) -> bytes:
-        """The digest of a part whose place in the whole means nothing."""
+        """Return a separate digest for one element of a mapping or set, so that the elements' order can be ignored."""
         part = _StructureHasher(self.remaining_elements)
         part._ancestor_ids = self._ancestor_ids
         part.add_value(value)
@@ -214,7 +229,7 @@ class _StructureHasher:
 
 
 def _encode_leaf_value(value: object) -> tuple[str, bytes] | None:
-    """The kind and the bytes of a value without parts; None for any other."""
+    """Return a type tag and the bytes to hash for a value that needs no recursion, or `None` for any other value."""
     if value is None:
         return "none", b""
     if isinstance(value, str):
@@ -235,7 +250,7 @@ def _encode_leaf_value(value: object) -> tuple[str, bytes] | None:
 
 
 def _encode_number(value: Any) -> tuple[str, bytes]:
-    """A number by its value: 3 and 3.0 are one number. NaN is a missing value."""
+    """Return a type tag and the bytes to hash for a number. 3 and 3.0 are encoded alike, and NaN is encoded as null."""
     if isinstance(value, numbers.Integral):
         value = Decimal(int(value))
     number = value if isinstance(value, Decimal) else Decimal(repr(float(value)))

@@ -1,4 +1,7 @@
-"""The names that OpenLineage and its dbt integration give to the places of data. Only the own node learns them."""
+"""Builds the dataset names that OpenLineage and its dbt integration use for files and tables.
+
+These names are sent only to the organization's own node.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from comity.node.client.step_schemas import DatasetLocation
 
 
 def build_file_dataset_name(path: object) -> DatasetLocation | None:
-    """The name of a local file or folder, or of an object in S3 or Google Cloud Storage; None for other stores."""
+    """Return the OpenLineage name of a local path or an S3 or Google Cloud Storage object, or `None` for other URLs."""
     scheme, is_url, rest = str(path).partition("://")
     if not is_url or scheme in ("file", "local"):
         return _build_dataset_name("file", str(Path(rest if is_url else scheme).absolute()))
@@ -18,10 +21,10 @@ def build_file_dataset_name(path: object) -> DatasetLocation | None:
 
 
 def build_table_dataset_name(namespace: str, *parts: str | None) -> DatasetLocation | None:
-    """The name of a table, from its database, its schema and its own name."""
+    """Return the OpenLineage name of a table. `parts` are its database, schema, and table name."""
     return _build_dataset_name(namespace, ".".join(part for part in parts if part))
 
 
 def _build_dataset_name(namespace: str, name: str) -> DatasetLocation | None:
-    # A path may have bytes that JSON cannot hold.
+    # A path may contain bytes that JSON can't represent.
     return DatasetLocation(namespace, name) if (namespace + name).isprintable() else None

@@ -1,7 +1,7 @@
-"""Checks a staged table against the column types, partition columns and subject column that its asset declares.
+"""Checks a staged table against the column types, partition columns, and subject column that its asset declares.
 
-A staged version is checked against this declaration, as it is against the permit. A table that breaks its declaration
-is not the table that was asked for.
+A staged version must satisfy this declaration as well as the permit. A table that violates its declaration is not the
+table that the step requested to write.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class DeclaredColumns:
-    """The declared column types and partition columns of one output.
+    """The column types, partition columns, and subject column that an output declares.
 
     Attributes:
         types: the declared type of each column, by any common name (`int64`, `BIGINT`, `timestamp[us]`).
-        belongs: the value that a column must have in every row of this partition: a key, or a time from the first to
-            before the second.
-        subject: the column that names the person about whom a row holds a decision; empty if there is none.
+        partition_filter: for each partition column, the value that every row must have. This is either a key or a time
+            window that includes its start and excludes its end.
+        subject: the column that identifies the person whom a row's decision is about, or an empty string if there is
+            none.
     """
 
     types: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -40,13 +41,16 @@ NO_DECLARED_COLUMNS: Final = DeclaredColumns()
 def validate_declared_columns(
     result: TableToCheck, schema: Any, declared: DeclaredColumns
 ) -> SubjectSet | None:
-    """Check a staged table against its declaration. Withheld columns cannot be checked. Returns its subjects.
+    """Check a staged table against its asset's declaration, and return its data subjects if a column declares them.
+
+    Withheld columns can't be checked.
 
     Args:
-        schema: Arrow's schema of all columns; None if the format has no types and all values are texts.
+        schema: the Arrow schema of all columns, or `None` if the format is untyped and all values are strings.
 
     Raises:
-        UnwritableError: a column is of another type, a row belongs to another partition, or a subject is invalid.
+        `UnwritableError`: if a column has a different type, a row belongs to another partition, or a subject is
+            invalid.
     """
     from comity.steps.tables.column_checks import (
         count_rows_outside_partition,

@@ -1,7 +1,8 @@
-"""The generation of an asset that a sidecar names. It tells a store the order of versions.
+"""Reads a version's generation (sequence number) from its sidecar, so that a store can order versions.
 
-A writer may put its version in place long after the node has recorded it. The comparison here decides which of two
-versions is in place. The node decides at every read whether a version may be read.
+A sidecar is the file of signed records that accompanies a version. A writer may commit its version long after the node
+has recorded it, so the store compares generations to decide which of two versions is current. Whether a version may be
+read is decided separately by the node, on every read.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Generation:
-    """A generation of one partition of an asset, as its member has numbered it in a coalition. Numbers may jump."""
+    """The sequence number that a member assigned to a version of an asset partition. Numbers may have gaps."""
 
     coalition: bytes | None
     member: str
@@ -28,7 +29,10 @@ class Generation:
     number: int
 
     def is_later_than(self, other: Generation | None) -> bool:
-        """Whether this version was made after the other one. False if they belong to different coalitions or slots."""
+        """Check whether this version was created after `other`.
+
+        Returns false if `other` is `None` or has a different coalition, member, asset, or partition.
+        """
         if other is None:
             return False
         get_slot_key = attrgetter("coalition", "member", "asset", "partition")
@@ -36,24 +40,27 @@ class Generation:
 
 
 def parse_generation(sidecar: bytes) -> Generation | None:
-    """The generation that a sidecar names; None if the sidecar is invalid or cannot be read here."""
+    """Return the generation (version number) recorded in a sidecar, or `None` if it is invalid or unreadable."""
     record = parse_materialization_record(sidecar)
     if record is None:
-        # An older program or somebody else wrote it. Then the order in which versions arrive has to suffice.
+        # An older release or another program wrote the sidecar, so versions have to be ordered by arrival.
         return None
     header, body = record
     return Generation(header.coalition, header.member, body.asset, body.partition, body.generation)
 
 
 def parse_sidecar_digest(sidecar: bytes) -> str | None:
-    """The digest (hex) of the content that a sidecar vouches for; None if the sidecar cannot be read here."""
+    """Return the hex digest of the content that a sidecar's record describes, or `None` if it can't be read."""
     record = parse_materialization_record(sidecar)
     return record[1].content.digest.hex() if record is not None else None
 
 
 def parse_materialization_record(sidecar: bytes) -> tuple[Header, MaterializationRecord] | None:
-    """The actuation in a sidecar. Nothing in it is verified."""
-    # A step with a store of its project reads no sidecar, and need not load the forms of all records.
+    """Return the header and body of the materialization record in a sidecar, without verifying anything.
+
+    Returns `None` if the sidecar can't be decoded or has no such record.
+    """
+    # Import lazily: a step that uses its project's own store reads no sidecars and doesn't need the record schemas.
     from comity.protocol.bodies.execution import MaterializationRecord
     from comity.protocol.exchange.sidecar import decode_sidecar
     from comity.protocol.serialization.body_decoding import decode_body
@@ -71,5 +78,5 @@ def parse_materialization_record(sidecar: bytes) -> tuple[Header, Materializatio
 
 
 def compute_next_version_number(last: int, generation: Generation | None) -> int:
-    """The number of a store's next version: its generation, but at least one more than the last number."""
+    """Return the number for a store's next version, which is its generation but at least `last + 1`."""
     return max(last + 1, generation.number if generation is not None else 0)

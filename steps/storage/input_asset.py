@@ -1,4 +1,4 @@
-"""Finds the stored version of an input that the node admits; applies rollbacks, and finishes interrupted writes."""
+"""Finds the stored version of an input that the node accepts, applying rollbacks and completing interrupted writes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ C = TypeVar("C")
 
 
 class InputRejectedError(FileError):
-    """The node does not admit the version that was read, which has this digest."""
+    """Raised when the node rejects the version of an input that was read. `digest` is that version's digest."""
 
     def __init__(self, message: str, causes: list[CodedReason], digest: str) -> None:
         super().__init__(message)
@@ -33,7 +33,10 @@ class InputRejectedError(FileError):
 
 
 def list_rejection_causes(response: ReadResponse, *, partners: bool) -> list[CodedReason]:
-    """The reasons why bytes are not admitted, with advice if the data of an own asset are not the wanted ones."""
+    """Return the reasons why the node rejected an input.
+
+    If this organization's own asset doesn't have the expected data, the first reason includes advice on how to fix it.
+    """
     first, *others = response.causes or [CodedReason("read_refused")]
     remedy = ""
     if response.put_back:
@@ -52,31 +55,33 @@ def list_rejection_causes(response: ReadResponse, *, partners: bool) -> list[Cod
 
 
 class InputAsset(Protocol[C]):
-    """An input asset in the store that keeps it."""
+    """The interface for finding the stored versions of an input asset."""
 
     @property
     def name(self) -> str:
-        """The asset's id. For a partner's asset, it includes the member."""
+        """The asset's ID. For a partner's asset, the ID includes the member's name."""
         ...
 
     @property
     def partners(self) -> bool:
-        """Whether the asset is a partner's. The store never changes the files of partners."""
+        """Whether the asset belongs to a partner. The store never modifies a partner's files."""
         ...
 
     def read_current(self, partition: str) -> StoredVersion[C]:
-        """The version of one partition that is in place. A recorded version of an own asset is put in place first.
+        """Return the current version of one partition.
+
+        For this organization's own asset, a version that was recorded but not yet committed is committed first.
 
         Raises:
-            FileMissingError: there is no version.
-            FileError: the version cannot be read, or there are several and nothing says which one counts.
+            `FileMissingError`: if there is no version.
+            `FileError`: if the version can't be read, or there are several and it is unclear which is current.
         """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class StoredAsset:
-    """An own asset in a store of Comity, by the parts of its name there. Implements `InputAsset`."""
+    """One of this organization's assets in a Comity store, where its key is `path`. Implements `InputAsset`."""
 
     name: str
     storage: Storage[Any, Any]
@@ -89,11 +94,11 @@ class StoredAsset:
         )
 
     def with_isolated_storage(self, folder: str) -> StoredAsset:
-        """The same asset in the place for results of another way."""
+        """Return the same asset in the separate storage for a preview or a non-default execution mode."""
         return replace(self, storage=self.storage.with_isolated_storage(folder))
 
     def with_expected_reads(self, partitions: Sequence[str]) -> StoredAsset:
-        """The asset, prepared for reading several partitions in this order."""
+        """Return the same asset, with its storage prepared to read `partitions` in the given order."""
         return replace(
             self,
             storage=self.storage.with_expected_reads([AssetPartition(self.path, key) for key in partitions]),
@@ -106,15 +111,22 @@ def find_accepted_version(
     request_read: Callable[[StoredVersion[C]], ReadResponse],
     folder: str = IN_PLACE,
 ) -> StoredVersion[C]:
-    """The first version of a partition that the node admits (`ask`), with its record.
+    """Return the first stored version of a partition that the node accepts, with the details of its record.
 
-    The order is: the version in the work's separate `folder` (`get_output_folder`), the one in place, one that has just replaced
-    it, the one to which the node has rolled back, and a recorded one that is still staged. The last two are put in
-    place. A partner's asset is only looked for in place.
+    `request_read` submits a candidate to the node. Candidates are tried in this order:
+
+    1. The version in the step's separate `folder`, if it has one (see `get_output_folder`).
+    2. The current version.
+    3. A version that has just replaced the current one.
+    4. The version that the node has rolled back to.
+    5. A version that is recorded but still staged.
+
+    In the last two cases, the version also becomes the current one. For a partner's asset, only the current version is
+    considered.
 
     Raises:
-        NotAdmittedError: the node admits no version.
-        FileError: there is no version, or there are several.
+        `InputRejectedError`: if the node accepts no version.
+        `FileError`: if there is no version, or the current version is ambiguous.
     """
     stored_asset = asset if isinstance(asset, StoredAsset) else None
     if stored_asset is not None and is_isolated_folder(folder):
@@ -137,7 +149,7 @@ def find_accepted_version(
     if not response.admitted:
         latest = asset.read_current(partition)
         if (latest.digest, latest.sidecar) != (version.digest, version.sidecar):
-            # The writer has just put a new version in place.
+            # The writer has just committed a new version.
             version, response = latest, request_read(latest)
     if (
         stored_asset
@@ -146,7 +158,7 @@ def find_accepted_version(
             AssetPartition(stored_asset.path, partition), response.put_back
         )
     ):
-        # The node's organization has rolled back the version that was found.
+        # The organization has rolled back the version that was found.
         version = asset.read_current(partition)
         response = request_read(version)
     if response.admitted:
@@ -165,7 +177,7 @@ def find_accepted_version(
 def _recover_staged(
     asset: StoredAsset, partition: str, request_read: Callable[[StoredVersion[C]], ReadResponse]
 ) -> StoredVersion[C] | None:
-    """Put in place a recorded version whose writer ended too early, and return it; None if there is none."""
+    """Commit and return a recorded version whose writer exited before committing it. Return `None` if there is none."""
     storage, slot = asset.storage, AssetPartition(asset.path, partition)
     for staged in storage.iter_staged_versions(slot):
         response = request_read(staged)
@@ -174,7 +186,7 @@ def _recover_staged(
         storage.commit_recovered_version(slot, staged, decode_base64_sidecar(response.sidecar))
         current = asset.read_current(partition)
         if current.digest != staged.digest and storage.restore_version(slot, staged.digest):
-            # A later version is in place, but was rolled back before this version was put in place.
+            # A later version is current, but it was rolled back before this version was committed.
             current = asset.read_current(partition)
         if current.digest == staged.digest:
             return _attach_record_details(current, response)
@@ -186,31 +198,32 @@ def _attach_record_details(version: StoredVersion[C], response: ReadResponse) ->
 
 
 _UNRECORDED_CAUSES: Final = frozenset({"lineage_missing", "content_changed", "lineage_of_another"})
-"""Causes that mean that the bytes are not the version that the node has recorded last."""
+"""Causes that indicate that the data is not the version that the node recorded last."""
 
 
 def recover_interrupted_writes(
     client: NodeClient, asset: StoredAsset, partition: str, realm: str = ""
 ) -> None:
-    """Settle the staged versions of an own asset. Recorded versions are put in place.
+    """Commit or delete the staged versions that earlier writers left for one of this organization's assets.
 
-    A version that the node does not know is deleted when its writer must have ended. Call this before anything else is
-    staged, because the version that is recorded next follows the version that is recorded now.
+    Versions that the node has recorded are committed. An unrecorded version is deleted once its writer has certainly
+    exited. Call this before staging anything else, because the next recorded version must follow the one that is
+    currently recorded.
 
     Args:
-        realm: the realm of the versions, if it is not the node's usual one.
+        realm: the environment of the versions, if it is not the node's default.
 
     Raises:
-        FileError: the disk refuses.
-        NodeError: the node gives no answer.
+        `FileError`: if a file operation fails.
+        `NodeError`: if the node doesn't respond.
     """
     storage, slot = asset.storage, AssetPartition(asset.path, partition)
     for staged in storage.iter_staged_versions(slot):
         request = ReadRequest("", asset.name, staged.digest, staged.size, partition, realm=realm)
         response = client.verify_input(request)
         if _is_unrecorded(response):
-            # The writer's last request may have arrived at the same time as this one. The node handles it before the
-            # next request.
+            # The writer's last request may have arrived at the same time as this one. The node handles it before any
+            # later request, so try once more.
             response = client.verify_input(request)
         if response.admitted and response.sidecar:
             storage.commit_recovered_version(slot, staged, decode_base64_sidecar(response.sidecar))
@@ -223,7 +236,7 @@ def _is_unrecorded(response: ReadResponse) -> bool:
 
 
 def decode_base64_sidecar(sidecar: str) -> bytes:
-    """The bytes of a sidecar that the node gave in base64. Other text raises `FileError`."""
+    """Decode a base64 sidecar (a version's signed records) from the node. Raises `FileError` if it is invalid."""
     try:
         return base64.b64decode(sidecar, validate=True)
     except ValueError as exc:

@@ -1,9 +1,11 @@
-"""The port for stores that keep versions of assets, and the types that all stores share.
+"""The interface for backends that store asset versions, and the types that all stores share.
 
-`stage` writes a result to a place that no reader sees. `verify` reads it back and checks it against its permit. Then
-`promote` puts it in the place of the version before, at once, or `discard` deletes it. Between `verify` and `promote`,
-the node records the new version. From then on the new version counts. If its writer ends too early, the next process
-puts the version in place (`unfinished`, `finish`).
+`stage` writes a result where no reader can see it. `verify` reads the result back and checks it against its permit.
+Then either `commit_version` atomically replaces the previous version with it, or `discard` deletes it.
+
+The node records the new version between `verify` and `commit_version`, and from then on the new version is the valid
+one. If its writer exits before committing it, the next process commits it, using `iter_staged_versions` and
+`commit_recovered_version`.
 """
 
 from __future__ import annotations
@@ -31,14 +33,16 @@ if TYPE_CHECKING:
     from comity.steps.tables.batches import BatchedTable
 
 Reversibility: TypeAlias = Literal["versioned", "swap"]
-"""Whether a store can undo a version that was found wrong. `versioned`: it keeps the version before, and puts it back.
-`swap`: nothing is ever half written, but the version before is gone. A store does not know whether the work has outside
-effects: the asset declares them (`comity/external_effect`)."""
+"""Whether a store can undo a version that turns out to be wrong. With `versioned`, the store retains the previous
+version and can restore it. With `swap`, writes are atomic but the previous version is lost. A store doesn't know
+whether a step has external side effects, so the asset declares them with `comity/external_effect`.
+"""
 
 BATCH_VERSIONS_MAX: Final = 100
 BATCH_BYTES: Final = 64 * 1_048_576
-"""Most versions that are written or read together, and the total size from which on no further version joins them: as
-much as a disk writes in about a second."""
+"""The limits on a batch of versions that are written or read together: the maximum number of versions, and the total
+size at which the batch is closed. The size is about what a disk writes in one second.
+"""
 
 KEY_UNAVAILABLE_MESSAGE: Final = (
     "is sealed, and its key is available only to a governed step with a permit. Read it in a step that"
@@ -52,16 +56,16 @@ T = TypeVar("T")
 
 
 class FileError(ComityError):
-    """A file cannot be written or read; the message names it."""
+    """Raised when a file can't be read or written. The message identifies the file."""
 
 
 class FileMissingError(FileError):
-    """A file that is to be read is not there."""
+    """Raised when a file that should be read doesn't exist."""
 
 
 @contextmanager
 def translate_disk_errors(what: str) -> Generator[None]:
-    """Turn an `OSError` into a `FileError`. `what` says what has failed."""
+    """Convert an `OSError` raised in the context into a `FileError` whose message starts with `what`."""
     try:
         yield
     except OSError as exc:
@@ -69,17 +73,20 @@ def translate_disk_errors(what: str) -> Generator[None]:
 
 
 class StorableTable(Protocol):
-    """A table in the form that a store keeps."""
+    """A table that has been converted to a store's own format and is ready to be written."""
 
     @property
     def size(self) -> int:
-        """Its bytes in memory."""
+        """The table's size in memory, in bytes."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class AssetPartition:
-    """One partition of an asset, or a whole asset without partitions: the parts of the asset's key, and a partition."""
+    """One partition of an asset, identified by the components of the asset's key and a partition key.
+
+    The partition key is empty if the asset isn't partitioned.
+    """
 
     path: tuple[str, ...]
     partition: str = ""
@@ -97,13 +104,13 @@ class AssetPartition:
 
 
 def describe_asset_partition(name: str, partition: str) -> str:
-    """The name of one partition of an asset, for people."""
+    """Return "partition P of NAME" for use in messages, or just the asset's name if `partition` is empty."""
     return f"partition {partition} of {name}" if partition else name
 
 
 @dataclass(frozen=True, slots=True)
 class MeasuredVersion:
-    """A staged version as it was read back: the digest (hex) and the size of its bytes, its rows and its columns."""
+    """The measured properties of a version's data: its hex digest, size in bytes, row count, and columns."""
 
     digest: str
     size: int
@@ -111,33 +118,41 @@ class MeasuredVersion:
     rows: int = 0
     columns: Sequence[str] = ()
     bound_by: Literal["", "nothing", "table", "value"] = ""
-    """As in `MaterializationRequest`."""
+    """The value for the field of the same name in `MaterializationRequest`."""
     dataset: DatasetLocation | None = field(default=None, compare=False)
-    """The place of the version, if it is known."""
+    """The version's location, if it is known."""
     subjects: SubjectSet | None = field(default=None, repr=False)
-    """The people about whom the version holds decisions, if its asset names their column."""
+    """The people whom the version's decisions are about, if the asset declares a subject column."""
     index: str = ""
-    """The digest of their index, once the node has it."""
+    """The digest of the index of `subjects`, once the node has received that index."""
     older_columns: Sequence[str] = ()
-    """As in `MaterializationRequest`."""
+    """The value for the field of the same name in `MaterializationRequest`."""
     seal: bytes = b""
-    """As in `MaterializationRequest`."""
+    """The value for the field of the same name in `MaterializationRequest`."""
     salted: bool = False
-    """As in `MaterializationRequest`."""
+    """The value for the field of the same name in `MaterializationRequest`."""
     shared: tuple[str, int] = ("", 0)
-    """The digest and the size of the Parquet file that the node has got for partners, as in `MaterializationRequest`."""
+    """The digest and size of the Parquet file that the node has received for sharing with partners, as in
+    `MaterializationRequest`.
+    """
     unfiltered: tuple[str, int] | None = field(default=None, compare=False)
-    """The digest and size of a folder including file managers' files, which releases up to 0.5.0 recorded."""
+    """The digest and size of a directory including the files created by Finder or Explorer, which is what releases up
+    to 0.5.0 recorded.
+    """
 
 
 UNBOUND: Final = MeasuredVersion(hashlib.sha256(b"").hexdigest(), 0, "", bound_by="nothing")
-"""The content of a version that nobody can hash."""
+"""The placeholder measurement for a version whose content can't be hashed."""
 LAKE_TABLE_MEDIA_TYPE: Final = "application/vnd.comity.lake-table.v1"
-"""The media type of the files of a Delta or Iceberg table."""
+"""The media type for the files of a Delta or Iceberg table."""
 
 
 def mark_older_rows(measurement: MeasuredVersion, *, has_older_rows: bool) -> MeasuredVersion:
-    """A content that says whether its table may have kept rows of earlier runs. One that is not bound always may."""
+    """If `has_older_rows` is true, mark a measurement's media type to show that rows from earlier runs may remain.
+
+    A measurement without a media type, such as `UNBOUND`, is unchanged, because it is always assumed to have older
+    rows.
+    """
     if has_older_rows and measurement.media_type:
         return replace(measurement, media_type=measurement.media_type + OLDER_ROWS_SUFFIX)
     return measurement
@@ -145,18 +160,21 @@ def mark_older_rows(measurement: MeasuredVersion, *, has_older_rows: bool) -> Me
 
 @dataclass(frozen=True, slots=True)
 class StoredVersion(Generic[C]):
-    """A version as it was read, once, with its sidecar. `C` is its content in the store's own form.
+    """A version that was read once from a store, with its sidecar (the signed records stored alongside it).
+
+    `C` is the type of the content in the store's own format.
 
     Attributes:
-        digest: SHA-256 (hex) of its bytes, or of the form that stands for them. If `salted`, the salted digest.
-        where: its place, for people.
-        recovered: this read has put the version in place.
-        rows: the number of rows in its record, if it was verified.
-        actuation: the id of that record.
-        sealed: its heading, and a function that opens it with its key, while it is sealed. Until then, `digest` and
-            `size` are unverified.
-        fetched: it is a file that the writer's node has sent.
-        unfiltered: as in `MeasuredVersion`.
+        digest: the SHA-256 hex digest of the version's bytes, or of their canonical form. If `salted` is true, the
+            salted digest.
+        where: a description of the version's location, for messages.
+        recovered: whether this read committed the version by completing an interrupted write.
+        rows: the row count in the version's record, if the version was verified.
+        actuation: the ID of that materialization record.
+        sealed: while the content is sealed, its header and a function that decrypts it with a key. `digest` and `size`
+            are unverified until it is decrypted.
+        fetched: whether the content is a file that the writer's node sent.
+        unfiltered: the same as in `MeasuredVersion`.
     """
 
     content: C
@@ -193,159 +211,176 @@ class WrittenFile(CsvSettings):
 
 
 class Storage(ABC, Generic[P, S]):
-    """A store of versions. `P` is a table in the store's own form, and `S` describes a staged version.
+    """The abstract base class for a backend that stages, commits, and reads versions of assets.
 
-    Methods raise `FileError` if the disk refuses, or if a table or version cannot be read.
+    `P` is the type of a table in the backend's own format, and `S` is the type that describes a staged version. Methods
+    raise `FileError` if a file operation fails, or if a table or version can't be read.
     """
 
     __slots__ = ()
 
     @abstractmethod
     def with_isolated_storage(self, folder: str) -> Self:
-        """The store for results of another way. It keeps no earlier versions."""
+        """Return separate storage for the results of a preview or a non-default execution mode.
+
+        The separate storage doesn't retain earlier versions.
+        """
 
     def open_batch(self) -> AbstractContextManager[Self]:
-        """A context with the store, in which several versions are staged, verified or promoted at the cost of one.
+        """Return a context manager in which several versions can be staged, verified, or committed at the cost of one.
 
-        Other processes may have to wait meanwhile, so the node must not be asked within the context.
+        Other processes may be blocked during the batch, so don't send requests to the node inside the context.
 
         Raises:
-            FileError: the disk refuses. Then all changes within the context may be undone.
+            `FileError`: if a file operation fails. All changes made inside the context may then be undone.
         """
         return nullcontext(self)
 
     def filter_possibly_staged(self, slots: Sequence[AssetPartition]) -> Sequence[AssetPartition]:
-        """The given slots that may have staged versions."""
+        """Return the asset partitions in `slots` that may have staged versions."""
         return slots
 
     def with_expected_reads(self, slots: Sequence[AssetPartition]) -> Self:
-        """This store, prepared for reading the current versions of these slots in this order."""
+        """Return this storage, prepared to read the current versions of the asset partitions `slots` in that order."""
         del slots
         return self
 
     @abstractmethod
     def require_valid_names(self, *slots: AssetPartition) -> None:
-        """Check that slots can be kept under their names. Otherwise the work on them does not begin.
+        """Check that the asset partitions can be stored under their names, before the step starts.
 
         Raises:
-            ConfigError: a name cannot be used.
+            `ConfigError`: if a name can't be used.
         """
 
     @abstractmethod
     def get_dataset_name(self, slot: AssetPartition) -> DatasetLocation | None:
-        """The place in which readers find a slot, as OpenLineage names it."""
+        """Return the OpenLineage name of the location where readers find an asset partition."""
 
     @abstractmethod
     def prepare(self, table: Table | BatchedTable) -> P:
-        """Bring a table into the form that the store keeps. Nothing is written.
+        """Convert a table to the storage's own format, without writing anything.
 
         Raises:
-            UnwritableError: the store cannot hold it.
+            `UnwritableError`: if the table can't be stored in this format.
         """
 
     @abstractmethod
     def import_written_table(self, written: Any, permitted: PermittedOutput | None = None) -> P:
-        """Take a table that the work has written itself.
+        """Prepare a table that the step has already written directly, such as a file, so that it can be staged.
 
-        If the permit withholds something, only the table's cells are taken. If the table exceeds its permit, or cannot
-        show that it meets it, `beyond` of the result says why, and `verify` raises that error.
+        If the permit withholds any data, only the table's cells are copied. If the table violates its permit, or can't
+        be shown to satisfy it, the result's `beyond` attribute contains the error, and `verify` raises it.
 
         Raises:
-            UnwritableError: the store does not accept the table.
+            `UnwritableError`: if the storage doesn't accept the table.
         """
 
     def with_sealing(self, prepared: P, heading: SealedFileHeader, key: bytes) -> P:
-        """A prepared table that `stage` writes sealed. Raises: FileError: this store cannot seal."""
+        """Return a version of a prepared table that `stage` writes sealed (encrypted) with `key`.
+
+        Raises:
+            `FileError`: if this storage doesn't support sealing.
+        """
         del prepared, key
         raise FileError(f"Cannot seal {heading.asset}, because this store does not support sealing.")
 
     def with_salted_digest(self, prepared: P) -> P:
-        """A prepared table that gets a salted digest. A store that has no place for a salt leaves it as it is."""
+        """Return a version of a prepared table that gets a salted digest.
+
+        If the storage has nowhere to save a salt, the table is returned unchanged.
+        """
         return prepared
 
     @abstractmethod
     def stage(self, slot: AssetPartition, prepared: P) -> S:
-        """Write a prepared table where no reader looks."""
+        """Write a prepared table to a staging area that readers can't see."""
 
     @abstractmethod
     def verify(self, staged: S, permitted: PermittedOutput, declared: DeclaredColumns) -> MeasuredVersion:
-        """Read a staged version back, and check it against its permit and its declaration.
+        """Read a staged version back, check it against its permit and declared columns, and return its measurement.
 
         Raises:
-            UnwritableError: the version was changed, has more than the permit allows, or breaks its declaration.
+            `UnwritableError`: if the version was modified, contains more than the permit allows, or violates its
+                declaration.
         """
 
     @abstractmethod
     def measure_staged(self, staged: S) -> MeasuredVersion:
-        """Describe a staged version without checking it. It may not even be a table."""
+        """Return the measurement of a staged version without checking it. The version may not even be a table."""
 
     @abstractmethod
     def create_shared_file_writer(self, staged: S, prepared: P) -> Callable[[BinaryIO], None]:
-        """Writes the file in which a verified version travels: a file as it is, with its salt, or else Parquet."""
+        """Return a function that writes the file in which a verified version is sent to partners.
+
+        A version that is already a file is written unchanged, with its salt. Any other version is written as Parquet.
+        """
 
     @abstractmethod
     def commit_version(self, slot: AssetPartition, staged: S, sidecar: bytes) -> None:
-        """Put a staged version that the node has recorded in the place of the version before, at once.
+        """Atomically replace the current version with a staged version that the node has recorded.
 
-        If a later version is already in place, this version becomes an earlier one. Another process may have promoted
-        this version already.
+        If a later version is already current, the staged version is stored as an earlier version instead. Another
+        process may already have committed it.
 
         Raises:
-            FileError: the disk refuses. The version stays staged, and the next process puts it in place.
+            `FileError`: if a file operation fails. The version stays staged, and the next process commits it.
         """
 
     @abstractmethod
     def restore_version(self, slot: AssetPartition, digest: str) -> bool:
-        """Put an earlier version with this digest (hex) back in place, at once.
+        """Atomically make the earlier version with this hex digest the current version again.
 
-        The versions after it are rolled back, and do not count among the versions that are kept. Returns whether the
-        store has the version: true if it is already in place, false if it cannot be read.
+        Later versions are marked as rolled back, and don't count toward the number of retained versions.
+
+        Returns:
+            Whether the storage has the version. This is true if it is already current, and false if it can't be read.
         """
 
     @abstractmethod
     def discard(self, staged: S) -> None:
-        """Delete a staged version. It is no error if the version is already gone."""
+        """Delete a staged version. Do nothing if it is already gone."""
 
     @abstractmethod
     def release_staged(self, staged: S) -> None:
-        """Release a staged version when its writer is done with it.
+        """Release a staged version when its writer is finished with it.
 
-        If the version was neither promoted nor discarded, the next process settles it.
+        If the version was neither committed nor discarded, the next process commits or deletes it.
         """
 
     @abstractmethod
     def put_ungoverned(self, slot: AssetPartition, prepared: P) -> None:
-        """Put a version in place that no policy covers. It has no sidecar."""
+        """Write a new current version of an asset that no policy covers. No signed records are stored with it."""
 
     @abstractmethod
     def read_current(self, slot: AssetPartition, description: str) -> StoredVersion[Any]:
-        """The version that is in place. `words` name the slot in errors.
+        """Return the current version of an asset partition. `description` identifies the partition in error messages.
 
         Raises:
-            FileMissingError: there is no version.
+            `FileMissingError`: if there is no version.
         """
 
     @abstractmethod
     def iter_staged_versions(self, slot: AssetPartition) -> Iterator[StoredVersion[Any]]:
-        """Yield the last staged versions, at most `STAGED_VERSIONS_MAX`, the oldest first. They are read on demand."""
+        """Yield the most recently staged versions, up to `STAGED_VERSIONS_MAX`, oldest first. Each is read lazily."""
 
     @abstractmethod
     def commit_recovered_version(
         self, slot: AssetPartition, staged: StoredVersion[Any], sidecar: bytes
     ) -> None:
-        """Promote a version that another process has staged, and that the node has recorded.
+        """Commit a version that another process staged and that the node has recorded.
 
         That process may still be running, and the record may belong to another staged version with the same content.
-        So a writer that may still be running keeps its staged version.
+        The staged version is therefore left in place if its writer may still be running.
         """
 
     @abstractmethod
     def delete_if_abandoned(self, slot: AssetPartition, staged: StoredVersion[Any]) -> None:
-        """Delete a staged version that the node does not know, if its writer must have ended."""
+        """Delete a staged version that the node has no record of, but only if its writer has certainly exited."""
 
 
 def iter_write_batches(versions: Iterable[T], get_table: Callable[[T], StorableTable]) -> Iterator[list[T]]:
-    """Group versions that are written at the cost of one. Groups stay small, because other processes wait meanwhile."""
+    """Split versions into batches to write together. Batches are small because other processes wait during each one."""
     batch: list[T] = []
     size = 0
     for version in versions:

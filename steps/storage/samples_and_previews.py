@@ -1,7 +1,7 @@
-"""Chooses the folder for previews and less harmful ways, whose results replace no version, and samples rows.
+"""Chooses the output folder for previews and lower-impact execution modes, and samples rows.
 
-The node's answer to the step says in which way to work (docs/spec/governance.md section 4). This module applies the
-answer.
+Results from these runs never replace the current version. The node's response to the step specifies the execution mode
+(docs/spec/governance.md section 4), and this module applies it.
 """
 
 from __future__ import annotations
@@ -13,28 +13,28 @@ if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
 
 SAMPLE_ROWS_MAX: Final = 1_000
-"""Most rows of a sample: enough to see whether the work does what it should."""
+"""The maximum number of rows in a sample, which is enough to see whether a step works as intended."""
 IN_PLACE: Final = "staged"
-"""The results replace the version before."""
+"""The output folder value that means that a step's results replace the current version."""
 
 
 def get_output_folder(response: StepResponse) -> str:
-    """The place for the results of a step: `IN_PLACE`, or the name of a separate folder, such as `preview/pr-12`."""
+    """Return where a step's results are stored: `IN_PLACE`, or a separate folder's name, such as `preview/pr-12`."""
     return response.way if response.way != IN_PLACE else response.apart or IN_PLACE
 
 
 def is_isolated_folder(folder: str) -> bool:
-    """Whether results are kept in a separate folder, where the next step of the same preview or way finds them."""
+    """Check whether `folder` stores results separately, for later steps in the same preview or execution mode to read."""
     return folder not in (IN_PLACE, "dry_run")
 
 
 def sample_rows(value: object) -> Table:
-    """A sample of a table: all rows, or `SAMPLE_ROWS_MAX` rows at even distances, beginning with the first row.
+    """Return up to `SAMPLE_ROWS_MAX` evenly spaced rows of a table, starting with the first row.
 
-    The same table always gives the same sample. Obligations about groups of rows are checked against the sample.
+    The same table always produces the same sample. Obligations on groups of rows are checked against the sample.
 
     Raises:
-        UnwritableError: the value is not a table.
+        `UnwritableError`: if the value is not a table.
     """
     from comity.steps.tables.arrow import convert_to_arrow
 

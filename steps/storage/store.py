@@ -1,6 +1,6 @@
-"""The base class of `comity.Files` and `comity.DuckDB`: the limits of `versions`, and ungoverned writes.
+"""The base class of `comity.Files` and `comity.DuckDB`, including the limits on `versions` and ungoverned writes.
 
-A store of tables as a step sees it: where an asset is written, how it is found, and how it is parsed.
+It is a step's interface to a store of tables: where an asset is written, how it is found, and how it is parsed.
 """
 
 from __future__ import annotations
@@ -30,72 +30,78 @@ if TYPE_CHECKING:
 
 DEFAULT_RETAINED_VERSIONS: Final = 2
 VERSIONS_MAX: Final = 1_000
-"""Versions before the newest that a store keeps of each asset: by default, and at most."""
+"""The default and the maximum number of earlier versions that a store retains for each asset."""
 
 
 def validate_retained_versions(versions: int) -> None:
-    """Raises: ConfigError: a store cannot keep so many earlier versions."""
+    """Raise `ConfigError` unless `versions`, the number of earlier versions to retain, is within the allowed range."""
     if not 0 <= versions <= VERSIONS_MAX:
         raise ConfigError(f"`versions` must be between 0 and {VERSIONS_MAX}, got {versions}.")
 
 
 class Store(ABC):
-    """A store of Comity. Its versions are staged, and have their records beside them."""
+    """The base class for Comity's own stores, which stage each version and save its signed records next to it."""
 
     __slots__ = ()
 
     written_kind: ClassVar[type]
-    """The type by which the work says that it has written its table itself."""
+    """The type that a step returns to indicate that it has already written its table directly."""
     makes_copies: ClassVar[bool] = False
-    """Whether partners get tables of this store only as copies that Comity makes."""
+    """Whether partners can get this store's tables only through copies that Comity creates."""
     seals: ClassVar[bool] = False
-    """Whether the store can keep versions sealed."""
+    """Whether the store can save versions sealed (encrypted)."""
     versions: int
 
     @property
     @abstractmethod
     def primary_storage(self) -> Storage[Any, Any]:
-        """The place of the assets themselves."""
+        """The storage that contains the assets' real versions, as opposed to the results of previews and trial runs."""
 
     @abstractmethod
     def get_partner_asset(self, name: str) -> InputAsset[Any]:
-        """The copies of a partner's asset, by its whole id.
+        """Return a partner's asset as an input that is read from the partner's copies. `name` is the asset's full ID.
 
         Raises:
-            ConfigError: the store has no copies of that partner.
+            `ConfigError`: if the store has no copies from that partner.
         """
 
     def has_location_for(self, name: str) -> bool:
-        """Whether the store reads a partner's asset from a location. Otherwise a step fetches it from its writer."""
+        """Check whether the store has a location to read a partner's asset from.
+
+        If it doesn't, a step fetches the asset from the partner's node.
+        """
         del name
         return False
 
     @abstractmethod
     def parse_version(self, found: StoredVersion[Any], *, partners: bool) -> object:
-        """The table that was read, of Arrow or of pandas. That of a partner may take only so much memory."""
+        """Parse a stored version into an Arrow or pandas table. A memory limit applies if `partners` is true."""
 
     @abstractmethod
     def read_written_table(self, written: Any) -> object:
-        """The table that the work has written itself."""
+        """Read a table that the step has already written directly. `written` is the step's reference to that table."""
 
     def get_storage(self, folder: str) -> Storage[Any, Any]:
-        """The place of the assets themselves for `IN_PLACE`, otherwise a separate one (`get_output_folder`)."""
+        """Return the primary storage if `folder` is `IN_PLACE`, or else that folder's separate storage.
+
+        The folder for a step comes from `get_output_folder`.
+        """
         return (
             self.primary_storage if folder == IN_PLACE else self.primary_storage.with_isolated_storage(folder)
         )
 
     def get_own_asset(self, name: str, path: Sequence[str]) -> StoredAsset:
-        """An own asset that is to be read, by its id and by the parts of its name in this store."""
+        """Return one of this organization's assets as an input. `name` is its ID, and `path` is its key in this store."""
         return StoredAsset(name, self.primary_storage, tuple(path))
 
     def get_input_asset(self, name: str, path: Sequence[str], *, partners: bool = False) -> InputAsset[Any]:
         return self.get_partner_asset(name) if partners else self.get_own_asset(name, path)
 
     def get_partner_copies(self, member: str, slot: AssetPartition) -> PartnerCopies | None:
-        """The copies of a partition for partners; None if the asset is not published.
+        """Return the object that manages an asset partition's copies for partners, or `None` if it isn't published.
 
         Raises:
-            ConfigError: it is published, and no location is shared with partners.
+            `ConfigError`: if the asset is published but no location is shared with partners.
         """
         del member, slot
         return None
@@ -103,11 +109,11 @@ class Store(ABC):
     def require_writable(
         self, folder: str, slots: Sequence[AssetPartition], permitted: Sequence[PermittedOutput]
     ) -> None:
-        """Check before the work that some slots could be written, each under its permit if it has one.
+        """Check, before the step runs, that the asset partitions can be written, each under its permit if it has one.
 
         Raises:
-            UnwritableError: this version of Comity cannot meet an obligation of a permit.
-            ConfigError, FileError: the store has no place for an output, or none for its copies for partners.
+            `UnwritableError`: if this release of Comity can't meet one of a permit's obligations.
+            `ConfigError`, `FileError`: if the store has no location for an output, or for its copies for partners.
         """
         self.get_storage(folder).require_valid_names(*slots)
         for slot, output in zip(slots, permitted, strict=False):
@@ -119,7 +125,10 @@ class Store(ABC):
         return isinstance(value, self.written_kind)
 
     def resolve_written_tables(self, value: object) -> object:
-        """The tables of a result, also those that the work has written itself. Staging reports an unreadable file."""
+        """Return a step's result with each reference to a directly written table replaced by the table's contents.
+
+        An unreadable file becomes `None` here, because the error is reported when the file is staged.
+        """
         if isinstance(value, Mapping):
             return {
                 name: self.resolve_written_tables(part)
@@ -130,7 +139,11 @@ class Store(ABC):
         return None
 
     def prepare_ungoverned(self, value: object) -> Any:
-        """A whole table in the store's own form. Raises: UnwritableError: the store cannot hold it."""
+        """Convert a table to the store's own format, without applying any permit.
+
+        Raises:
+            `UnwritableError`: if the table can't be stored in this format.
+        """
         from comity.steps.tables.batches import convert_step_output
         from comity.steps.tables.data_frames import get_default_table_kind, with_table_kind
 
@@ -141,7 +154,7 @@ class Store(ABC):
         )
 
     def write_ungoverned(self, tables: Mapping[AssetPartition, object], folder: str = IN_PLACE) -> None:
-        """Write tables that no policy covers, in place or to a preview's folder. They get no record."""
+        """Write tables that no policy covers to the primary storage or a preview's folder, without creating records."""
         prepared = ((slot, self.prepare_ungoverned(table)) for slot, table in tables.items())
         for batch in iter_write_batches(prepared, lambda pair: pair[1]):
             with self.get_storage(folder).open_batch() as storage:

@@ -1,4 +1,4 @@
-"""Tables in Arrow: write, read, digest.
+"""Reads, writes, inspects, and hashes tables using Apache Arrow.
 
-Begin with `arrow`.
+Start reading at `steps/tables/arrow.py`.
 """

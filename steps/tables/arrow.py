@@ -1,9 +1,10 @@
-"""Converts values to Arrow, writes and parses Parquet and CSV, and checks column names and `partner_bytes_max`.
+"""Converts values to Arrow tables, reads and writes Parquet and CSV, and validates column names and sizes.
 
-Everything that a permit withholds is removed before the first byte is written.
+All processing happens in Arrow, and equal tables produce identical bytes. Everything that a permit withholds is removed
+before the first byte is written, so withheld data doesn't survive in schema metadata or in a dictionary's unused
+values. The size of a partner's table is limited by `partner_bytes_max`.
 
-Everything happens in Arrow. Equal tables give equal bytes. No byte carries withheld data: schema metadata does not, and
-neither do the unused values of a dictionary. Importing this module imports pandas and pyarrow.
+Importing this module imports pandas and pyarrow.
 """
 
 from __future__ import annotations
@@ -49,14 +50,14 @@ from comity.steps.tables.parquet_types import (
     to_stored_values,
 )
 
-# pyarrow comes without types. Here it is untyped, and nothing of it leaves this module but whole tables.
+# pyarrow has no type hints, so it is imported as `Any`. Only whole tables are passed out of this module.
 pa: Any = importlib.import_module("pyarrow")
 pc: Any = importlib.import_module("pyarrow.compute")
 pd: Any = importlib.import_module("pandas")
 
 
 class _LazyParquetModule:
-    """`pyarrow.parquet` for writing, from its first use. It loads clients of cloud stores, so it is slow."""
+    """A proxy that imports `pyarrow.parquet` on first use, because that import is slow (it loads cloud clients)."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(importlib.import_module("pyarrow.parquet"), name)
@@ -68,32 +69,36 @@ _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
 Table: TypeAlias = Any
-"""A pyarrow.Table."""
+"""A `pyarrow.Table`."""
 
 ROW_GROUP_ROWS: Final = 1_048_576
-"""Rows per Parquet row group, fixed so that equal tables give equal bytes."""
+"""The number of rows per Parquet row group. It is fixed so that equal tables produce identical bytes."""
 BATCH_ROWS: Final = 16_384
-"""Rows of a partner's file that are read at once: a few megabytes of common tables."""
+"""The number of rows to read at a time from a partner's file, which is a few megabytes for a typical table."""
 CELL_BYTES_MIN: Final = 8
-"""Least memory of a cell: a number, or a reference to an object."""
+"""The minimum memory that a cell uses, which is the size of a number or of a reference to an object."""
 _LONE_SURROGATE: Final = re.compile("[\ud800-\udfff]")
-"""A surrogate alone: half of a character beyond the first 65,536."""
+"""Matches an unpaired surrogate, which is half of a character outside the Basic Multilingual Plane."""
 _POLARS_ONLY: Final = re.compile(r"(?<![\w'\"])(Object|U?Int128)(?=$|[,)}])")
-"""The name of a type that Arrow does not have, in the text of a type of polars."""
+"""Matches a type that Arrow doesn't support, in the string representation of a Polars type."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadLimits:
-    """Limits for a table that somebody else made: its bytes in memory, and the number of rows in its record."""
+    """Limits for reading a table that another party wrote.
+
+    `bytes_max` is the maximum size in memory, and `rows` is the row count that the version's record specifies.
+    """
 
     bytes_max: int
     rows: int | None = None
 
 
 def redact_errors(function: Callable[_P, _R]) -> Callable[_P, _R]:
-    """Hide the text of errors from Arrow, pandas or a value's own class, because it may hold withheld values.
+    """Decorate a function so that its exceptions become an `UnwritableError` without the original message.
 
-    This is the only place that translates foreign exceptions. The foreign exception is not chained.
+    An error from Arrow, pandas, or a value's own class may quote withheld values, so only its type name is reported and
+    it is not chained. This is the only place that translates those exceptions.
     """
 
     @functools.wraps(function)
@@ -103,7 +108,7 @@ def redact_errors(function: Callable[_P, _R]) -> Callable[_P, _R]:
             return function(*args, **kwargs)
         except UnwritableError:
             raise
-        except Exception as exc:  # noqa: BLE001  # a value's own class may raise anything
+        except Exception as exc:  # noqa: BLE001  # a value's own class may raise any exception
             error_type = type(exc).__name__
         raise build_unwritable_error("not_a_table", f"Cannot process the table ({error_type}).")
 
@@ -111,28 +116,28 @@ def redact_errors(function: Callable[_P, _R]) -> Callable[_P, _R]:
 
 
 def is_table_source(value: object) -> bool:
-    """Whether a value is a table, or gives one: a query of polars, or a reader of Arrow."""
+    """Check whether a value is a table or can produce one, like a Polars `LazyFrame` or an Arrow batch reader."""
     return is_table(value) or is_lazy_frame(value) or is_batch_reader(value)
 
 
 def is_batch_reader(value: object) -> bool:
-    """Whether a value is a `RecordBatchReader` of Arrow, which gives its rows once."""
+    """Check whether a value is an Arrow `RecordBatchReader`, whose rows can be read only once."""
     return isinstance(value, pa.RecordBatchReader)
 
 
 def is_lazy_frame(value: object) -> bool:
-    """Whether a value is a `LazyFrame` of polars. polars is asked only if the step has imported it."""
+    """Check whether a value is a Polars `LazyFrame`, without importing Polars if the step hasn't imported it."""
     polars: Any = sys.modules.get("polars")
     return polars is not None and isinstance(value, polars.LazyFrame)
 
 
 @redact_errors
 def convert_to_arrow(value: object) -> Table:
-    """Convert a value to an Arrow table. Index levels become columns, except for row numbers.
+    """Convert a value to an Arrow table. pandas index levels become columns, unless they are just row numbers.
 
     Raises:
-        UnwritableError: the value is not a table, its columns do not have distinct text names, its index cannot become
-            columns, or a column holds values that Arrow cannot write.
+        `UnwritableError`: if the value is not a table, its column names are not distinct strings, its index cannot be
+            converted to columns, or a column contains values that Arrow cannot write.
     """
     if isinstance(value, pd.DataFrame):
         frame, layout = flatten_frame(value)
@@ -168,7 +173,10 @@ def convert_to_arrow(value: object) -> Table:
 
 
 def _reject_polars_only_types(value: Any) -> None:
-    """Refuse the types that only polars has. Arrow would get the addresses of Python objects, not their values."""
+    """Raise `UnwritableError` if a Polars data frame has a column type that Arrow doesn't support.
+
+    For the `Object` type, Arrow would receive the addresses of Python objects instead of their values.
+    """
     polars: Any = sys.modules.get("polars")
     if polars is None or not isinstance(value, polars.DataFrame):
         return
@@ -181,13 +189,13 @@ def _reject_polars_only_types(value: Any) -> None:
 
 
 def replace_view_types(table: Table) -> Table:
-    """The table with texts and byte strings as every reader and format knows them."""
+    """Cast a table's string view and binary view columns to the plain types that all readers and formats support."""
     for position, field in enumerate(table.schema):
         column, data_type = table.column(position), _normalize_field(field).type
         if data_type == field.type:
             continue
         if pa.types.is_dictionary(data_type):
-            # Arrow casts no dictionary of views. Polars hands categories over as such.
+            # Arrow can't cast a dictionary of views, which is how Polars exports categorical columns.
             parts = ((chunk.indices, chunk.dictionary.cast(data_type.value_type)) for chunk in column.chunks)
             chunks = [pa.DictionaryArray.from_arrays(*part, ordered=data_type.ordered) for part in parts]
             column = pa.chunked_array(chunks, data_type)
@@ -199,12 +207,12 @@ def replace_view_types(table: Table) -> Table:
 
 @redact_errors
 def serialize_table(table: Table, file_format: FileFormat) -> bytes:
-    """Write a table: the same bytes for the same table, whatever its chunks and metadata.
+    """Serialize a table to Parquet or CSV. Equal tables produce identical bytes, regardless of chunks and metadata.
 
-    Of pandas' metadata, only the types of columns are written.
+    The only pandas metadata that is written is the column types.
 
     Raises:
-        UnwritableError: the format cannot hold a column.
+        `UnwritableError`: if the format cannot represent a column.
     """
     try:
         return _encode_table(table, file_format)
@@ -222,13 +230,16 @@ def _encode_table(table: Table, file_format: FileFormat) -> bytes:
 
 
 def build_file_schema(schema: Any, rows: Table) -> Any:
-    """Return the schema of a Parquet file. `rows` is the table or its first row group, and supplies the categories."""
+    """Return the Arrow schema to write to a Parquet file.
+
+    `rows` is the whole table or its first row group, and supplies the categories of categorical columns.
+    """
     metadata = (build_stored_metadata(schema) or {}) | build_type_hint_metadata(rows)
     return pa.schema(map(to_stored_field, normalize_fields(schema)), metadata=metadata or None)
 
 
 def cast_to_schema(table: Table, schema: Any) -> Table:
-    """A table with the types and the metadata of a schema, in one chunk."""
+    """Return a table with the column types and metadata of `schema`, combined into a single chunk."""
     columns = [
         pa.chunked_array(list(map(to_stored_values, column.chunks)), field.type)
         if has_special_categories(column.type)
@@ -239,7 +250,7 @@ def cast_to_schema(table: Table, schema: Any) -> Table:
 
 
 def build_write_error(table: Table, file_format: FileFormat) -> UnwritableError:
-    """Explain a failed write by finding the first column that also fails on its own."""
+    """Build the error for a table that couldn't be serialized, identifying the first column that fails on its own."""
     for position, field in enumerate(table.schema):
         try:
             _encode_table(table.select([position]), file_format)
@@ -269,10 +280,10 @@ def _suggest_conversion(field: Any) -> str:
 def parse_table(
     data: bytes, file_format: FileFormat, *, as_arrow: bool, bounds: ReadLimits | None = None
 ) -> object:
-    """Read a table from bytes that were verified before: a pandas DataFrame, or an Arrow table.
+    """Parse verified Parquet or CSV bytes into a pandas DataFrame, or into an Arrow table if `as_arrow` is true.
 
     Raises:
-        UnwritableError: the bytes are no such table, or it exceeds `bounds`.
+        `UnwritableError`: if the bytes are not a valid table in that format, or the table exceeds `bounds`.
     """
     with translate_parse_errors(file_format):
         if file_format == "csv":
@@ -287,10 +298,12 @@ def parse_table(
 
 @redact_errors
 def parse_written_table(data: bytes, file_format: FileFormat) -> Table:
-    """The table that the work has written itself, unchanged. In CSV, each cell is its text.
+    """Parse a file that a step wrote directly into an Arrow table, without converting any values.
+
+    CSV cells are returned as strings.
 
     Raises:
-        UnwritableError: the bytes are no such table, or two columns have one name.
+        `UnwritableError`: if the bytes are not a valid table in that format, or two columns have the same name.
     """
     with translate_parse_errors(file_format):
         if file_format == "csv":
@@ -304,7 +317,7 @@ def parse_written_table(data: bytes, file_format: FileFormat) -> Table:
 
 @dataclass(frozen=True, slots=True)
 class CsvSummary:
-    """The names of all columns of a CSV table, its number of rows, and the columns that were read, as texts."""
+    """A CSV table's column names and row count, and the values of the selected columns as strings."""
 
     names: tuple[str, ...]
     rows: int
@@ -313,15 +326,15 @@ class CsvSummary:
 
 @redact_errors
 def summarize_csv(data: bytes, columns: Iterable[str], *, adopted: bool = False) -> CsvSummary:
-    """Read the column names and the number of rows of a CSV table, and the values of some columns if they exist.
+    """Read a CSV table's column names and row count, and the values of those `columns` that exist in it.
 
     Args:
-        adopted: the work has written the table itself. Then all of it is read, to check that it can be read, and an
-            empty cell is a missing value. In a table that was written here, an empty cell is the empty text if a permit
-            asks for values.
+        adopted: whether the step wrote the file directly. If so, every column is read to confirm that the file is
+            readable, and an empty cell is null. In a file that Comity wrote, an empty cell is an empty string when a
+            permit's checks need the values.
 
     Raises:
-        UnwritableError: the bytes are no such table, or two columns have one name.
+        `UnwritableError`: if the bytes are not a valid CSV table, or two columns have the same name.
     """
     with translate_parse_errors("csv"):
         names = csv_cells.read_csv_header(data)
@@ -334,7 +347,10 @@ def summarize_csv(data: bytes, columns: Iterable[str], *, adopted: bool = False)
 
 
 def _read_parquet_within_limits(file: ParquetReader, bounds: ReadLimits) -> Table:
-    """Read a Parquet file in batches of rows, because a few bytes of the file may stand for any number of values."""
+    """Read a Parquet file in batches, and raise `UnwritableError` as soon as it exceeds `bounds`.
+
+    The size is checked during the read, because a few compressed bytes can expand to any number of values.
+    """
     rows = file.rows
     if bounds.rows is not None and rows != bounds.rows:
         raise build_unwritable_error(
@@ -344,7 +360,7 @@ def _read_parquet_within_limits(file: ParquetReader, bounds: ReadLimits) -> Tabl
         )
     _require_size_within_limit(rows * len(file.names) * CELL_BYTES_MIN, bounds)
     validate_column_names(file.names, for_record=False)
-    # Arrow copies a row group's whole dictionary into every batch, so these columns are read in larger batches.
+    # Arrow copies a row group's whole dictionary into every batch, so dictionary columns are read in larger batches.
     chunks: dict[str, list[Any]] = {name: [] for name in file.names}
     encoded = [field.name for field in file.schema if pa.types.is_dictionary(field.type)]
     plain = [field.name for field in file.schema if not pa.types.is_dictionary(field.type)]
@@ -360,7 +376,10 @@ def _read_parquet_within_limits(file: ParquetReader, bounds: ReadLimits) -> Tabl
 
 
 def _check_csv_size(data: bytes, bounds: ReadLimits) -> None:
-    """Check the size of a CSV table in memory. Short lines count in full: they get as many cells as the first line."""
+    """Estimate a CSV table's size in memory, and raise `UnwritableError` if it exceeds `bounds`.
+
+    Every line counts as having as many cells as the first line, because short lines are padded when they are read.
+    """
     lines = data.count(b"\n") + data.count(b"\r")
     columns = data.partition(b"\n")[0].count(b",") + 1
     _require_size_within_limit(len(data) + lines * columns * CELL_BYTES_MIN, bounds)
@@ -382,7 +401,7 @@ def get_column_names(table: Any) -> list[str]:
 
 @contextmanager
 def translate_parse_errors(file_format: FileFormat) -> Generator[None]:
-    """A context in which bytes are parsed. The errors of a reader become an `UnwritableError` that shows no value."""
+    """Convert parser errors raised inside the context to an `UnwritableError` that reveals no data values."""
     hints: dict[FileFormat, str] = {
         "csv": "It must be UTF-8, and every row must have as many fields as the header.",
         "parquet": 'If it is a CSV file, set `format = "csv"`.',
@@ -395,9 +414,10 @@ def translate_parse_errors(file_format: FileFormat) -> Generator[None]:
 
 
 def validate_column_names(names: Sequence[object], *, for_record: bool = True) -> None:
-    """Raise `UnwritableError` unless the names of columns are distinct strings that UTF-8 can hold.
+    """Raise `UnwritableError` unless the column names are distinct strings that can be encoded as UTF-8.
 
-    With `recorded`, they must also fit into a record: none is empty or too long, and there are not too many.
+    If `for_record` is true, the names must also fit in a materialization record: no name may be empty or too long, and
+    there may not be too many names.
     """
     positions: dict[object, int] = {}
     for position, name in enumerate(names, 1):
@@ -440,19 +460,22 @@ def _explain_invalid_name(name: object, *, for_record: bool) -> str:
 
 
 def get_child_fields(data_type: Any) -> list[Any]:
-    """The fields inside of a nested type. Those of a map are its key and its value."""
+    """Return the child fields of a nested Arrow type. For a map, these are the key field and the value field."""
     if pa.types.is_map(data_type):
         return [data_type.key_field, data_type.item_field]
     return [data_type.field(index) for index in range(data_type.num_fields)]
 
 
 def normalize_fields(schema: Any) -> list[Any]:
-    """The fields of a schema without metadata, however deep."""
+    """Return a schema's fields with metadata removed and view types replaced, at every nesting level."""
     return [_normalize_field(field) for field in schema]
 
 
 def _normalize_field(field: Any) -> Any:
-    """A field without metadata and views, however deep: Parquet keeps Arrow's schema whole."""
+    """Return a field with its metadata removed and its view types replaced, at every nesting level.
+
+    Nested metadata must be removed too, because Parquet stores the entire Arrow schema.
+    """
     data_type = field.type
     inner = (
         [] if isinstance(data_type, pa.BaseExtensionType) else normalize_fields(get_child_fields(data_type))

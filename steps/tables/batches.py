@@ -1,6 +1,8 @@
-"""Large tables, in batches of rows: no more than a part of such a table is in memory.
+"""Processes large tables in batches of rows, so that only part of a table is in memory at a time.
 
-A table is large from `LARGE_TABLE_BYTES` on. Smaller tables are handled as a whole, so most of Comity never sees a batch.
+A table is large if it has at least `LARGE_TABLE_BYTES` bytes. Smaller tables are processed whole, so most of Comity
+never deals with batches.
+
 Importing this module imports pandas and pyarrow.
 """
 
@@ -32,32 +34,36 @@ from comity.steps.tables.duckdb_types import (
 from comity.steps.tables.pandas_types import STRING_TYPES
 
 LARGE_TABLE_BYTES: Final = 64 * 1_048_576
-"""Size from which on a table is handled in batches. Handling a table as a whole takes several times its size."""
+"""The size at which a table is processed in batches. Processing a table whole takes several times its size in memory.
+"""
 BATCH_ROWS: Final = 65_536
-"""Rows of a batch that Comity asks for: a few megabytes of common tables."""
+"""The number of rows per batch that Comity requests, which is a few megabytes for a typical table."""
 EVEN_BATCH_ROWS: Final = 16_384
-"""Rows that are measured at once, whatever batches a table comes in. So equal tables are divided in the same way."""
+"""The number of rows that are measured at a time. It doesn't depend on how a table's input is batched, so equal tables
+are split identically.
+"""
 _BITS_PER_BYTE: Final = 8
 _REFERENCE_BYTES: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
 class BatchedTable:
-    """A large table: its schema, and its rows as small tables. They can be read once."""
+    """A large table, represented by its schema and a single-use iterator over batches of its rows."""
 
     schema: Any
     tables: Iterator[Table]
 
     def replace_schema_metadata(self, metadata: Any) -> BatchedTable:
-        """The same table with other metadata, as Arrow's tables have this method."""
+        """Return this table with different schema metadata, like the `pyarrow.Table` method of the same name."""
         return replace(self, schema=self.schema.with_metadata(metadata))
 
 
 @dataclass(frozen=True, slots=True)
 class BatchSource:
-    """A value that gives its table in batches.
+    """A source from which a table can be read in batches.
 
-    `read` takes the names of some columns, or None for all. Without `again`, it can be called only once.
+    `read` accepts a list of column names, or `None` for all columns. Unless `is_rereadable` is true, it can be called
+    only once.
     """
 
     read: Callable[[Sequence[str] | None], Iterator[Table]]
@@ -65,16 +71,16 @@ class BatchSource:
 
 
 def get_batch_source(value: object) -> BatchSource | None:
-    """The batches of a value; None for a value that is handled as a whole, such as a data frame of pandas.
+    """Return a `BatchSource` for a value, or `None` if the value is processed whole, as a pandas DataFrame is.
 
     Raises:
-        UnwritableError: values of a relation of DuckDB would change in Arrow.
+        `UnwritableError`: if converting a DuckDB relation to Arrow would change its values.
     """
     untyped: Any = value
     if isinstance(value, BatchedTable):
         return BatchSource(lambda _: untyped.tables, is_rereadable=False)
     if is_lazy_frame(value):
-        # Older versions of polars only collect a query as a whole.
+        # Older Polars releases can only collect a query all at once.
         return (
             _build_source(_iter_lazy_frame_batches, untyped) if hasattr(untyped, "collect_batches") else None
         )
@@ -88,7 +94,7 @@ def get_batch_source(value: object) -> BatchSource | None:
 
 @redact_errors
 def read_next_batch(batches: Iterator[Any]) -> Any:
-    """The next batch, or None. No error shows a value."""
+    """Return the next batch, or `None` at the end. Errors are redacted so that they reveal no data values."""
     return next(batches, None)
 
 
@@ -108,7 +114,7 @@ def _iter_lazy_frame_batches(query: Any, names: Sequence[str] | None) -> Iterato
     try:
         first = next(frames, None)
     except polars.exceptions.PanicException:
-        # Some versions of polars cannot give every query in batches.
+        # Some Polars releases can't stream every query in batches.
         first = selected.collect()
         frames = iter(())
     if first is not None:
@@ -128,7 +134,7 @@ def _iter_reader_batches(reader: Any, names: Sequence[str] | None) -> Iterator[T
     validate_column_names(list(reader.schema.names), for_record=False)
     if not reader.schema.names:
         return
-    # A table without rows has its columns, too.
+    # Start with an empty batch, so that a table without rows still has its columns.
     for batch in chain([reader.schema.empty_table()], reader):
         table = batch if isinstance(batch, pa.Table) else pa.Table.from_batches([batch])
         yield replace_view_types(table if names is None else table.select(names))
@@ -141,7 +147,10 @@ def _iter_table_batches(table: Table, names: Sequence[str] | None) -> Iterator[T
 
 
 def read_first_batches(tables: Iterator[Table]) -> tuple[list[Table], Iterator[Table] | None]:
-    """The first batches of a table, until they are large, and the other batches. A small table has None for these."""
+    """Read batches until they total `LARGE_TABLE_BYTES`, and return them with an iterator over the remaining batches.
+
+    If the table ends before reaching that size, `None` is returned instead of the iterator.
+    """
     first: list[Table] = []
     size = 0
     for table in tables:
@@ -153,7 +162,7 @@ def read_first_batches(tables: Iterator[Table]) -> tuple[list[Table], Iterator[T
 
 
 def to_batches_if_large(table: Table | BatchedTable) -> BatchedTable | None:
-    """A large table in batches; None for a small one."""
+    """Return a table as a `BatchedTable` if it is large, or `None` if it is small."""
     if isinstance(table, BatchedTable):
         return table
     return (
@@ -164,7 +173,7 @@ def to_batches_if_large(table: Table | BatchedTable) -> BatchedTable | None:
 
 
 def collect_table(table: Table | BatchedTable) -> Table:
-    """A table in memory as a whole."""
+    """Load a `BatchedTable` into memory as one Arrow table. An Arrow table is returned unchanged."""
     if not isinstance(table, BatchedTable):
         return table
     return pa.concat_tables(chain([table.schema.empty_table()], table.tables)).replace_schema_metadata(
@@ -173,7 +182,10 @@ def collect_table(table: Table | BatchedTable) -> Table:
 
 
 def convert_step_output(value: object) -> Table | BatchedTable:
-    """The table that a step returned, in batches if it is large. Raises as `convert_to_arrow`."""
+    """Convert a value that a step returned to an Arrow table, or to a `BatchedTable` if it is large.
+
+    This function raises the same errors as `convert_to_arrow`.
+    """
     source = get_batch_source(value)
     if source is None:
         return convert_to_arrow(value)
@@ -185,7 +197,7 @@ def convert_step_output(value: object) -> Table | BatchedTable:
 
 @redact_errors
 def measure_table_bytes(table: Table) -> int:
-    """The size of a table's values, whatever their layout in memory is."""
+    """Return the size of a table's values in bytes, independent of their layout in memory."""
     return sum(_measure_column_bytes(column) for column in table.columns)
 
 
@@ -202,9 +214,9 @@ def _measure_column_bytes(column: Any) -> int:
 
 
 def iter_row_groups(tables: Iterable[Table], rows_max: int, bytes_max: int) -> Iterator[Table]:
-    """The rows of a table in groups, which end at `rows_max` rows, or earlier once they have `bytes_max` bytes.
+    """Regroup batches into tables that end once they reach `rows_max` rows or `bytes_max` bytes.
 
-    Equal tables have equal groups, whatever batches they come in.
+    Equal tables produce equal groups, regardless of how their input is batched.
     """
     group: list[Table] = []
     rows = size = 0
@@ -220,7 +232,7 @@ def iter_row_groups(tables: Iterable[Table], rows_max: int, bytes_max: int) -> I
 
 
 def iter_even_batches(tables: Iterable[Table]) -> Iterator[Table]:
-    """The rows of a table, `EVEN_BATCH_ROWS` at a time."""
+    """Re-split batches so that each has exactly `EVEN_BATCH_ROWS` rows, except possibly the last."""
     pending: list[Table] = []
     rows = 0
     for table in tables:

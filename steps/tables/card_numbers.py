@@ -1,4 +1,8 @@
-"""Counts the card numbers in a column, by their share of its long numbers: one random number in ten passes Luhn."""
+"""Counts the payment card numbers in a column.
+
+One in ten random numbers passes the Luhn check, so matches count only if they make up a large enough share of the
+column's long numbers.
+"""
 
 from __future__ import annotations
 
@@ -23,27 +27,37 @@ _LAYOUTS: Final = (
     ("0000 0000 0000 0000 000", "000000 0000000000000"),
     ("0000.0000.0000.0000", "0000  0000  0000  0000", "0000   0000   0000   0000"),
 )
-"""A zero matches a digit, and a space also matches a hyphen. Each line has its own share, so that order numbers or IDs
-in one layout hide no card in another."""
+"""The digit groupings of card numbers. A zero matches any digit, and a space also matches a hyphen. The share of valid
+cards is computed separately for each line, so that order numbers or IDs in one layout don't hide cards in another.
+"""
 _COMMON_DIGIT_OFFSETS: Final = (0, 1, 2, 3, 7)
-"""The positions at which every layout has a digit. They rule out most other text."""
+"""The offsets at which every layout has a digit. Checking them rules out most other text."""
 _ISSUER_PATTERN: Final = re.compile(
     r"(2[2-7]|35|[456]\d)\d{14}|3[47]\d{13}|3[0689]\d{12}|4\d{12}|62\d{15,16}|(220|35\d|5[0678]\d|[46]\d\d)\d{16}"
 )
-"""Most networks; American Express; Diners Club; older Visa cards; UnionPay; the networks that issue 19 digits."""
+"""Matches issued prefixes and lengths. The alternatives are: most networks, American Express, Diners Club, older Visa
+cards, UnionPay, and the networks that issue 19 digits.
+"""
 _EAN_DIGITS: Final = 13
 _LOWER_THRESHOLD_COUNT: Final = 20
-"""So many cards count from a quarter of the numbers on, and fewer from a half. Chance then gives one in 10,000."""
+"""With at least this many valid cards, they need to make up only a quarter of the numbers instead of half. The chance
+of a false positive is then one in 10,000.
+"""
 _SAMPLE_SIZE: Final = 4 * FINDINGS_MAX
-"""Distinct numbers that are kept: those that `_MIXER` makes smallest. A quarter of them reach the highest count."""
+"""The number of distinct numbers to sample, namely those that are smallest after multiplying by `_MIXER`. A quarter of
+the sample is enough to reach the highest reported count.
+"""
 _BASE: Final = 10
 _MIXER: Final = 0x9E3779B97F4A7C15
-"""An odd factor modulo 2**64. It shuffles the numbers, and its inverse gives them back."""
+"""An odd multiplier modulo 2**64 that permutes the numbers. Multiplying by its inverse restores them."""
 _UNMIXER: Final[int] = pow(_MIXER, -1, 2**64)
 
 
 class CardNumberCounter:
-    """The numbers of 13 to 19 digits in the texts of one column. `harmless` has numbers that are left out."""
+    """A counter of payment card numbers (13 to 19 digits) in the strings of one column.
+
+    The numbers in `harmless` are ignored.
+    """
 
     def __init__(self, harmless: Collection[str]) -> None:
         self._harmless = harmless
@@ -62,12 +76,12 @@ class CardNumberCounter:
                 continue
             if len(sample) == _SAMPLE_SIZE:
                 mixed = mixed[mixed < sample[-1]]
-            # `np.union1d` takes ten times as long.
+            # Sort and deduplicate directly, because `np.union1d` takes ten times as long.
             mixed = np.sort(np.concatenate([sample, mixed]))
             self._samples[layouts] = np.delete(mixed, np.flatnonzero(mixed[1:] == mixed[:-1]))[:_SAMPLE_SIZE]
 
     def count(self) -> int:
-        """The distinct cards in the samples; 0 if chance explains them."""
+        """Return the number of distinct card numbers in the samples, or 0 if the matches could be due to chance."""
         cards = set[str]()
         for mixed in self._samples.values():
             sample = (mixed * np.uint64(_UNMIXER)).tolist()
@@ -80,7 +94,7 @@ class CardNumberCounter:
 
 
 def _find_number_starts(text: TextBytes) -> Any:
-    """The places at which a long number begins that is no part of something else."""
+    """Return the byte offsets where a long number starts that is not part of a larger token or a timestamp."""
     chars, digit = text.chars, text.digit
     starts = text.find_positions(
         (-1, ~text.in_word), *((distance, digit) for distance in _COMMON_DIGIT_OFFSETS)
@@ -90,25 +104,25 @@ def _find_number_starts(text: TextBytes) -> Any:
     starts = starts[~is_time & (before != ord("+"))]
     before = chars[starts - 1]
     is_fraction = digit[starts - 2] & ((before == ord(".")) | (before == ord("-")))
-    # A Unicode hyphen continues a number only if it also separates the next groups.
+    # A Unicode hyphen continues a number only if it also separates the following groups.
     is_fraction &= ~text.unicode_hyphen[starts - 1] | text.unicode_hyphen[starts + 4]
-    # Such as the second group of an IBAN.
+    # Skip a later digit group of a longer identifier, such as the second group of an IBAN.
     is_later_group = (before == ord(" ")) & ~digit[starts + 4] & digit[starts - 2] & digit[starts - 3]
     is_later_group &= text.in_word[starts - 4] & text.in_word[starts - 5] & ~text.in_word[starts - 6]
     return starts[~(is_fraction | is_later_group)]
 
 
 def _read_numbers(text: TextBytes, starts: Any, layout: str) -> Any:
-    """Return the numbers that start at the given positions and match a layout."""
+    """Return the numbers in `text` that begin at one of the offsets `starts` and match the digit grouping `layout`."""
     starts = starts[text.digit[starts + len(layout) - 1] & ~text.in_word[starts + len(layout)]]
     if not len(starts):
         return np.zeros(0, "uint64")
     if not layout.isdigit():
-        # Skip the start of a longer ID. Programs write those with ASCII hyphens.
+        # Skip the start of a longer ID. Programs write such IDs with ASCII hyphens.
         ends = starts + len(layout)
         starts = starts[(text.chars[ends] != ord("-")) | text.unicode_hyphen[ends] | ~text.in_word[ends + 1]]
     if wide_gap := re.search("  +", layout):
-        # Skip the later groups of a longer number. Rows must not affect each other.
+        # Skip the later groups of a longer number, without letting one row affect the next.
         before = [text.chars[starts - distance] >= ord(" ") for distance in range(1, len(wide_gap[0]) + 1)]
         starts = starts[~(text.digit[starts - len(before) - 1] & np.all(before, axis=0))]
     columns = np.lib.stride_tricks.sliding_window_view(text.chars, len(layout))[starts].T.copy()
@@ -121,7 +135,10 @@ def _read_numbers(text: TextBytes, starts: Any, layout: str) -> Any:
 
 
 def _is_ean(number: str) -> bool:
-    """Check for a product code or ISBN. German and Japanese product codes start with 4, as Visa cards do."""
+    """Check whether a number is a valid EAN-13 product code or ISBN.
+
+    German and Japanese product codes start with 4, so they could be mistaken for Visa cards.
+    """
     return len(number) == _EAN_DIGITS and bool(importlib.import_module("stdnum.ean").is_valid(number))
 
 

@@ -1,4 +1,4 @@
-"""Compare column types with declared ones, count rows outside of a partition, and split a table into partitions.
+"""Checks column types against declarations, counts rows outside a partition, and splits tables by partition.
 
 Importing this module imports pandas and pyarrow.
 """
@@ -20,7 +20,7 @@ from comity.steps.tables.formats import build_unwritable_error, pluralize
 from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary
 
 TimeWindow: TypeAlias = tuple[datetime, datetime]
-"""A time from the first to before the second."""
+"""A time range that includes its start and excludes its end."""
 
 _INTEGER_PATTERN: Final = re.compile(r"-?(0|[1-9][0-9]*)")
 _TYPE_PARAMETERS_PATTERN: Final = re.compile(r"\s*[\[(<].*", re.DOTALL)
@@ -43,7 +43,7 @@ _ARROW_TYPE_FAMILIES: Final = {
     }.items()
     for word in words.split()
 }
-"""Types of Arrow, by their meaning."""
+"""Maps each Arrow type name to its type family, such as integer or text."""
 _DECLARED_TYPE_FAMILIES: Final = {
     word: allowed_families
     for allowed_families, words in (
@@ -55,7 +55,7 @@ _DECLARED_TYPE_FAMILIES: Final = {
         ({"truth"}, "bool boolean"),
         ({"text"}, "str string text varchar char utf8 large_string large_utf8"),
         ({"bytes"}, "binary bytes blob bytea varbinary large_binary"),
-        # pandas keeps a date as the moment at which the day begins.
+        # pandas stores a date as a timestamp at midnight.
         ({"date", "moment"}, "date date32 date64 datetime datetime64 timestamp timestamptz"),
         ({"clock"}, "time time32 time64"),
         ({"span"}, "duration timedelta timedelta64 interval"),
@@ -63,19 +63,21 @@ _DECLARED_TYPE_FAMILIES: Final = {
     )
     for word in words.split()
 }
-"""Names of types in Arrow, pandas, polars, Python and SQL, with the meanings that a column of such a type can have."""
+"""Maps type names from Arrow, pandas, Polars, Python, and SQL to the type families that satisfy a declaration of that
+type.
+"""
 
 
 def get_column_type_names(schema: Any) -> dict[str, str]:
-    """The type of each column, by its name in Arrow. For a dictionary, this is the type of its values."""
+    """Return a mapping from column names to Arrow type names, using the value type for dictionary columns."""
     return {str(field.name): str(_to_logical_type(field.type)) for field in schema}
 
 
 def matches_declared_type(actual: str, expected: str) -> bool:
-    """Whether a column of a type, by its name in Arrow, is of the declared type, by its meaning.
+    """Check whether the Arrow type name `actual` is in the same type family as the declared type `expected`.
 
-    `BIGINT`, `Int64` and `integer` are all whole numbers. A column without values fits each type, and each column fits
-    a type whose name is not known.
+    For example, `BIGINT`, `Int64`, and `integer` are all integers. A column with no values matches every type, and an
+    unrecognized declared type matches every column.
     """
     allowed_families, family = (
         _DECLARED_TYPE_FAMILIES.get(_strip_type_parameters(expected)),
@@ -85,9 +87,10 @@ def matches_declared_type(actual: str, expected: str) -> bool:
 
 
 def cast_null_columns_to_string(table: Table, declared: Mapping[str, str]) -> Table:
-    """The table of a data frame without rows, with text columns for those of Python objects.
+    """Give the string type to the null-typed columns of a table that was converted from an empty data frame.
 
-    pandas keeps texts as objects, and Arrow finds no type without a value. A declaration of another type prevents it.
+    pandas stores strings as objects, and Arrow can't infer a type without any values. Columns that are declared with a
+    different type are left unchanged.
     """
     for position, field in enumerate(table.schema):
         if pa.types.is_null(field.type) and matches_declared_type(
@@ -98,12 +101,12 @@ def cast_null_columns_to_string(table: Table, declared: Mapping[str, str]) -> Ta
 
 
 def _strip_type_parameters(name: str) -> str:
-    """The name of a type without its parameters: `timestamp[us]` is a `timestamp`, and `DECIMAL(10, 2)` a `decimal`."""
+    """Return a lowercase type name without parameters, such as `decimal` for `DECIMAL(10, 2)`."""
     return _TYPE_PARAMETERS_PATTERN.sub("", name).strip().lower()
 
 
 def _to_logical_type(data_type: Any) -> Any:
-    """A type without its layout in memory."""
+    """Return an Arrow type without its storage variant, by unwrapping dictionaries and large string or binary types."""
     if pa.types.is_dictionary(data_type):
         return _to_logical_type(data_type.value_type)
     if pa.types.is_large_string(data_type):
@@ -115,17 +118,17 @@ def _to_logical_type(data_type: Any) -> Any:
 def count_rows_outside_partition(
     table: Table, column: str, expected: str | TimeWindow, *, typed: bool = True
 ) -> int:
-    """Count the rows whose value in a column is not the wanted key, or not a time within the wanted window.
+    """Count the rows whose value in `column` doesn't equal the expected partition key or isn't in the time window.
 
-    A missing value counts as outside. Times without a zone count as local times in the window's zone. If an hour comes
-    twice, because the clock goes back, a time in it counts as within either.
+    Null values count as outside the partition. Naive timestamps are interpreted in the window's time zone. A time in an
+    hour that repeats when daylight saving time ends is considered to be in both hours.
 
     Args:
-        typed: the values have their types. Otherwise they are texts as pandas writes them: `7.0` may be the number 7,
-            and `True` is Arrow's `true`.
+        typed: whether the values have their real types. Otherwise they are strings as pandas writes them, so `7.0` may
+            be the number 7, and `True` is Arrow's `true`.
 
     Raises:
-        UnwritableError: times are wanted, and the column does not hold times.
+        `UnwritableError`: if a time window is expected but the column doesn't contain times.
     """
     if column not in table.column_names or not table.num_rows:
         return 0
@@ -137,13 +140,13 @@ def count_rows_outside_partition(
 def split_into_partitions(
     value: Any, partition_conditions: Mapping[str, Mapping[str, str | TimeWindow]]
 ) -> dict[str, object]:
-    """Split a table into the tables of several partitions, each of the same kind.
+    """Split a table into one table per partition, each of the same kind (such as pandas or Arrow) as the input.
 
     Args:
-        belongs: for each partition, the key or the window that each column has in its rows.
+        partition_conditions: for each partition, the key or time window that each column must match.
 
     Raises:
-        UnwritableError: the table lacks a column, or a row belongs to none of the partitions.
+        `UnwritableError`: if a partition column is missing, or a row belongs to none of the partitions.
     """
     table = value if isinstance(value, pd.DataFrame) else convert_to_arrow(value)
     columns = sorted({column for conditions in partition_conditions.values() for column in conditions})
@@ -165,7 +168,7 @@ def split_into_partitions(
     unassigned = pa.array([True] * partition_columns.num_rows, pa.bool_())
     tables: dict[str, object] = {}
     for partition, expected in partition_conditions.items():
-        # A local time in the hour that comes twice goes to the first of the two.
+        # Each row goes to the first matching partition, so a local time in a repeated hour goes to the earlier hour.
         rows = unassigned
         for column, condition in expected.items():
             rows = pc.and_(
@@ -186,7 +189,10 @@ def split_into_partitions(
 
 
 def _evaluate_sql_expressions(table: Table, expressions: Sequence[str]) -> Table | None:
-    """The values of SQL expressions, which Dagster's IO managers for databases take; None if DuckDB has no answer."""
+    """Evaluate SQL expressions against a table with DuckDB, or return `None` if DuckDB is missing or fails.
+
+    Dagster's database IO managers accept such expressions as a `partition_expr`.
+    """
     if importlib.util.find_spec("duckdb") is None:
         return None
     duckdb: Any = importlib.import_module("duckdb")
@@ -194,14 +200,14 @@ def _evaluate_sql_expressions(table: Table, expressions: Sequence[str]) -> Table
         connection.register("returned", table)
         select_list = ", ".join(f"{sql} AS c{position}" for position, sql in enumerate(expressions))
         try:
-            values = connection.sql(f"SELECT {select_list} FROM returned").to_arrow_table()  # noqa: S608  # the project's own
+            values = connection.sql(f"SELECT {select_list} FROM returned").to_arrow_table()  # noqa: S608  # the SQL comes from the project's own code
         except duckdb.Error:
             return None
     return values.rename_columns(list(expressions))
 
 
 def _build_partition_mask(values: Any, expected: str | TimeWindow, *, typed: bool) -> Any:
-    """Whether each value of a column is the wanted key, or a time within the wanted window."""
+    """Return a Boolean array that marks the values that equal the expected key or are in the expected time window."""
     if pa.types.is_null(values.type):
         return pa.array([False] * len(values), pa.bool_())
     values = decode_dictionary(values)
@@ -234,7 +240,8 @@ def _build_window_mask(values: Any, start: datetime, end: datetime) -> Any:
     local_start = start.replace(tzinfo=None)
     inside = _build_range_mask(times, local_start, end.replace(tzinfo=None))
     if start.utcoffset() != end.utcoffset():
-        # The clock is changed in this window. If it goes back, the local times of an hour stand for two moments each.
+        # The UTC offset changes within this window. If the clock goes back, each local time in one hour denotes two
+        # instants.
         near = pc.if_else(
             _build_range_mask(times, local_start, local_start + (last - first)), times, None
         ).to_pandas()

@@ -1,4 +1,8 @@
-"""Takes the shapes of a table's columns from a sample of its rows. Importing this module imports pandas and pyarrow."""
+"""Profiles a table's columns from a sample of its rows.
+
+Each profile is a `ColumnShape`, which summarizes a column's type and statistics, such as its number of distinct values.
+Importing this module imports pandas and pyarrow.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,10 @@ _EXTENSION_SHAPE_TYPES: Final[dict[str, ShapeType]] = {
 
 
 class _ColumnSample:
-    """Every n-th filled cell of a column that comes in batches. The step doubles whenever the sample is too large."""
+    """A sample of every n-th non-null value of a column that arrives in batches.
+
+    The interval n doubles whenever the sample grows too large.
+    """
 
     def __init__(self) -> None:
         self.parts: list[Any] = []
@@ -52,16 +59,17 @@ class _ColumnSample:
             before += len(part)
 
     def concatenate(self) -> Any:
-        """Raises if the parts have no common type."""
+        """Return the sampled values as one Arrow array, raising an error if the batches have no common type."""
         tables = [pa.table({"": part}) for part in self.parts]
         return pa.concat_tables(tables, promote_options="permissive").column(0)
 
 
 def compute_column_shapes(value: object, names: Collection[str] | None = None) -> list[ColumnShape]:
-    """The shapes of the columns of a table, or of those in `names`. A column that cannot be read has the type `other`.
+    """Return a `ColumnShape` (a statistical profile) for each column of a table, or for the columns in `names`.
 
-    A lazy table is computed once more. A reader of Arrow is left unread. A relation of DuckDB over such a reader is
-    used up, so pass the first result of `tee_table`.
+    A column that cannot be read gets the type `other`. A lazy table is computed an extra time, and an Arrow batch
+    reader is left unread. A DuckDB relation over such a reader is consumed, so pass the first result of `tee_table`
+    instead.
     """
     samples: dict[str, _ColumnSample] = {}
     unreadable = set[str]()
@@ -74,7 +82,7 @@ def compute_column_shapes(value: object, names: Collection[str] | None = None) -
             if names is None or column.name in names:
                 try:
                     sample.add(column.read())
-                except Exception:  # noqa: BLE001  # a value's own class may raise anything
+                except Exception:  # noqa: BLE001  # a value's own class may raise any exception
                     unreadable.add(column.name)
     shapes = {name: ColumnShape(name, "other", 0, 0) for name in samples if names is None or name in names}
     for name in shapes.keys() - unreadable:
@@ -95,7 +103,7 @@ def _iter_columns(value: Any, names: Collection[str] | None) -> Iterator[LazyCol
 
 
 def _decode_column(cells: Any) -> Any:
-    """A column without views and dictionaries. Only its values count, not the unused labels of a dictionary."""
+    """Decode a column's view and dictionary types to plain values, which drops a dictionary's unused labels."""
     cells = replace_view_types(pa.table({"": cells})).column(0)
     if pa.types.is_dictionary(cells.type):
         return pa.chunked_array([chunk.dictionary_decode() for chunk in cells.chunks], cells.type.value_type)
@@ -103,7 +111,10 @@ def _decode_column(cells: Any) -> Any:
 
 
 def compute_shape(name: str, sample: Any, known_type: ShapeType | None = None) -> ColumnShape:
-    """The shape of some cells in Arrow. `known` is their type if an engine has given them as texts."""
+    """Return the `ColumnShape` (a statistical profile) of a column, given an Arrow array of sampled values.
+
+    `known_type` is the column's real type, for use when a database or Spark has returned the values as strings.
+    """
     cells = sample.drop_null()
     kind = known_type or _classify_type(cells.type)
     if kind in ("whole", "fraction"):
@@ -141,7 +152,7 @@ def _classify_type(data_type: Any) -> ShapeType:
 
 
 def _drop_empty_strings(texts: Any) -> Any:
-    """An empty text stands for a missing value. It would make a sparse column of names look repetitive."""
+    """Remove empty strings, which stand for missing values and would make a sparse column of names look repetitive."""
     if isinstance(texts.type, pa.BaseExtensionType):
         return texts
     return texts.filter(pc.not_equal(pc.binary_length(texts), 0))
@@ -151,7 +162,7 @@ def _compute_numeric_shape(name: str, cells: Any, kind: ShapeType) -> ColumnShap
     numbers: list[float] = [number for number in cells.to_pylist() if math.isfinite(number)]
     if not numbers:
         return ColumnShape(name, kind, 0, 0)
-    # pandas keeps whole numbers as fractions if one is missing.
+    # Check the values instead of the type, because pandas stores integers as floats if any value is missing.
     if any(number != int(number) for number in numbers):
         return ColumnShape(name, "fraction", len(numbers), len(set(numbers)))
     median = int(statistics.median_high(map(abs, numbers)))

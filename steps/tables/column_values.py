@@ -1,4 +1,4 @@
-"""Spells and hashes the values of columns alike in any type and kind of table, so that copied columns can be found.
+"""Normalizes and hashes column values consistently across types and table libraries, to detect copied columns.
 
 Importing this module imports pandas and pyarrow.
 """
@@ -36,14 +36,18 @@ from comity.steps.tables.table_inspection import (
 )
 
 ENGINE_ROWS: Final = 100_000
-"""Rows of an output in a database or in Spark that are fetched to be compared. Such a table may have billions."""
+"""The number of rows to fetch for comparison from an output in a database or in Spark, which may have billions of rows.
+"""
 UNNAMED_INDEX: Final = "(index)"
-"""Stands for an index of pandas without a name. A project's own store may keep it, and no permit can name it."""
+"""The placeholder name for an unnamed pandas index. A project's own store may save such an index, but no permit can
+refer to it.
+"""
 _HASH_BATCH_SIZE: Final = 16_384
-"""So many texts stay in the cache of the processor."""
+"""The number of strings to hash at a time, chosen to fit in the CPU cache."""
 _WORD_BYTES: Final = 8
 _SHORT_BYTES: Final = 128
-"""Longer texts are hashed one by one, because each word of the longest text costs one pass over an array."""
+"""Longer strings are hashed individually, because each 8-byte word of the longest string costs one pass over the array.
+"""
 _MIXER: Final = np.uint64(0x9E3779B97F4A7C15)
 _MASKS: Final = np.array([(1 << 8 * size) - 1 for size in range(_WORD_BYTES + 1)], "uint64")
 _UUID_BYTES: Final = 16
@@ -51,7 +55,7 @@ _UUID_BYTES: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class LazyColumn:
-    """A column of a table, or of one of its batches or partitions. `read` gives its cells as an array of Arrow."""
+    """A column of a table, batch, or partition, whose values are loaded as an Arrow array by calling `read`."""
 
     name: str
     rows: int
@@ -59,9 +63,10 @@ class LazyColumn:
 
 
 def iter_in_memory_columns(value: Any, *, snapshot: bool = False) -> Iterator[LazyColumn]:
-    """The columns of the tables in a value. Nothing is computed or consumed, so a lazy table has none.
+    """Yield the columns of the tables in `value`, without computing or consuming anything.
 
-    With `unchanging`, the columns keep their cells if somebody changes the value.
+    A lazy table therefore yields no columns. If `snapshot` is true, the columns are unaffected by later changes to
+    `value`.
     """
     kind = get_table_kind_for_class(value.__class__)
     if isinstance(value, pd.DataFrame | pd.Series):
@@ -92,7 +97,7 @@ def iter_in_memory_columns(value: Any, *, snapshot: bool = False) -> Iterator[La
 
 
 def _iter_index_columns(index: Any) -> Iterator[Any]:
-    """The levels of an index as columns, except for row numbers."""
+    """Yield each level of a pandas index as a `Series`, skipping unnamed integer levels (row numbers)."""
     for level in map(index.get_level_values, range(index.nlevels)):
         if level.name is not None:
             yield pd.Series(level)
@@ -101,19 +106,19 @@ def _iter_index_columns(index: Any) -> Iterator[Any]:
 
 
 def _is_table_mapping(value: Any) -> bool:
-    """Whether a value may have a table for each of its keys, such as partitions."""
+    """Check whether a value is a mapping that may contain one table per key, such as one per partition."""
     return issubclass(value.__class__, Mapping) and not is_columnar_dict(value)
 
 
 def _convert_series_to_arrow(cells: Any) -> Any:
     if cells.dtype == object and any(isinstance(cell, UUID) for cell in cells.head()):
-        # Arrow takes several times as long for these.
+        # Convert UUIDs directly, because Arrow takes several times as long.
         with contextlib.suppress(AttributeError):
             return pa.array([cell.bytes for cell in cells.dropna().tolist()], pa.binary(_UUID_BYTES))
     try:
         return convert_series_to_arrow(cells)
     except (TypeError, ValueError):
-        # A store of the project may take cells that Arrow does not, such as sparse ones.
+        # A project's own store may accept values that Arrow doesn't, such as sparse arrays.
         return pa.array([str(cell).encode(errors="replace") for cell in cells.dropna()], pa.binary())
 
 
@@ -122,7 +127,7 @@ def _read_parquet_column(table: ParquetTable, name: str) -> Any:
 
 
 def _convert_rows_to_frame(rows: Any) -> Any:
-    """Plain rows as a data frame. pandas does not know the fields of pydantic's models."""
+    """Convert plain Python rows to a pandas DataFrame, first turning pydantic models into dicts for pandas."""
     if is_columnar_dict(rows):
         return pd.DataFrame(rows)
     return pd.DataFrame([dict(row) if hasattr(row.__class__, "model_fields") else row for row in rows])
@@ -130,7 +135,10 @@ def _convert_rows_to_frame(rows: Any) -> Any:
 
 @redact_errors
 def tee_table(value: Any) -> tuple[object, object]:
-    """A value to look at, and an equal one to write. A reader of Arrow gives its rows only once."""
+    """Return two equal versions of a value: the first to inspect, and the second to write.
+
+    This is needed because an Arrow batch reader, or a relation over one, can be read only once.
+    """
     if is_batch_reader(value):
         table = value.read_all()
         return table, table.to_reader()
@@ -149,24 +157,26 @@ def tee_table(value: Any) -> tuple[object, object]:
 
 def _iter_query_batches(query: Any) -> Iterator[Any]:
     if is_duckdb_relation(query):
-        # `get_batch_source` would refuse types that only the project's own store can keep.
+        # Don't use `get_batch_source`, which would reject types that only the project's own store can save.
         return map(pa.table, pa.RecordBatchReader.from_stream(query))
     source = get_batch_source(query)
     return source.read(None) if source is not None else iter([query.collect()])
 
 
 def _is_exhausted(relation: Any) -> bool:
-    """Whether a relation that has given rows gives no more, because it reads from a reader of Arrow."""
+    """Check whether a DuckDB relation that has returned rows is now empty, because it wraps a single-use reader."""
     with contextlib.suppress(Exception):
         return not len(relation.limit(1))
     return True
 
 
 def iter_computed_columns(value: Any) -> Iterator[LazyColumn]:
-    """As `iter_in_memory_columns`, also for a query or a stored table, which are read in batches.
+    """Yield the columns of the tables in `value`, reading lazy queries and stored tables in batches.
+
+    Other values are handled as in `iter_in_memory_columns`.
 
     Raises:
-        UnwritableError: a query fails, or would give no rows to the next reader.
+        `UnwritableError`: if a query fails, or would return no rows to the next reader.
     """
     if is_spark_batch_frame(frame := value.spark_frame if isinstance(value, InspectedTable) else value):
         yield from iter_in_memory_columns(frame.limit(ENGINE_ROWS).toPandas())
@@ -199,11 +209,12 @@ def iter_computed_columns(value: Any) -> Iterator[LazyColumn]:
 
 
 def iter_leaf_arrays(cells: Any) -> Iterator[Any]:
-    """The arrays of single values in a column: the column itself, or the items and fields that it nests."""
+    """Yield the arrays of scalar values in a column: the column itself, or its nested items and fields."""
     cells = replace_view_types(pa.table({"": cells})).column(0)
     kind = cells.type
     if pa.types.is_dictionary(kind):
-        # Arrow cannot cast a dictionary of nested values, such as the intervals of `pandas.cut`.
+        # Decode instead of casting, because Arrow can't cast a dictionary of nested values, such as `pandas.cut`
+        # intervals.
         yield from iter_leaf_arrays(
             pa.chunked_array([chunk.dictionary_decode() for chunk in cells.chunks], kind.value_type)
         )
@@ -222,33 +233,33 @@ def iter_leaf_arrays(cells: Any) -> Iterator[Any]:
 
 
 def is_number_or_time(cells: Any) -> bool:
-    """Whether the type of a leaf rules out that its values have words."""
+    """Check whether an array has a numeric, temporal, or Boolean type, and therefore can't contain text."""
     return bool(pa.types.is_primitive(cells.type) or pa.types.is_decimal(cells.type))
 
 
 def normalize_to_strings(cells: Any) -> Any:
-    """The values of a leaf as texts, trimmed and in lower case, in their order. Empty values are left out."""
+    """Convert an array of scalars to trimmed, lowercase strings, preserving order and dropping null or empty values."""
     try:
         texts = _normalize_for_string_cast(cells.drop_null()).cast(pa.large_string()).combine_chunks()
     except pa.ArrowException:
-        # Bytes that are no text, and types such as intervals.
+        # Fall back to `repr` for bytes that aren't valid text, and for types such as intervals.
         texts = pa.array(list(map(repr, cells.drop_null().to_pylist())), pa.large_string())
     if is_number_or_time(cells) or not len(texts):
         return texts
     if concatenate_string_bytes(texts).isascii():
         texts = pc.ascii_lower(pc.ascii_trim_whitespace(texts))
     else:
-        # Python writes `ß` as `SS` in capitals.
+        # Python uppercases `ß` to `SS`, so treat the two as equal.
         texts = pc.replace_substring(pc.utf8_lower(pc.utf8_upper(pc.utf8_trim_whitespace(texts))), "ß", "ss")
     if pc.any(pc.ends_with(texts, ".0")).as_py():
-        # pandas writes whole numbers so if one is missing.
+        # pandas adds `.0` to integers if any value in the column is missing.
         texts = pc.replace_substring_regex(texts, r"^(-?\d+)\.0$", r"\1")
     is_non_empty = pc.not_equal(pc.binary_length(texts), 0)
     return texts if pc.all(is_non_empty).as_py() else texts.filter(is_non_empty)
 
 
 def concatenate_string_bytes(texts: Any) -> bytes:
-    """The bytes of all texts of an array. One search in them is much faster than one in each text."""
+    """Return the concatenated bytes of an Arrow string array, which are much faster to search than each string."""
     if not len(texts):
         return b""
     _, offsets, data = texts.buffers()
@@ -257,7 +268,7 @@ def concatenate_string_bytes(texts: Any) -> bytes:
 
 
 def _normalize_for_string_cast(cells: Any) -> Any:
-    """A column whose cast to text spells equal values alike: `3.0` as `3`, and midnight as its date."""
+    """Convert an array so that equal values cast to the same string: `3.0` becomes `3`, and midnight becomes a date."""
     kind = cells.type
     if pa.types.is_timestamp(kind):
         local = pc.local_timestamp(cells) if kind.tz else None
@@ -285,7 +296,10 @@ def _normalize_for_string_cast(cells: Any) -> Any:
 
 
 def may_contain_any(cells: Any, texts: Any) -> bool:
-    """Whether a leaf may have one of some texts of `spelled`. Numbers and moments are compared as they are."""
+    """Check whether an array of scalars may contain any of `texts`, which come from `normalize_to_strings`.
+
+    Numbers, dates, and timestamps are compared by value, without converting the array to strings.
+    """
     kind = cells.type
     is_temporal = pa.types.is_timestamp(kind) or pa.types.is_date(kind)
     if is_temporal or pa.types.is_integer(kind) or pa.types.is_float64(kind):
@@ -300,7 +314,7 @@ def may_contain_any(cells: Any, texts: Any) -> bool:
 
 
 def deduplicate_if_repetitive(cells: Any) -> Any:
-    """The distinct values of a leaf of texts that seems to have few; otherwise the leaf."""
+    """Return the distinct values of a string array if it appears to have few, and otherwise the array unchanged."""
     if cells.type not in (pa.string(), pa.large_string()):
         return cells
     head = cells.slice(0, _HASH_BATCH_SIZE)
@@ -308,7 +322,7 @@ def deduplicate_if_repetitive(cells: Any) -> Any:
 
 
 def sample_non_null(cells: Any, size: int) -> Any:
-    """At most so many filled cells, from all over an array."""
+    """Return at most `size` non-null values, evenly spaced across an array."""
     non_null = cells.drop_null()
     return (
         non_null
@@ -318,7 +332,7 @@ def sample_non_null(cells: Any, size: int) -> Any:
 
 
 def _strip_integer_prefixes(texts: Any) -> Any:
-    """Texts whose whole numbers have no `+` or zeros in front. A reader takes them from a telephone number."""
+    """Strip leading `+` signs and zeros from integer strings, as a CSV reader does when it parses a phone number."""
     digits = pc.ascii_ltrim(texts, "+0")
     if digits.equals(texts):
         return texts
@@ -326,9 +340,10 @@ def _strip_integer_prefixes(texts: Any) -> Any:
 
 
 def hash_strings(texts: Any | Sequence[str]) -> Any:
-    """A hash of 64 bits for each text of `spelled`. It holds only in this process, and hides nothing.
+    """Return a 64-bit hash for each string produced by `normalize_to_strings`.
 
-    The hashes of pandas and Python would need an object for each text.
+    The hashes are valid only within this process, and don't conceal the values. The hash functions of pandas and Python
+    aren't used, because they need a Python object for each string.
     """
     array: Any = pa.array(texts, pa.large_string()) if isinstance(texts, Sequence) else texts
     if not len(array):

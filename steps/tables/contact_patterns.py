@@ -1,6 +1,7 @@
-"""Finds e-mail addresses, IBANs and international telephone numbers in text, and has the patterns that pick such rows.
+"""Finds email addresses, IBANs, and international phone numbers in text.
 
-The libraries are imported only for a candidate. Each finder yields its values as `compared` spells them.
+This module also defines the regular expressions that preselect candidate rows. The validation libraries are imported
+only when there is a candidate. Each finder yields values in the format that `normalize_contact_value` returns.
 """
 
 from __future__ import annotations
@@ -15,30 +16,31 @@ from typing import Any, Final
 from comity.node.client.column_schemas import ContactKind
 
 ROW_SEPARATOR: Final = "\0"
-"""Separates texts that are searched together. Unlike a line break, it is never part of a finding."""
+"""Separates strings that are searched together. Unlike a line break, it can never be part of a match."""
 UNICODE_HYPHENS: Final = "\u2010\u2011"
 IBAN_LABELS: Final = ("iban", "ibannr", "account", "acct", "konto", "kontonr", "compte", "conto", "cuenta")
-"""An IBAN may directly follow these words. After other letters, it is more likely the end of an ID."""
+"""Labels that an IBAN may follow with no separator. After any other letters, a match is more likely the end of an ID.
+"""
 
 _FULL_WIDTH_OFFSET: Final = 0xFEE0
 _ASCII_EQUIVALENTS: Final = {
     **dict.fromkeys(map(chr, range(0x2000, 0x2010)), " "),
     **dict.fromkeys("\xa0\xad\u202f\u205f\u2060\u3000", " "),
     **dict.fromkeys(UNICODE_HYPHENS, "-"),
-    # Unlike a hyphen, a dash does not join the words on either side.
+    # Unlike a hyphen, a dash doesn't join the words on either side.
     **dict.fromkeys("\u2012\u2013\u2014\u2015\u2212", " "),
     **{chr(ord(char) + _FULL_WIDTH_OFFSET): char for char in f"{ascii_letters}0123456789@+()./-"},
 }
-"""Unicode spaces, invisible separators, hyphens, dashes, and full-width characters."""
+"""ASCII replacements for Unicode spaces, invisible separators, hyphens, dashes, and full-width characters."""
 _TYPOGRAPHIC: Final = re.compile(f"[{''.join(_ASCII_EQUIVALENTS)}]")
 _ESCAPED_TYPOGRAPHIC: Final = r"\\u(00[aA][0dD]|200|201[0-5]|20[25][fF]|2060|2212|3000|[fF][fF][0-5])"
 
 _WORD_START: Final = r"(^|[^0-9A-Za-z]|\\[bfnrt]|\\u....)"
 _WORD_START_OUTSIDE_UUID: Final = r"(^-?|[^0-9A-Za-z-]|[^0-9A-Fa-f]-|\\[bfnrt]-?|\\u....-?)"
 _IBAN_LABEL: Final = re.sub("[a-z]", lambda char: f"[{char[0]}{char[0].upper()}]", "|".join(IBAN_LABELS))
-"""The engines have no common flag for case-insensitive matching."""
+"""Matches the labels in any case. The database engines have no common flag for case-insensitive matching."""
 _GAP: Final = "[^!-,0-~]"
-"""Covers whitespace, hyphens, dots, and slashes, without escapes that differ between engines."""
+"""Matches whitespace, hyphens, dots, and slashes, without using escapes that differ between database engines."""
 CANDIDATE_PATTERNS: Final[Mapping[ContactKind, str]] = {
     "e-mail addresses": r"(@|\\u0040|%40)[^ @]+\.[^ -@]",
     "telephone numbers": r"(\+|\\u002[bB]) ?[(]?[1-9]([^0-9A-Za-z]*[0-9]){8}",
@@ -52,74 +54,86 @@ CANDIDATE_PATTERNS: Final[Mapping[ContactKind, str]] = {
     ),
     "card numbers": _WORD_START + "[2-9][0-9]{3}([0-9]{2}[ -]?[0-9]{7}|[ .-]+[0-9]{3,6}[ .-]+[0-9]{3})",
 }
-"""Each normalized row with a finding matches the pattern of its kind, in RE2, Java, PostgreSQL, and Snowflake."""
+"""A prefilter for each kind of contact data. Every normalized row that contains that kind matches the pattern, in RE2,
+Java, PostgreSQL, and Snowflake.
+"""
 _ESCAPED_IBAN: Final = _WORD_START + rf"[A-Za-z]{{2}}[ .-]?[0-9]{{2}}({_GAP}*[0-9A-Za-z]){{0,10}}{_GAP}*\\"
-"""The start of an IBAN, up to a JSON escape that may stand for a line break or a slash."""
+"""Matches the start of an IBAN, up to a JSON escape that may represent a line break or a slash."""
 ANY_CANDIDATE_PATTERN: Final = "|".join(
     [*CANDIDATE_PATTERNS.values(), _TYPOGRAPHIC.pattern, _ESCAPED_TYPOGRAPHIC, _ESCAPED_IBAN]
 )
-"""Engines don't normalize text, so they also return every row that `normalize_typography` would change."""
+"""A prefilter for all kinds. Database engines don't normalize text, so it also matches every row that
+`normalize_typography` would change.
+"""
 LOOKALIKE_PATTERNS: Final[Mapping[ContactKind, str]] = {
     "e-mail addresses": r"^[^@]*@(v?[0-9]+\.[0-9][^@]*|[0-9]+x\.(png|jpe?g|gif|svg|webp)([?,)][^@]*)?)$",
     "telephone numbers": r"^[^+]*\+[0-9]{5,}\.[0-9][^+]*$",
     "IBANs": r"^([0-9a-f]{32,}|[0-9A-F]{32,})$",
 }
-"""Words that fill whole columns, and that the finders would reject one by one: versions, amounts and hashes."""
+"""Patterns for version strings, amounts, and hashes. These often fill whole columns, and the finders would otherwise
+reject them one at a time.
+"""
 
 _NUMBER_SEPARATORS: Final = re.compile(r"\(0\)|[\s()./+-]")
 
 _AFTER_AT: Final = re.compile(r"@([\w.-]{0,253})")
 _BEFORE_AT: Final = re.compile(r"@([\w.%+'-]{0,64})")
-"""For the reversed text: a pattern is fast only if it begins with a fixed sign. The lengths are those of RFC 5321."""
+"""Applied to the reversed text, because a pattern is fast only if it starts with a fixed character. The length limits
+come from RFC 5321.
+"""
 _DOMAIN: Final = re.compile(
     r"(?!v?\d+\.\d|[1-4]x\.(?!(?i:com|net|org|[a-z]{2})\b))(?:[^\W_][\w-]*\.)+(xn--[\w-]+|[^\W\d_]{2,})(?!\w)"
 )
-"""No version, as in `pkg@1.2.3-rc.final`, and no scale of a picture, as in `logo@2x.png`."""
+"""Matches a domain, but not a version (`pkg@1.2.3-rc.final`) or an image scale (`logo@2x.png`)."""
 _FILE_EXTENSIONS: Final = re.compile(
     r"png|jpe?g|gif|svg|webp|avif|heic|tiff?|bmp|ico|pdf|css|[cm]?js|json|csv|txt|html?|t?gz|service"
 )
-"""No top-level domain has one of these names."""
+"""File extensions that are not also top-level domains."""
 
 _TELEPHONE: Final = re.compile(
     r"\+(?<![0-9A-Za-z]\+)(?![0-9]{1,10},[0-9])\(?([1-9][0-9]{0,3}"
     r"(?:(?: ?[0-9]{1,4}(?=\.))?(?:\.[0-9]{1,4}){2,6}(?![0-9])"
     r"|(?:[ ()/-]{0,3}[0-9]){5,20}+(?!\.[0-9]|[A-Za-wyz])))"
 )
-"""Groups with dots, or with other separators. A single dot makes a fraction, and so does a comma after a few
-digits. An `x` begins an extension."""
+"""Matches digit groups that are separated by dots or by other separators. A single dot indicates a decimal number, as
+does a comma after a few digits. An `x` starts an extension.
+"""
 _AMBIGUOUS_TELEPHONE: Final = re.compile(
     r"\+(?<![0-9A-Za-z]\+)"
     r"(?: (?<![0-9A-Za-z)] \+ )| (?=\(?[0-9]{1,3}\)? [0-9(])| (?<![0-9)] \+ )(?=[0-9]{1,3}[(.-][0-9]{1,4}[ ).-]+[0-9])"
     r"|(?=[0-9 ()/-]{1,24}\.[0-9])(?![0-9]++\.[0-9]++[^.]))\(?"
     r"([1-9](?:(?:\.|[ ()/-]{0,3})[0-9]){8,20}+)(?![A-Za-wyz]|,[0-9]{2}\b)"
 )
-"""A space after the plus sign, as in a sum, or a dot among other separators, as in a decimal number. After a
-possible left operand, the country code must stand apart, and no operator may follow it."""
+"""Matches numbers with a space after the plus sign (as in a sum), or with a dot among other separators (as in a decimal
+number). After a possible left operand, the country code must be a separate group, and must not be followed by an
+operator.
+"""
 _PLUS_AFTER_LETTER: Final = re.compile(r"\+(?<=[A-Za-z]\+)")
 _TELEPHONE_LABEL: Final = re.compile(
     r"(?:(?<![A-Za-z])|(?<=[a-z]{2})(?=[A-Z]))"
     r"(?i:t[eé]l|tlf|t[eé]l[eé](?:phone|fon[eo]?|foon|fax)|ph|(?:cell)?phone|fon|fax|mob|mobile?|m[oó]vil|cell"
     r"|handy|gsm|sms|whatsapp|call|contact|kontakt|hotline)(?i:nr|no|number|nummer)?\Z"
 )
-"""A whole word or the last part of a camel-case name, so neither `hotel` nor `iPhone`."""
+"""Matches a label only as a whole word or as the last part of a camel-case name, which excludes `hotel` and `iPhone`.
+"""
 _LABEL_CHARS_MAX: Final = len("telephonenumber")
 _SPACED_AFTER_WORD: Final = re.compile(
     r"(?<=[^\W\d_]{2}[a-z])(?<!utc|gmt)\+[0-9]{1,3}"
     r"(?!(?: [0-9]{3})++(?! ?[0-9])| [0-9]{4}[./-][0-9]{2}[./-]| [0-9]{2}[./-][0-9]{2}[./-][0-9]{4}) \(?[0-9]"
 )
-"""A country code that stands apart after any word, unless it starts an amount or precedes a date."""
+"""Matches a country code written as a separate group after any word, unless it starts an amount or precedes a date."""
 _DECIMAL: Final = re.compile(r"[0-9]++\.[0-9]++(?!\.).*|[^.]*\.[0-9]{1,3}+(?![0-9])[^.]*")
 _LEFT_OPERAND: Final = re.compile(r"[0-9A-Za-z)] \+ ")
 _AMOUNT: Final = re.compile(r"[0-9]{1,3}(?:[ .][0-9]{3})+|[0-9]+")
 _TELEPHONE_DIGITS: Final = range(9, 17)
-"""E.164 allows 15 digits, and some people add a national 0. Shorter numbers are rare, and look like amounts."""
+"""E.164 allows 15 digits, and some people add a national 0. Shorter numbers are rare and look like amounts."""
 _AMOUNT_DIGITS_MAX: Final = 9
-"""A signed number below a billion is taken for an amount."""
+"""A signed number below one billion is treated as an amount."""
 
 _IBAN: Final = re.compile(
     r"\b[A-Za-z]{2}(?=([ .-]?(?!0[01]|99)[0-9]{2}(?:[ ./\n-]{0,3}[0-9A-Za-z]){11,31}))", re.ASCII
 )
-"""Check digits lie between 02 and 98."""
+"""Matches a possible IBAN, whose check digits must be between 02 and 98."""
 _IBAN_LAYOUT: Final = re.compile(
     r"\w{4}[\w \n]+|(?<![0-9A-Fa-f]-)(?:"
     r"\w\w[ .-]?\d\d(?:[ .\n-]+\w{4})+(?:[ .\n-]+\w{1,3})?"
@@ -127,14 +141,15 @@ _IBAN_LAYOUT: Final = re.compile(
     r"|[A-Z]{2}\d\d[ .-][^/]+"
     r"|(?!NO)[A-Z]{2} [\w \n]+)"
 )
-"""Punctuation or a detached country code requires groups of four, or capitals. This rules out UUIDs, and phrases such
-as `at 2024-05-17...` or `ORDER NO 123...`, of which one in 97 has valid check digits. Slashes require
-groups of four that don't continue a path."""
+"""The accepted ways to space an IBAN. Punctuation or a detached country code requires groups of four or uppercase
+letters. This rules out UUIDs and phrases such as `at 2024-05-17...` or `ORDER NO 123...`, of which one in 97 has valid
+check digits. Slashes require groups of four that aren't part of a path.
+"""
 _ATTACHED_LABEL: Final = re.compile(
     rf"(?:iban|(?:{'|'.join(IBAN_LABELS)})(?!no))(?=[a-z]{{2}} ?[0-9]{{2}})|(?<=[0-9])(?:bic|swift)",
     re.IGNORECASE | re.ASCII,
 )
-"""The `no` in `accountno123` means number, not Norway."""
+"""Matches a label that is attached to an IBAN. The `no` in `accountno123` means "number", not Norway."""
 _LINE_BREAK: Final = re.compile(r" *[\t-\r][\t-\r ]*")
 _HEX: Final = re.compile(r"[0-9A-F]+")
 _AS_DIGITS: Final = str.maketrans({letter: str(int(letter, 36)) for letter in ascii_uppercase})
@@ -150,7 +165,10 @@ def normalize_typography(text: str) -> str:
 
 
 def normalize_contact_value(value: str) -> str:
-    """A value as it is counted, and as `harmless` exempts it."""
+    """Normalize an email address or number, so that it can be counted and compared with the `harmless` allowlist.
+
+    The result is lowercase, and separators are removed from numbers.
+    """
     value = normalize_typography(value)
     return value.strip().lower() if "@" in value else _NUMBER_SEPARATORS.sub("", value).lower()
 
@@ -172,7 +190,7 @@ def _extract_domain(text: str) -> str:
 
 
 def _detach_plus_signs(text: str) -> str:
-    """Separate each plus sign from the preceding word, unless it could belong to a sum, a URL, or Base64."""
+    """Separate each plus sign from the preceding word, unless the sign could be part of a sum, a URL, or Base64."""
     find_label = cache(_TELEPHONE_LABEL.search)
 
     def detach(plus: re.Match[str]) -> str:
@@ -194,7 +212,7 @@ def _find_telephone_numbers(text: str) -> Iterator[str]:
 
 
 def _parse_ambiguous_number(full_match: str, number_text: str, operand: str) -> str:
-    """Return the digits of an assigned number, or an empty string if the text reads as arithmetic.
+    """Return the digits of a valid phone number in an ambiguous match, or `""` if the text looks like arithmetic.
 
     `operand` is the last character of the word before a free-standing plus sign, if there is such a word.
     """
@@ -213,9 +231,9 @@ def _parse_ambiguous_number(full_match: str, number_text: str, operand: str) -> 
 
 
 def _split_phone_number(number_text: str) -> tuple[list[str], list[str]]:
-    """Return the groups of digits, and the possible telephone numbers that they start with, longest first."""
+    """Return the digit groups in a string, and the possible phone numbers formed by leading groups, longest first."""
     groups = re.findall("[0-9]+", number_text.replace("(0)", " "))
-    # Another number may follow the telephone number.
+    # Try each prefix, because an unrelated number may follow the phone number.
     starts = ("".join(groups[:end]) for end in range(len(groups), 0, -1))
     return groups, [digits for digits in starts if _is_possible_phone_length(digits[:4], len(digits))]
 
@@ -230,7 +248,8 @@ def _find_unambiguous_numbers(text: str) -> Iterator[str]:
         if valid:
             yield valid
         elif numbers and not is_amount and groups[0] == str(_parse_phone_number(numbers[0]).country_code):
-            # The country code stands apart, as people write it. The range may be newer than the library.
+            # Accept a separate country code, which is how people write numbers. The number range may be newer than the
+            # library.
             yield numbers[0]
 
 
@@ -245,7 +264,10 @@ def _parse_phone_number(digits: str) -> Any:
 
 @cache
 def _is_possible_phone_length(start: str, digits: int) -> bool:
-    """Whether a country has numbers of this length. The cache holds no more than the first digits."""
+    """Check whether a phone number that begins with `start` can have `digits` digits in its country.
+
+    Only the first digits are passed in, so that the cache never stores a whole number.
+    """
     if digits not in _TELEPHONE_DIGITS:
         return False
     import phonenumbers
@@ -279,15 +301,19 @@ def _find_ibans(text: str) -> Iterator[str]:
 
 @cache
 def _get_iban_length(country: str) -> int:
-    """The length of a country's IBANs; 0 if it has none."""
+    """Return the length of a country's IBANs, or 0 if the country doesn't use IBANs."""
     registry = importlib.import_module("stdnum.numdb").get("iban")
     parts = re.findall("[0-9]+", registry.info(country.upper())[0][1].get("bban", ""))
     return len("DE00") + sum(map(int, parts)) if parts else 0
 
 
 def _is_valid_iban(number: str) -> bool:
-    """One random id in 97 has the right check digits. So ids of letters, and hexadecimal ids, need more evidence."""
-    # The library takes fifty times as long to reject a number.
+    """Check whether a string is a valid IBAN and not just an ID that passes the checksum.
+
+    One in 97 random IDs has valid check digits, so IDs that consist mostly of letters are rejected, and hexadecimal IDs
+    need additional evidence.
+    """
+    # Check the checksum here first, because the library takes fifty times as long to reject a number.
     if int((number[4:] + number[:4]).translate(_AS_DIGITS)) % _IBAN_MODULUS != 1:
         return False
     if 2 * sum(map(str.isdigit, number)) < len(number):
@@ -300,7 +326,7 @@ def _is_valid_iban(number: str) -> bool:
     try:
         library.validate(number)
     except ValueError as error:
-        # The national check digits count. The library's list of banks may be out of date.
+        # Only the national check digits matter here, because the library's list of banks may be out of date.
         return not isinstance(error, library.InvalidChecksum)
     return number[2:].isdigit()
 

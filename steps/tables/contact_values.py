@@ -1,6 +1,8 @@
-"""Searches all rows of a column for contact and account data, and tells the kind of a copied value by its form.
+"""Scans columns for contact and account data, and classifies individual values by their format.
 
-`text_bytes` cuts out the pieces that may be such data, and `contact_patterns` reads only those.
+Contact and account data means email addresses, phone numbers, IBANs, and card numbers. `steps/tables/text_bytes.py`
+extracts the snippets that might contain such data, and `steps/tables/contact_patterns.py` parses only those snippets.
+
 Importing this module imports pyarrow.
 """
 
@@ -38,9 +40,9 @@ from comity.steps.tables.contact_patterns import (
 from comity.steps.tables.text_bytes import TextBytes
 
 SAMPLE_CELLS: Final = 1_000
-"""Cells of a column by which its kind is told."""
+"""The number of values to sample when classifying a column."""
 _SEARCH_BLOCK_BYTES: Final = 1_048_576
-"""So much text is searched together. Its masks stay in the cache of the processor."""
+"""The amount of text to search at a time, chosen so that its masks fit in the CPU cache."""
 _SNIPPET_EXTRACTORS: Final = {
     "e-mail addresses": TextBytes.extract_email_candidates,
     "telephone numbers": TextBytes.extract_phone_candidates,
@@ -53,17 +55,21 @@ _TELEPHONE: Final = re.compile(
     r"\+[1-9](?:[ ()./-]{0,2}\d){7,14}|\(?0\d{1,5}[ )/-]{1,3}\d(?:[ -]?\d){5,10}"
     r"|(?:1[ -])?\(?\d{3}(?:\) ?|[ .-])\d{3}[ .-]\d{4}"
 )
-"""With a country code, with an area code that begins with 0, or as in North America. Bare digits could be any id."""
+"""Matches a number with a country code, with an area code that starts with 0, or in North American format. Bare digits
+don't match, because they could be any ID.
+"""
 _TELEPHONE_LOOKALIKE: Final = re.compile(r"\d\d[ -]\d\d[ -]\d{4}|\+\d+\.\d+")
 _IBAN: Final = re.compile(r"[a-z]{2}[0-9]{2}[a-z0-9]{11,30}")
 _IBAN_MODULUS: Final = 97
 
 
 class PiiScanner:
-    """The search of one column. Its result depends neither on the order of the rows, nor on their batches.
+    """A scanner that finds email addresses, phone numbers, IBANs, and card numbers in one column.
+
+    The result doesn't depend on the order of the rows or on how they are batched.
 
     Args:
-        harmless: values that are no findings. Letter case does not count, nor do the separators of a number.
+        harmless: values to ignore. They are compared case-insensitively, and separators in numbers are ignored.
     """
 
     def __init__(self, harmless: Collection[str] = ()) -> None:
@@ -73,7 +79,7 @@ class PiiScanner:
 
     @redact_errors
     def add(self, values: Any) -> None:
-        """Search an array of Arrow, of any type."""
+        """Scan an Arrow array of any type, and add its matches to the findings."""
         for leaf in _iter_text_arrays(values):
             cells = leaf.drop_null().cast(pa.large_binary())
             if leaf.type not in (pa.string(), pa.large_string()):
@@ -82,7 +88,7 @@ class PiiScanner:
                 self._search(TextBytes(rows))
 
     def count_findings(self) -> dict[ContactKind, int]:
-        """The number of distinct values of each kind that the column has, up to `FINDINGS_MAX`."""
+        """Return the number of distinct values found for each kind of contact data, capped at `FINDINGS_MAX`."""
         counts: dict[ContactKind, int] = {kind: len(values) for kind, values in self._values.items()}
         counts["card numbers"] = self._cards.count()
         return {kind: min(count, FINDINGS_MAX) for kind, count in counts.items() if count}
@@ -100,7 +106,7 @@ class PiiScanner:
 
 
 def _iter_text_arrays(values: Any) -> Iterator[Any]:
-    """The arrays of texts or bytes in a column."""
+    """Yield the string and binary arrays in a column, including nested arrays."""
     if is_number_or_time(values):
         return
     for leaf in iter_leaf_arrays(values):
@@ -113,7 +119,7 @@ def _iter_text_arrays(values: Any) -> Iterator[Any]:
 
 
 def _iter_blocks(cells: Any) -> Iterator[Any]:
-    """The rows in arrays of about `_SEARCH_BLOCK_BYTES`."""
+    """Split an array into contiguous arrays of about `_SEARCH_BLOCK_BYTES` bytes each."""
     if not len(cells):
         return
     sizes: Any = np.cumsum(pc.binary_length(cells).to_numpy() + 1)
@@ -124,7 +130,7 @@ def _iter_blocks(cells: Any) -> Iterator[Any]:
 
 
 def _join_candidates(snippets: Any, kind: ContactKind) -> str:
-    """The distinct pieces that may be of a kind, joined into one text."""
+    """Join the distinct snippets that may contain contact data of the given kind into one string."""
     if not len(snippets):
         return ""
     snippets = pc.unique(snippets)
@@ -136,7 +142,10 @@ def _join_candidates(snippets: Any, kind: ContactKind) -> str:
 
 
 def _filter_valid_utf8(cells: Any) -> Any:
-    """The cells in UTF-8. Other bytes, such as pictures, have the form of an address by chance."""
+    """Filter a binary array to values that are valid UTF-8.
+
+    Other binary data, such as images, can look like an email address by chance.
+    """
     with suppress(pa.ArrowInvalid):
         return cells.cast(pa.large_string()).cast(pa.large_binary())
     candidates: list[bytes] = cells.filter(pc.match_substring_regex(cells, ANY_CANDIDATE_PATTERN)).to_pylist()
@@ -145,7 +154,10 @@ def _filter_valid_utf8(cells: Any) -> Any:
 
 
 def detect_contact_kind(batches: Iterable[Any]) -> ContactKind | None:
-    """The kind of which a column has most, as advice. A column of national telephone numbers counts too."""
+    """Return the most common kind of contact data in a column, or `None` if there is none.
+
+    The result is only advisory. A column of phone numbers without country codes is detected too.
+    """
     scanner, is_national = PiiScanner(), False
     for cells in batches:
         scanner.add(cells)
@@ -160,7 +172,7 @@ def detect_contact_kind(batches: Iterable[Any]) -> ContactKind | None:
 
 
 def find_contact_columns(value: object) -> dict[str, ContactKind]:
-    """The columns of a table in memory whose values look like contact or account data."""
+    """Return the columns of an in-memory table that appear to contain contact or account data, with each one's kind."""
     parts: dict[str, list[LazyColumn]] = {}
     for column in iter_in_memory_columns(value):
         parts.setdefault(column.name, []).append(column)
@@ -171,7 +183,10 @@ def find_contact_columns(value: object) -> dict[str, ContactKind]:
 
 
 def classify_contact_value(text: str) -> ContactKind | None:
-    """The kind of a text in the spelling of `spelled`; None for any other text."""
+    """Classify a string as an email address, phone number, or IBAN, or return `None` if it is none of these.
+
+    The string must already be normalized by `normalize_to_strings`.
+    """
     if _ADDRESS.fullmatch(text):
         return "e-mail addresses"
     if _TELEPHONE.fullmatch(text):
@@ -183,7 +198,7 @@ def classify_contact_value(text: str) -> ContactKind | None:
 
 
 def find_majority_contact_kind(texts: Any) -> ContactKind | None:
-    """The kind that at least half of some texts have."""
+    """Return the kind of contact data that at least half of a sample of `texts` matches, or `None`."""
     kinds = Counter[ContactKind | None](
         map(classify_contact_value, sample_non_null(texts, SAMPLE_CELLS).to_pylist())
     )
@@ -194,7 +209,7 @@ def find_majority_contact_kind(texts: Any) -> ContactKind | None:
 
 
 def extract_embedded_addresses(texts: Any) -> Any:
-    """The words with an `@` in texts that have other words, too."""
+    """Return the words that contain `@`, from those strings in `texts` that also contain other words."""
     data = concatenate_string_bytes(texts)
     if b"@" not in data or not any(char.encode() in data for char in _SEPARATORS):
         return texts[:0]

@@ -1,18 +1,19 @@
-"""Read and write the cells of CSV, and decide their types: quoted text, codes, numbers, times and missing values.
+"""Reads and writes CSV cells, and determines their types: text, codes, numbers, times, and missing values.
 
-Checks read CSV without guesses: each cell is its text, and each row has as many cells as the header.
+Permit checks read CSV without type inference: each cell is a string, and each row must have as many cells as the
+header. Table libraries guess when they read CSV. For example, pandas treats extra cells as an index, `007` as 7, and
+the string `NA` as a missing value. Such guesses must never decide whether a table complies with its permit.
 
-Table libraries guess when they read a CSV file. pandas takes cells beyond the header for an index, `007` for 7, and the
-text `NA` for a missing value. No such guess may decide whether a table is within its permit.
-
-CSV has no types. Here quotes tell text from other values, and readers of CSV do not mind them:
+CSV has no types, so Comity uses quoting to distinguish text from other values. Other CSV readers ignore the difference:
 
     code,"seen",n
     "01067",2026-01-02 08:30:00.000000,7
 
-A quoted cell is text. A name in quotes that needs none stands above times or exact decimals. The types of all other
-columns are guessed, and so are all types if a file quotes everything, unless the guess would make one number of two
-texts. Importing this module imports pandas and pyarrow.
+A quoted cell is text. A column name that is quoted unnecessarily marks a column of times or exact decimals. The types
+of all other columns are inferred. If a file quotes everything, all types are inferred, unless inference would turn two
+different strings into the same number.
+
+Importing this module imports pandas and pyarrow.
 """
 
 from __future__ import annotations
@@ -38,44 +39,51 @@ from comity.steps.tables.pandas_types import STRING_TYPES, convert_to_pandas, de
 arrow_csv: Any = importlib.import_module("pyarrow.csv")
 
 BLOCK_BYTES: Final = 1_048_576
-"""Bytes that are parsed at once, if each row fits into them."""
+"""The number of bytes to parse at a time, provided that every row fits in a block."""
 ROW_BYTES_MAX: Final = 64 * 1_048_576
-"""Longest row, because a block has to hold a whole row."""
+"""The maximum row length. A block must contain a whole row."""
 
 MISSING_VALUES: Final = [*arrow_csv.ConvertOptions().null_values, "None", "<NA>"]
-"""Cells that pandas reads as missing values."""
+"""The strings that pandas reads as missing values."""
 _EXACT_FLOAT_OPTIONS: Final[dict[str, Any]] = (
     {} if tuple(map(int, pd.__version__.split(".")[:2])) >= (3, 1) else {"float_precision": "round_trip"}
 )
-"""Makes pandas read floats to the last digit. From 3.1 on, pandas always does this, and warns about the option."""
+"""Options that make pandas read floats at full precision. pandas 3.1 and later always do so, and warn about the option.
+"""
 _HEAD_ROWS: Final = 1_000
-"""Rows that settle most columns of texts."""
+"""The number of leading rows to check first, which is enough to recognize most text columns."""
 _INTEGER: Final = r"(0|[1-9][0-9]*)"
 _NUMBER: Final = (
     rf"^\s*[+-]?({_INTEGER}(e[+-]?[0-9]+|E[+-][0-9]+)?|{_INTEGER}?\.[0-9]*([eE][+-]?[0-9]+)?"
     r"|[iI]nf(inity)?)\s*$"
 )
-"""A number as programs write it. `01067` and `1E10` are codes: no program writes a number like that."""
+"""Matches a number as programs write it. `01067` and `1E10` are treated as codes, because no program writes numbers
+that way.
+"""
 _PHONE_LIKE: Final = r"^\s*\+[0-9]+\s*$"
 _NEGATIVE_OR_FRACTION: Final = r"^\s*(-[0-9.]|[+]?[0-9]*\.[0-9])"
-"""`+4922147800` is a telephone number, unless a negative number or a fraction stands in its column."""
+"""Matches a negative number or a fraction. `+4922147800` is treated as a phone number unless its column has such a
+value.
+"""
 _BOOLEAN_STRINGS: Final = ["True", "False", "TRUE", "FALSE", "true", "false"]
 _CELL: Final = re.compile(rb'(?:\xef\xbb\xbf)?(?:"((?:[^"]|"")*)"|[^,\r\n]*)(,|\r\n|\r|\n|\Z)')
 
 _RAW_CELLS_KEY: Final = b"comity: cells of a CSV file"
-"""Marks a table whose texts are the cells of a file, in its metadata. The entry lists the quoted columns."""
+"""The metadata key that marks a table whose strings are the raw cells of a CSV file. Its value lists the quoted
+columns.
+"""
 _PARSE_OPTIONS: Final = arrow_csv.ParseOptions(newlines_in_values=True)
 
 _SCAN_BLOCK_BYTES: Final = 16 * 1_048_576
-"""Bytes that are searched for quotes at once."""
+"""The number of bytes to scan for quotes at a time."""
 _NEEDS_QUOTES: Final = re.compile(r'[",\r\n]')
 _QUOTE, _COMMA, _LINE, _RETURN = b'",\n\r'
 _SINGLE_COLUMN_NULL: Final = "NA"
-"""A missing cell in a table of one column, in which an empty line would be no row."""
+"""How a missing value is written in a single-column table, where an empty line wouldn't be read as a row."""
 _ZONE: Final = r"([+-]\d\d)(\d\d)$"
 _ISO_DATETIME: Final = r"^(\d{4}-\d\d-\d\d($|[T ]\d\d:\d\d)|\d\d:\d\d:\d\d)"
 _INTEGER_LIMIT: Final = 2**64
-"""pandas reads whole numbers from here on as text."""
+"""pandas reads integers of this size or larger as text."""
 _TEMPORAL_TYPES: Final = (
     pa.date32(),
     *(pa.timestamp(unit, tz=zone) for zone in (None, "UTC") for unit in ("us", "ns")),
@@ -83,10 +91,10 @@ _TEMPORAL_TYPES: Final = (
 
 
 def read_csv_header(data: bytes) -> list[str]:
-    """The names in the header. A column without a name gets the name that pandas gives it.
+    """Return the column names in a CSV file's header. An unnamed column gets the name that pandas would give it.
 
     Raises:
-        ValueError: there is no header, or one that is no UTF-8.
+        ValueError: if the header is missing or isn't valid UTF-8.
     """
     lines = io.TextIOWrapper(io.BytesIO(data), "utf-8-sig", errors="surrogateescape", newline="")
     try:
@@ -95,7 +103,7 @@ def read_csv_header(data: bytes) -> list[str]:
         raise ValueError("a column name is too long") from exc
     if names is None:
         raise ValueError("missing header row in the CSV file")
-    # A byte that is no letter cannot be encoded.
+    # Encoding raises an error if the header contained bytes that aren't valid UTF-8.
     "".join(names).encode()
     return [name or f"Unnamed: {position}" for position, name in enumerate(names)]
 
@@ -103,48 +111,50 @@ def read_csv_header(data: bytes) -> list[str]:
 def read_csv_strings(
     data: bytes, names: Sequence[str], columns: Iterable[str] = (), *, empty_is_none: bool = False
 ) -> Any:
-    """Read some columns of a CSV file as text, into an Arrow table with all rows. All rows must fit the header.
+    """Read the selected columns of a CSV file into an Arrow table of strings, checking every row against the header.
 
     Args:
-        names: the names in the header (`column_names`).
-        columns: the wanted columns. Missing columns are left out. If none exists, the first column is read.
-        empty_is_none: an empty cell is a missing value, not the empty text. Common writers do not distinguish them.
+        names: the column names in the header, from `read_csv_header`.
+        columns: the columns to read. Columns that don't exist are skipped, and if none exist, the first column is read.
+        empty_is_none: whether to read an empty cell as null instead of an empty string. Common writers don't
+            distinguish the two.
 
     Raises:
-        ValueError: a row has more or fewer cells than the header, is longer than `ROW_BYTES_MAX`, or is no UTF-8.
+        ValueError: if a row has more or fewer cells than the header, is longer than `ROW_BYTES_MAX`, or isn't valid
+            UTF-8.
     """
     requested = set(columns)
-    # By position, because two columns may have the same name.
+    # Select by position, because two columns may have the same name.
     positions = [position for position, name in enumerate(names) if name in requested] or [0]
     table = _read_columns(data, len(names), positions, null_values=[""], strings_can_be_null=empty_is_none)
     return table.rename_columns([names[position] for position in positions])
 
 
 def read_string_frame(data: bytes) -> Any:
-    """The cells as texts in a pandas data frame. Empty cells are missing, and so are the last cells of a short row."""
+    """Read a CSV file into a pandas DataFrame of strings. Empty cells and those absent from a short row are missing."""
     return pd.read_csv(io.BytesIO(data), dtype=str, keep_default_na=False, na_values=[""])
 
 
 def iter_csv_batches(file: Any, schema: Any) -> Iterator[Any]:
-    """The cells of an open file as texts, in batches. An empty cell without quotes is missing."""
+    """Yield the rows of an open CSV file as Arrow tables of strings. An empty, unquoted cell is null."""
     read_options = arrow_csv.ReadOptions(block_size=4 * BLOCK_BYTES, column_names=schema.names)
     convert_options = arrow_csv.ConvertOptions(
         column_types=schema, null_values=[""], strings_can_be_null=True, quoted_strings_can_be_null=False
     )
     for number, batch in enumerate(arrow_csv.open_csv(file, read_options, _PARSE_OPTIONS, convert_options)):
-        # The first row is the header.
+        # Skip the header, which is the first row.
         yield pa.Table.from_batches([batch]).slice(0 if number else 1)
 
 
 def _read_columns(data: bytes, width: int, positions: Iterable[int], **null_options: Any) -> Any:
-    """Some columns of a CSV file as text. `missing` are Arrow's options about the cells that count as missing."""
+    """Read the CSV columns at `positions` as strings. `null_options` are Arrow's options for recognizing nulls."""
     keys, selected_keys = list(map(str, range(width))), list(map(str, positions))
     convert_options = arrow_csv.ConvertOptions(
         include_columns=selected_keys, column_types=dict.fromkeys(selected_keys, pa.string()), **null_options
     )
 
     def parse(block_bytes: int) -> Any:
-        # Threads cost more than they save in a file of one block.
+        # For a file that fits in one block, threads cost more than they save.
         threads = len(data) > BLOCK_BYTES
         read_options = arrow_csv.ReadOptions(use_threads=threads, block_size=block_bytes, column_names=keys)
         return arrow_csv.read_csv(_strip_header(data), read_options, _PARSE_OPTIONS, convert_options)
@@ -152,18 +162,19 @@ def _read_columns(data: bytes, width: int, positions: Iterable[int], **null_opti
     try:
         return parse(BLOCK_BYTES)
     except pa.ArrowInvalid:
-        # A row may be longer than a common block.
+        # Retry with the largest block size, because a row may be longer than a regular block.
         return parse(ROW_BYTES_MAX)
 
 
 def _read_with_inferred_types(data: bytes, names: Sequence[str]) -> Any:
-    """A CSV file as a pandas data frame. Texts stay texts, whole numbers stay whole, and pandas guesses other types."""
-    # All cells are read, because each row has to fit the header.
+    """Read a CSV file into a pandas DataFrame, preserving text and integers and letting pandas infer other types."""
+    # Read every column, to verify that each row matches the header.
     columns = _read_columns(data, len(names), range(len(names)), null_values=[]).columns
     typed_columns = {
         position: column for position, column in enumerate(columns) if looks_numeric_or_boolean(column)
     }
-    # If all names are in quotes, as R writes them, a text `NA` is in quotes as well. Otherwise it is no missing value.
+    # If all names are quoted, as R writes them, the text `NA` is quoted too. Otherwise, `NA` in a text column isn't a
+    # missing value.
     text_null_values = MISSING_VALUES if _is_header_fully_quoted(data) else [""]
     frame = pd.read_csv(
         io.BytesIO(data),
@@ -174,12 +185,13 @@ def _read_with_inferred_types(data: bytes, names: Sequence[str]) -> Any:
             position: MISSING_VALUES if position in typed_columns else text_null_values
             for position in range(len(names))
         },
-        # Otherwise pandas guesses the types of each part of a large file, and rounds numbers to join the parts.
+        # Otherwise, pandas infers types separately for each chunk of a large file, and rounds numbers when it joins the
+        # chunks.
         low_memory=False,
         **_EXACT_FLOAT_OPTIONS,
     )
     for position, column in typed_columns.items():
-        # If values are missing, pandas reads whole numbers as floats, or as text if they have more than 63 bits.
+        # If values are missing, pandas reads integers as floats, or as text if they have more than 63 bits.
         if len(column) == len(frame) and not pd.api.types.is_integer_dtype(frame.dtypes.iloc[position]):
             missing = pc.is_in(column, value_set=pa.array(MISSING_VALUES))
             numbers = pc.if_else(missing, None, pc.utf8_trim_whitespace(column))
@@ -192,11 +204,11 @@ def _read_with_inferred_types(data: bytes, names: Sequence[str]) -> Any:
 
 
 def serialize_frame_to_csv(frame: Any) -> bytes:
-    """The cells of a pandas data frame as CSV, without its index. No quotes tell text that looks like numbers.
+    """Serialize a pandas DataFrame to CSV without its index. Text that looks like a number is not marked by quotes.
 
     Raises:
-        UnwritableError: a column has an empty name, and readers would give it another one; or its name has a NUL
-            character, after which Arrow skips rows.
+        `UnwritableError`: if a column name is empty, which readers would replace, or contains a NUL character, which
+            makes Arrow skip rows.
     """
     if any(not name or "\0" in name for name in frame.columns):
         message = (
@@ -205,14 +217,14 @@ def serialize_frame_to_csv(frame: Any) -> bytes:
         )
         raise build_unwritable_error("columns_not_named", message)
     sink = io.BytesIO()
-    # Lists are written as numpy shows them, which leaves out most of a long one and the last digits of its numbers.
+    # Lists are written in NumPy's print format, which by default truncates long arrays and rounds numbers.
     with np.printoptions(threshold=sys.maxsize, floatmode="unique"):
         frame.to_csv(sink, index=False, lineterminator="\n")
-        # Outside of quotes, \r ends a row. Python's writer does not quote it before 3.13.
+        # An unquoted \r ends a row, and Python's CSV writer doesn't quote it before Python 3.13.
         if b"\r" in sink.getvalue():
             names = io.StringIO()
             csv.writer(names).writerow(frame.columns)
-            # Names are in quotes only if they need them: then the quotes of other cells mark texts.
+            # Quote column names only where necessary, so that quotes on other cells are still read as marking text.
             sink = io.BytesIO(names.getvalue().removesuffix("\r\n").encode() + b"\n")
             sink.seek(0, io.SEEK_END)
             frame.to_csv(sink, index=False, header=False, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)
@@ -220,15 +232,15 @@ def serialize_frame_to_csv(frame: Any) -> bytes:
 
 
 def _strip_header(data: bytes) -> Any:
-    """The bytes below the header, with a line end after the last line.
+    """Return the rows of a CSV file without the header, ending with a line break.
 
-    Arrow may lose rows if it has to skip a header with a zero byte. So the header is left out here.
+    The header is removed here because Arrow may lose rows when it skips a header that contains a NUL byte.
     """
     data = data.lstrip(b"\r\n")
     if not data.endswith((b"\n", b"\r")):
         data += b"\n"
     rows = pa.py_buffer(data).slice(_measure_header_length(data))
-    # Arrow accepts a file with an empty line, and no empty file.
+    # Arrow accepts a file with one blank line, but not an empty file.
     return rows if rows.size else pa.py_buffer(b"\n")
 
 
@@ -237,10 +249,10 @@ def has_regex_match(column: Any, pattern: str) -> bool:
 
 
 def looks_numeric_or_boolean(column: Any) -> bool:
-    """Whether readers take cells without quotes for numbers or truth values.
+    """Check whether a column of unquoted CSV cells should be read as numbers or Booleans instead of text.
 
-    They are texts if they are not all numbers or truth values, or if a number would lose digits: `01067` is a code, and
-    `NA` may be a country.
+    The column is text unless all of its values are numbers or all are Booleans. It is also text if parsing would lose
+    digits. For example, `01067` is a code, and `NA` among other text may be a country.
     """
     if _has_non_numeric_text(column.slice(0, _HEAD_ROWS)):
         return False
@@ -250,7 +262,7 @@ def looks_numeric_or_boolean(column: Any) -> bool:
 
 
 def has_numeric_collisions(column: Any) -> bool:
-    """Whether different cells would be read as one number, as the codes `250.1` and `250.10` would."""
+    """Check whether different strings in a column would parse to the same number, like `250.1` and `250.10`."""
     if not looks_numeric_or_boolean(column):
         return False
     texts = pc.unique(pc.utf8_trim_whitespace(column.drop_null()))
@@ -269,21 +281,25 @@ def _has_non_numeric_text(column: Any) -> bool:
 
 
 def _measure_header_length(data: bytes) -> int:
-    """The length of the header with its line end."""
+    """Return the length of a CSV file's header in bytes, including its line ending."""
     return next(cell.end() for cell in _CELL.finditer(data) if cell[2] != b",")
 
 
 def _is_header_fully_quoted(data: bytes) -> bool:
-    """Whether each name is in quotes. Programs that write names so, such as R, also write texts in quotes."""
+    """Check whether every column name is quoted. Programs that quote all names, such as R, also quote all text."""
     end = _measure_header_length(data)
     names = takewhile(lambda cell: cell.start() < end, _CELL.finditer(data))
     return all(name[1] is not None for name in names)
 
 
 def serialize_table_to_csv(table: Any) -> bytes:
-    """An Arrow table as CSV, with the quotes that tell its types. Raises as `serialize_frame_to_csv`."""
+    """Serialize an Arrow table to CSV, using quotes to mark text, time, and decimal columns.
+
+    This function raises the same errors as `serialize_frame_to_csv`.
+    """
     if _RAW_CELLS_KEY in (table.schema.metadata or {}):
-        # Its texts may stand for numbers, too.
+        # These strings are raw CSV cells that may represent numbers, so quote only the columns that were quoted
+        # originally.
         return quote_text_columns(serialize_frame_to_csv(convert_to_pandas(table)), get_quoted_columns(table))
     names = [str(name) for name in table.column_names]
     plain = serialize_frame_to_csv(convert_to_pandas(table.replace_schema_metadata(None)))
@@ -303,7 +319,10 @@ def serialize_table_to_csv(table: Any) -> bytes:
 
 
 def read_typed_frame(data: bytes) -> Any:
-    """A CSV file in pandas, with the types that its quotes tell. The others are guessed. Raises as `cells`."""
+    """Read a CSV file into a pandas DataFrame, using the types that its quoting marks and inferring the rest.
+
+    This function raises the same errors as `read_csv_strings`.
+    """
     names = read_csv_header(data)
     frame = _read_with_inferred_types(data, names)
     quoted, unquoted = _count_quotes_if_aligned(data, len(names))
@@ -321,7 +340,10 @@ def read_typed_frame(data: bytes) -> Any:
 
 
 def read_raw_csv_cells(data: bytes, names: Sequence[str]) -> Any:
-    """All cells of a file that the work has written. An empty one is missing. `serialize_table_to_csv` keeps the quotes of texts."""
+    """Read all cells of a CSV file that a step wrote directly, as strings, with empty cells as null.
+
+    The table's metadata lists the quoted text columns, so that `serialize_table_to_csv` can preserve their quotes.
+    """
     table = read_csv_strings(data, names, names, empty_is_none=True)
     quoted = [
         names[position]
@@ -331,13 +353,13 @@ def read_raw_csv_cells(data: bytes, names: Sequence[str]) -> Any:
 
 
 def get_quoted_columns(table: Any) -> list[str]:
-    """The columns of a table from `read_raw_csv_cells` whose quotes say that they are text."""
+    """Return the columns that were quoted as text in the source file of a table from `read_raw_csv_cells`."""
     columns: list[str] = json.loads(table.schema.metadata[_RAW_CELLS_KEY])
     return columns
 
 
 def quote_text_columns(data: bytes, columns: Collection[str]) -> bytes:
-    """A CSV file with quotes around the cells of these columns, if readers would take them for numbers without."""
+    """Rewrite a CSV file with quotes around the cells of `columns`, where they would otherwise be read as numbers."""
     if not columns:
         return data
     names = read_csv_header(data)
@@ -361,7 +383,7 @@ def quote_text_columns(data: bytes, columns: Collection[str]) -> bytes:
 
 
 def parse_iso_datetimes(column: Any) -> Any:
-    """A column of texts as dates or times, if each text is one as ISO 8601 writes it. Any other column as it is."""
+    """Parse a string column as dates or times if every value is in ISO 8601 format, or else return it unchanged."""
     if column.type not in STRING_TYPES:
         return column
     if not pc.all(pc.match_substring_regex(column, _ISO_DATETIME)).as_py():
@@ -371,7 +393,10 @@ def parse_iso_datetimes(column: Any) -> Any:
 
 
 def _count_quotes_if_aligned(data: bytes, width: int) -> tuple[Any, Any]:
-    """As `_count_quotes`. All counts are 0 if nothing is quoted, or if empty lines stand between the rows."""
+    """Count the quoted and unquoted cells in each CSV column, in the same format as `_count_quotes`.
+
+    All counts are 0 if nothing is quoted, or if blank lines between the rows would misalign the counts.
+    """
     if _QUOTE in data:
         quoted, unquoted = _count_quotes(data, width)
         if int((quoted + unquoted)[0].sum()) >= width - data.startswith(b","):
@@ -380,7 +405,10 @@ def _count_quotes_if_aligned(data: bytes, width: int) -> tuple[Any, Any]:
 
 
 def _read_quoted_text_columns(data: bytes, quoted: Any, unquoted: Any) -> dict[int, Any]:
-    """The columns that quotes tell to be text, by position. R writes a missing text as `NA` without quotes."""
+    """Return the CSV columns whose quoting marks them as text, keyed by position.
+
+    Unquoted missing values are allowed in these columns, because R writes a missing string as an unquoted `NA`.
+    """
     width, positions = len(quoted[1]), np.flatnonzero(quoted[1]).tolist()
     columns = _read_nullable_strings(data, width, positions, MISSING_VALUES)
     if not unquoted.any():
@@ -393,7 +421,7 @@ def _read_quoted_text_columns(data: bytes, quoted: Any, unquoted: Any) -> dict[i
 
 
 def _join_into_csv(header: Sequence[str], cells: Sequence[Any]) -> bytes:
-    """A CSV file from its names and the cells of each column, which have their quotes."""
+    """Assemble a CSV file from its header names and each column's cells, which must already be quoted as needed."""
     missing = "" if len(header) > 1 else _SINGLE_COLUMN_NULL
     filled = (column.cast(pa.large_string()).fill_null("") for column in cells)
     columns = [pc.if_else(pc.equal(column, ""), missing, column) for column in filled]
@@ -404,13 +432,13 @@ def _join_into_csv(header: Sequence[str], cells: Sequence[Any]) -> bytes:
 
 
 def _is_temporal_or_decimal(kind: Any) -> bool:
-    """Whether a type is one of times or decimals, which readers would take for text or floats."""
+    """Check whether an Arrow type is temporal or decimal, which CSV readers would parse as text or floats."""
     kind = kind.value_type if pa.types.is_dictionary(kind) else kind
     return bool(pa.types.is_temporal(kind) or pa.types.is_decimal(kind))
 
 
 def _format_cells(column: Any, texts: Any) -> Any:
-    """The cells of a column. Values of other types than numbers and times are text, as pandas shows them."""
+    """Format a column's values as CSV cells. Values other than numbers and times are quoted as pandas prints them."""
     column = decode_dictionary(column)
     kind = column.type
     if kind in STRING_TYPES:
@@ -428,14 +456,18 @@ def _quote_cells(texts: Any) -> Any:
 
 
 def _join_elementwise(*parts: Any, separator: str) -> Any:
-    """Join texts row by row."""
+    """Concatenate string arrays and scalar strings row by row, with `separator` between them."""
     large = pa.large_string()
     arrays = [pa.scalar(part, large) if isinstance(part, str) else part.cast(large) for part in parts]
     return pc.binary_join_element_wise(*arrays, pa.scalar(separator, large))
 
 
 def _count_quotes(data: bytes, width: int) -> tuple[Any, Any]:
-    """Count the cells in quotes, and the other cells that are not empty: for each column, in the header and below."""
+    """Count the quoted cells and the non-empty unquoted cells in each column of a CSV file.
+
+    Returns:
+        The quoted counts and the unquoted counts. Each array has one row for the header and one for the data rows.
+    """
     raw = np.frombuffer(data, dtype=np.uint8)
     counts = np.zeros((2, 2, width), dtype=np.int64)
     cell, inside = 0, False
@@ -460,7 +492,7 @@ def _count_quotes(data: bytes, width: int) -> tuple[Any, Any]:
 def _read_nullable_strings(
     data: bytes, width: int, positions: Sequence[int], missing: Sequence[str] = ()
 ) -> dict[int, Any]:
-    """Some columns as text. Cells without quotes are missing if they are empty, or one of `missing`."""
+    """Read the CSV columns at `positions` as strings. An unquoted cell is null if it is empty or is in `missing`."""
     if not positions:
         return {}
     absent = ["", *missing, *([_SINGLE_COLUMN_NULL] if width == 1 else [])]
@@ -471,9 +503,9 @@ def _read_nullable_strings(
 
 
 def _parse_decimals_or_times(texts: Any, *, force_decimal: bool) -> Any:
-    """A column of decimals or times from its texts; None if they are neither.
+    """Parse a string column as decimals or times, or return `None` if the values are neither.
 
-    Without `surely`, numbers are decimals only if floats would round them.
+    Unless `force_decimal` is true, numbers are parsed as decimals only if floats would round them.
     """
     with contextlib.suppress(InvalidOperation):
         numbers = [None if text is None else Decimal(text) for text in texts.to_pylist()]
@@ -490,7 +522,7 @@ def _parse_decimals_or_times(texts: Any, *, force_decimal: bool) -> Any:
 
 
 def _try_parse_temporal(texts: Any) -> Any:
-    """A column of dates or times from its texts; None if they are neither."""
+    """Parse a string column as dates, timestamps, or times of day, or return `None` if none of these types fits."""
     for kind in _TEMPORAL_TYPES:
         with contextlib.suppress(pa.ArrowInvalid):
             return texts.cast(kind)

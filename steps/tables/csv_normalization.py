@@ -1,16 +1,16 @@
-"""Recognise the encoding, separator, header and decimal sign of a CSV file that a step wrote or a site offers.
+"""Detects the encoding, separator, header, and decimal separator of a CSV file, and normalizes the file.
 
-The file is brought into one form: UTF-8, commas, and the names in the first row.
+This applies to files that a step wrote or that a site offers. The *canonical format* is UTF-8, comma-separated, with
+the column names in the first row. A file that is already in that format is left unchanged.
 
-Spreadsheets, Windows and people save CSV in many ways, and readers guess differently. Here a file has one safe reading,
-or it is refused:
+Spreadsheets, Windows programs, and people save CSV in many ways, and readers guess differently. A file is therefore
+rejected unless it has exactly one safe interpretation:
 
-- One separator divides the rows alike. Each row has a cell for each name.
-- Each column has a name of its own, and the first row is the only one that can have the names (`_find_header_error`).
-- The numbers of a column are the same under each decimal sign.
+- One separator splits the rows consistently, and each row has a cell for each column name.
+- Each column has a unique name, and only the first row could be the header (`_find_header_error`).
+- A column's numbers have the same value under either decimal separator.
 
-If a file has several readings, the message names the setting that decides. A file in the one form stays as it was
-written.
+If a file is ambiguous, the error message identifies the setting that resolves the ambiguity.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from comity.steps.tables.formats import CsvSettings, FileFormatError, Unwritable
 from comity.steps.tables.pandas_types import convert_to_pandas
 
 SAMPLE_ROWS: Final = 100
-"""Rows from which the separator and the names are recognised. The other rows have to fit them."""
+"""The number of rows used to detect the separator and the header. The remaining rows must be consistent with them."""
 _DECODE_BLOCK_BYTES: Final = 1_048_576
 _PREFIX_LENGTH: Final = 100
 _UTF8: Final = "utf-8-sig"
@@ -44,7 +44,7 @@ _BYTE_ORDER_MARKS: Final = {
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
-"""Byte-order marks. UTF-32 goes first, because its mark begins with the mark of UTF-16."""
+"""The encoding for each byte order mark. UTF-32 comes first, because its mark starts with the UTF-16 mark."""
 _STATA: Final = (
     b"<stata_dta>",
     *(bytes([release, order, 1]) for release in range(104, 116) for order in (1, 2)),
@@ -69,66 +69,68 @@ _OTHER_FORMATS: Final = {
     **dict.fromkeys((b"<!doctype", b"<html"), ("an HTML page", "Open it to check for an error message.")),
     **dict.fromkeys((b"<?xml", b'{"', b'[{"'), ("XML or JSON", _EXPORT)),
 }
-"""Files of other kinds, by their first bytes in small letters."""
+"""A description and a remedy for each non-CSV file type, keyed by the file's first bytes in lowercase."""
 _UTF16_WITHOUT_BOM: Final = re.compile(rb"[^\0]\0[^\0]\0|\0[^\0]\0[^\0]")
-"""The first letters of a text in UTF-16 without a mark."""
+"""Matches the first characters of UTF-16 text that has no byte order mark."""
 _PREAMBLE: Final = re.compile(r'(?:[ \t]*\r?\n|```.*\n|"?sep=(.)"?\r?\n)*', re.IGNORECASE)
-"""Lines above the table: the fence of Markdown, and the separator that Excel names."""
+"""Matches the lines before the table: blank lines, a Markdown code fence, and Excel's `sep=` line."""
 _END_MARKERS: Final = (["```"], ["\x1a"])
-"""Last lines that are no rows: the end of a fence, and the sign with which DOS ends a file."""
+"""Final lines that aren't data rows: a closing Markdown fence, and the DOS end-of-file character."""
 _HORIZONTAL_RULE: Final = re.compile(r"[\s:+]*(---|===)[\s:+=-]*")
-"""The cells of a ruled line."""
+"""Matches the joined cells of a horizontal rule, such as `---` or `===`."""
 _FOOTNOTE_START: Final = re.compile(r"\s*[*(\u00a9]|.+:\s")
-"""The beginning of a note below a table."""
+"""Matches the start of a footnote below a table."""
 _OTHER_SEPARATOR: Final = re.compile(r"[^\w\s\"'().#-]| +")
-"""Characters that could separate cells besides `_SEPARATORS`."""
+"""Matches characters other than `_SEPARATORS` that could be separating the cells."""
 _REPLACEMENT_CHAR: Final = "\ufffd"
-"""Replaces bytes that are no letters in the encoding of the file."""
+"""The character that replaces bytes that are invalid in the file's encoding."""
 
 HEADER_CANDIDATE_ROWS: Final = 10
-"""Rows that may have the names, if none of them has values."""
+"""The number of leading rows to consider as the header. The search stops earlier at a row that contains data."""
 THOUSANDS_SEPARATORS: Final = " \u00a0\u2009\u202f'\u2019"
-"""Signs between thousands in every country."""
+"""Characters that are thousands separators in every locale, and never decimal separators."""
 _NUMBER: Final = r"^\s*(([+{1}]?\d+|[{1}]?{2})([{0}]\d+)?|([+{1}]?|\+{2})[{0}]\d+)([eE][+-]?\d+)?\s*$"
 _GROUPED: Final = r"[1-9]\d{{0,2}}([{0}{1}]\d{{3}})+"
 UNICODE_MINUS: Final = "\u2212"
-"""The minus sign of typography, which programs write in some countries with a decimal comma."""
+"""The typographic minus sign, which programs write in some locales that use a decimal comma."""
 NUMBER_PATTERNS: Final = {
     sign: _NUMBER.format(sign, minus, _GROUPED.format(other, THOUSANDS_SEPARATORS))
     for sign, other, minus in ((",", ".", rf"\-{UNICODE_MINUS}"), (".", ",", r"\-"))
 }
-"""A number, by its decimal sign. SPSS writes `,5` for 0,5. `+49 221 478` is no number."""
+"""The number pattern for each decimal separator. It accepts `,5`, which SPSS writes for 0,5, but not `+49 221 478`."""
 MISSING_VALUE_PATTERN: Final = (
     "^([-\\s.*?/\u2013\u2014\u2026]*|([A-Za-z]\\.\\s?){2,}"
     "|#?N/?A|n/a|#N/A N/A|<NA>|[Nn]a[Nn]|NULL|null|None)$"
 )
-"""A cell without a value, such as `-`, `k.A.` or `NaN`."""
+"""Matches a placeholder for a missing value, such as `-`, `k.A.`, or `NaN`."""
 _MISSING_VALUE: Final = re.compile(MISSING_VALUE_PATTERN)
 _ANY_NUMBER: Final = re.compile("|".join(NUMBER_PATTERNS.values()))
 _VALUE: Final = re.compile(r"[+-]?[.,]?\d[\d\s.,:/+\-TZeE%'\u2019]*")
-"""A number, a date or a time."""
+"""Matches a number, a date, or a time."""
 _YEARS: Final = range(1900, 2101)
 _SERIES_LENGTH_MIN: Final = 8
-"""Numbers that hardly rise from column to column by chance."""
+"""The length at which a row of increasing numbers is unlikely to be a coincidence."""
 
 Row: TypeAlias = list[str]
 NumberedRows: TypeAlias = Sequence[tuple[int, Row]]
-"""Rows, each with the number of the line in which it begins."""
+"""CSV rows, each paired with the number of the line on which it starts."""
 
 
 @redact_errors
 def normalize_csv(data: bytes, settings: CsvSettings) -> bytes:
-    """The same table in the one form. A file that already has this form is returned as it is.
+    """Convert a CSV file to the canonical format: UTF-8, comma-separated, with the header in the first row.
+
+    A file that is already in that format is returned unchanged.
 
     Raises:
-        UnwritableError: the file is not a table, or has several readings. The message names the line and the cure.
+        `UnwritableError`: if the file is not a table or is ambiguous. The message gives the line and the fix.
     """
-    # Python's limit is shorter than the longest row. It holds for the whole process.
+    # Python's default field size limit is below the maximum row length. The limit is process-wide.
     csv.field_size_limit(max(csv.field_size_limit(), csv_cells.ROW_BYTES_MAX))
     table = _detect_layout(_CsvFile(data, _detect_encoding(data, settings)), settings)
     normalized = data if table.is_canonical() else _serialize_canonical_csv(table)
     changed: list[str] = []
-    # Otherwise the decimal sign is a point, because numbers with a comma would need quotes.
+    # In a comma-separated file, assume a decimal point, because numbers with a decimal comma would need quotes.
     if table.file.separator != "," or settings.decimal:
         normalized, changed = _normalize_decimal_separators(table, normalized, settings.decimal)
     if normalized is data or b'"' not in data:
@@ -139,7 +141,7 @@ def normalize_csv(data: bytes, settings: CsvSettings) -> bytes:
 
 
 def convert_to_utf8_with_commas(data: bytes) -> bytes:
-    """A file that is only checked, in UTF-8 and with commas. A file with several readings is returned as it is."""
+    """Convert a CSV file to comma-separated UTF-8 for inspection, or return it unchanged if it is ambiguous."""
     with contextlib.suppress(UnwritableError):
         table = _detect_layout(_CsvFile(data, _detect_encoding(data, CsvSettings())), CsvSettings())
         if (table.file.encoding, table.file.separator) != (_UTF8, ","):
@@ -153,7 +155,7 @@ class _MissingHeaderError(FileFormatError):
 
 @dataclass(frozen=True, slots=True)
 class _CsvFile:
-    """A file with its encoding and separator. `padded`: spaces are around the separators."""
+    """The bytes of a CSV file, with its encoding and separator. `padded` means that spaces surround the separators."""
 
     data: bytes
     encoding: str
@@ -161,13 +163,13 @@ class _CsvFile:
     padded: bool = False
 
     def open_text(self) -> io.TextIOWrapper:
-        """The text, with the line ends of the file."""
+        """Return a text stream over the file that preserves its line endings."""
         return io.TextIOWrapper(io.BytesIO(self.data), self.encoding, errors="replace", newline="")
 
     def iter_rows(self, above: int) -> Iterator[tuple[int, Row]]:
-        """The rows below so many lines, each with the number of the line in which it begins.
+        """Yield `(line_number, row)` for each row, skipping the first `above` lines.
 
-        A line without any value, such as a ruled one, is an empty row.
+        A line with no values, such as a horizontal rule, is yielded as an empty row.
         """
         is_pipe_separated = self.separator == "|"
         lines = islice(self.open_text(), above, None)
@@ -178,13 +180,13 @@ class _CsvFile:
                 if not any(map(str.strip, row)) and row != [""]:
                     row.clear()
                 elif is_pipe_separated or row[0][:1] in "-=`\x1a":
-                    # A table of one column can have a cell of dashes.
+                    # In a single-column table, a cell of dashes is data.
                     if row in _END_MARKERS or (
                         (is_pipe_separated or row[1:]) and _HORIZONTAL_RULE.fullmatch("".join(row))
                     ):
                         row.clear()
                     elif is_pipe_separated and self.padded:
-                        row = list(map(str.strip, row))  # noqa: PLW2901  # the padding of a table with bars
+                        row = list(map(str.strip, row))  # noqa: PLW2901  # strip the padding of a pipe-separated table
                 yield line, row
                 line = above + reader.line_num + 1
         except csv.Error:
@@ -193,20 +195,20 @@ class _CsvFile:
             ) from None
 
     def sample_rows(self, above: int) -> NumberedRows:
-        """The first rows with a value."""
+        """Return the first `SAMPLE_ROWS` non-empty rows with their line numbers, skipping the first `above` lines."""
         return list(islice((numbered for numbered in self.iter_rows(above) if numbered[1]), SAMPLE_ROWS))
 
 
 @dataclass(frozen=True, slots=True)
 class _CsvLayout:
-    """A file with its recognised reading.
+    """A CSV file together with its detected header and layout.
 
     Attributes:
-        above: the number of lines above the names.
-        names: the cells of that line.
-        kept: the columns that have a name or a value, by their positions.
-        units: the row below the names holds units, and is left out.
-        notes: rows of the table look like notes.
+        lines_above_header: the number of lines before the header.
+        names: the cells of the header row.
+        used_columns: the positions of the columns that have a name or a value.
+        has_units_row: whether the row after the header contains units, and is therefore skipped.
+        has_note_like_rows: whether some regular data rows start like footnotes.
     """
 
     file: _CsvFile
@@ -217,9 +219,10 @@ class _CsvLayout:
     has_note_like_rows: bool
 
     def is_canonical(self) -> bool:
-        """Whether the file has the one form.
+        """Check whether the file is already clean, comma-separated UTF-8 with the header in its first row.
 
-        pandas and R write the numbers of rows below a first empty name. Readers call that column `Unnamed: 0`.
+        An empty first column name is allowed, because pandas and R write row numbers under it. Readers call that column
+        `Unnamed: 0`.
         """
         width, rows = len(self.names), self.file.iter_rows(0)
         return (
@@ -231,10 +234,10 @@ class _CsvLayout:
         )
 
     def iter_data_rows(self) -> Iterator[tuple[int, Row]]:
-        """The rows below the names that hold a value, with the cells of the kept columns.
+        """Yield `(line_number, row)` for each non-empty row after the header, with only the cells of the used columns.
 
         Raises:
-            UnwritableError: a row does not fit the names, or is a note.
+            `UnwritableError`: if a row doesn't match the header, or is a footnote.
         """
         last, uses_all_columns = self.used_columns[-1], len(self.used_columns) == len(self.names)
         rows_to_skip, is_below_gap = 1 + self.has_units_row, False
@@ -255,7 +258,10 @@ class _CsvLayout:
             is_below_gap = False
 
     def _is_footnote(self, row: Row, *, is_below_gap: bool = False) -> bool:
-        """Whether a row is a note, which is alone in the first column."""
+        """Check whether a row is a footnote, which has text only in the first column.
+
+        The row must also follow a blank line or start like a footnote.
+        """
         if len(row) == 1 or row[1] or any(map(str.strip, row[1:])):
             return False
         return is_below_gap or (not self.has_note_like_rows and _FOOTNOTE_START.match(row[0]) is not None)
@@ -311,7 +317,7 @@ def _detect_encoding(data: bytes, settings: CsvSettings) -> str:
 
 
 def _is_binary(data: bytes, encoding: str) -> bool:
-    """Whether the first line has a zero character, in a file that is not UTF-8."""
+    """Check whether a file is binary, meaning that it isn't valid UTF-8 and its first line has a NUL character."""
     first_line = _CsvFile(data, encoding).open_text().readline(_DECODE_BLOCK_BYTES)
     return "\0" in first_line and not _can_decode(data, _UTF8)
 
@@ -372,7 +378,10 @@ def _detect_layout(file: _CsvFile, settings: CsvSettings) -> _CsvLayout:
 
 
 def _measure_row_fit(rows: NumberedRows) -> tuple[int, list[bool]]:
-    """The number of cells that most rows have, and for each row whether it has a cell for each column with a value."""
+    """Return the most common number of cells per row, and for each row, whether it fits the table.
+
+    A row fits if it has a cell for every column that contains values, and no values beyond those columns.
+    """
     below = list(dropwhile(lambda row: row[1][0].startswith("#"), rows)) or rows
     width = Counter(len(row) for _, row in below).most_common(1)[0][0]
     filled = [
@@ -384,7 +393,7 @@ def _measure_row_fit(rows: NumberedRows) -> tuple[int, list[bool]]:
 
 
 def _detect_separator(file: _CsvFile, above: int, separator: str) -> _CsvFile:
-    """The file with the separator that divides most of the first rows alike."""
+    """Return `file` with its separator set to the candidate that splits the most sampled rows consistently."""
     scores: dict[str, float] = {}
     for candidate in separator or _SEPARATORS:
         with contextlib.suppress(UnwritableError):
@@ -406,7 +415,7 @@ def _detect_separator(file: _CsvFile, above: int, separator: str) -> _CsvFile:
         return file
     for mark in _OTHER_SEPARATOR.findall(lines[0]):
         if mark == " " and not any(map(str.isdigit, lines[1])):
-            # Two words are one cell.
+            # Treat two words as one cell.
             continue
         is_other = separator and mark in _SEPARATORS
         if is_other or len(mark) > 1 or len({line.count(mark) for line in lines}) == 1:
@@ -422,7 +431,7 @@ def _detect_separator(file: _CsvFile, above: int, separator: str) -> _CsvFile:
 
 
 def _raise_decode_error(file: _CsvFile, settings: CsvSettings) -> NoReturn:
-    """Refuse the file, naming the first byte that its encoding cannot decode, and the remedy."""
+    """Raise an error that locates the first byte that is invalid in the file's encoding, and suggests a fix."""
     line, row = next(
         (numbered for numbered in file.iter_rows(0) if _REPLACEMENT_CHAR in "".join(numbered[1])),
         (1, [_REPLACEMENT_CHAR]),
@@ -454,14 +463,17 @@ def _serialize_canonical_csv(table: _CsvLayout) -> bytes:
     quoting_writer = csv.writer(text, lineterminator="\n", quoting=csv.QUOTE_ALL)
     names = [table.names[position].strip() for position in table.used_columns]
     for row in chain([names], (row for _, row in table.iter_data_rows())):
-        # Outside of quotes, \r ends a row. Python's writer does not quote it before 3.13.
+        # An unquoted \r ends a row, and Python's CSV writer doesn't quote it before Python 3.13.
         (quoting_writer if "\r" in "".join(row) else minimal_writer).writerow(row)
     text.flush()
     return sink.getvalue()
 
 
 def _find_quoted_text_columns(table: _CsvLayout, data: bytes) -> list[str]:
-    """The columns whose cells are text only by their quotes in the file. `data` is the table in the one form."""
+    """Return the columns that look numeric or Boolean, but are marked as text by quotes in the original file.
+
+    `data` is the same table after normalization.
+    """
     names = csv_cells.read_csv_header(data)
     texts = csv_cells.read_csv_strings(data, names, names)
     positions = [
@@ -471,7 +483,8 @@ def _find_quoted_text_columns(table: _CsvLayout, data: bytes) -> list[str]:
     ]
     if not positions:
         return []
-    # With three quotes for each one, the reader gives each cell as it stands in the file.
+    # Tripling each quote makes the CSV reader return every cell exactly as it appears in the file, including its
+    # quotes.
     raw = replace(table.file, data=table.file.open_text().read().replace('"', '"""').encode(), encoding=_UTF8)
     lines, missing = {line for line, _ in table.iter_data_rows()}, frozenset(csv_cells.MISSING_VALUES)
     quoted, unquoted = set[int](), set[int]()
@@ -479,7 +492,7 @@ def _find_quoted_text_columns(table: _CsvLayout, data: bytes) -> list[str]:
         for position, cell in enumerate(row[source_position] for source_position in table.used_columns):
             if cell not in missing:
                 (quoted if cell.startswith('"') else unquoted).add(position)
-    # The quotes of a file that quotes every cell tell nothing.
+    # Quotes carry no type information in a file that quotes every cell.
     candidates = (position for position in positions if position in quoted - unquoted)
     return [
         names[position]
@@ -489,15 +502,18 @@ def _find_quoted_text_columns(table: _CsvLayout, data: bytes) -> list[str]:
 
 
 def _normalize_decimal_separators(table: _CsvLayout, data: bytes, decimal: str) -> tuple[bytes, list[str]]:
-    """The uniform `data` with decimal points and no signs between thousands, and the columns that have changed.
+    """Rewrite the numbers in normalized CSV `data` to use decimal points and no thousands separators.
 
-    If `decimal` is empty, the sign is unknown, and a column of numbers that would change is refused.
+    If `decimal` is empty, the decimal separator is unknown, and a numeric column that would change raises an error.
+
+    Returns:
+        The rewritten CSV, and the names of the columns that changed.
     """
     names = csv_cells.read_csv_header(data)
     before = texts = csv_cells.read_csv_strings(data, names, names)
     changed: list[str] = []
     for position, column in enumerate(before.columns):
-        # The first rows settle most columns of texts.
+        # The first rows are enough to rule out most text columns.
         head = column.slice(0, SAMPLE_ROWS).to_pylist()
         if not all(_ANY_NUMBER.match(cell) or _MISSING_VALUE.match(cell) for cell in head):
             continue
@@ -534,7 +550,7 @@ def _normalize_decimal_separators(table: _CsvLayout, data: bytes, decimal: str) 
 
 
 def _is_numeric_column(column: Any, decimal_separator: str) -> bool:
-    """Whether all cells with a value are numbers with this decimal sign."""
+    """Check whether every non-missing cell in a column is a number that uses the given decimal separator."""
     numbers, missing = (
         pc.match_substring_regex(column, pattern)
         for pattern in (NUMBER_PATTERNS[decimal_separator], MISSING_VALUE_PATTERN)
@@ -543,14 +559,15 @@ def _is_numeric_column(column: Any, decimal_separator: str) -> bool:
 
 
 def _find_header_error(rows: NumberedRows, *, header: bool, units: bool | None) -> FileFormatError | None:
-    """Return an error if the first row may not be the header, or None if it is.
+    """Return an error if the first CSV row might not be a valid header, or `None` if it clearly is one.
 
-    Names are unlike the cells below them: text above numbers. A row is no names if a cell goes on below, as `4711` does
-    above `4712`. Years and other labels in a series may be names all the same.
+    Column names differ from the cells below them, for example text above numbers. A row is not a header if one of its
+    cells resembles those below, like `4711` above `4712`. Years and other labels that form a series can still be column
+    names.
 
     Args:
-        header: a person has said that this row has the names.
-        units: a person has said whether the row below holds units.
+        header: whether the user has specified that this row is the header.
+        units: whether the user has specified that the next row contains units, or `None` if unspecified.
     """
     lines, cells = [line for line, _ in rows], [row for _, row in rows]
     roles: list[str] = []
@@ -561,7 +578,7 @@ def _find_header_error(rows: NumberedRows, *, header: bool, units: bool | None) 
         if position and roles[position] == "values":
             break
     names_error = _explain_invalid_names(cells[0], cells[1:])
-    # No row below values has the names.
+    # A row that follows a data row can't be the header.
     other = max((position for position, role in enumerate(roles) if position and role == "names"), default=0)
     has_units = other == 1
     if header:
@@ -601,7 +618,7 @@ def _find_header_error(rows: NumberedRows, *, header: bool, units: bool | None) 
 
 
 def _build_missing_header_error(lines: Sequence[int], cells: Sequence[Row]) -> FileFormatError:
-    """Return the error for a first row that looks like data. It may also be a header that is repeated below."""
+    """Build the error for a CSV file whose first row looks like data, or is a header that is repeated further down."""
     if cells[0] in cells[1:] and not any(map(_VALUE.fullmatch, cells[0])) and len(cells[0]) > 1:
         return FileFormatError(
             f"Line {lines[cells.index(cells[0], 1)]} of the CSV file repeats line {lines[0]}.",
@@ -616,7 +633,10 @@ def _build_missing_header_error(lines: Sequence[int], cells: Sequence[Row]) -> F
 
 
 def _explain_invalid_names(names: Row, below: Sequence[Row]) -> str:
-    """The fault of the names, and its cure: each column with values needs a name. Only the first may be empty."""
+    """Return a message that describes an invalid CSV header and its fix, or an empty string if the header is valid.
+
+    Names must be unique, and every column that has values needs a name, except the first column.
+    """
     positions: dict[str, int] = {}
     for position, name in enumerate(map(str.strip, names)):
         if not name and position and any(row[position].strip() for row in below if position < len(row)):
@@ -627,8 +647,11 @@ def _explain_invalid_names(names: Row, below: Sequence[Row]) -> str:
 
 
 def _classify_row(row: Row, below: Sequence[Row]) -> Literal["names", "values", ""]:
-    """Whether a row has names, because a text is above numbers, or values, because a cell is like those below it."""
-    # Units can be signs alone, such as `-` and `%`.
+    """Classify a CSV row as a header (`"names"`), data (`"values"`), or unknown (`""`).
+
+    Text above a column of numbers suggests a header. A cell that resembles the cells below it suggests data.
+    """
+    # A row of units can consist only of symbols, such as `-` and `%`.
     looks_like_header, resembles_data = not any(map(str.isalnum, "".join(row))), False
     values: list[tuple[int, str, Row]] = []
     for position, cell in enumerate(map(str.strip, row)):
@@ -642,14 +665,17 @@ def _classify_row(row: Row, below: Sequence[Row]) -> Literal["names", "values", 
             looks_like_header = True
         else:
             resembles_data = resembles_data or cell in others or _matches_column_pattern(cell, others)
-    # pandas and R leave the name above the names of rows empty.
+    # pandas and R leave the header cell above the row labels empty.
     if values and not _can_be_column_labels(values, named=looks_like_header or not row[0].strip()):
         return "values"
     return "names" if looks_like_header else "values" if resembles_data else ""
 
 
 def _can_be_column_labels(values: Sequence[tuple[int, str, Row]], *, named: bool) -> bool:
-    """Whether numbers and dates in a row may be names: years, other labels in a series, or dates above numbers."""
+    """Check whether the numbers and dates in a CSV row could be column names.
+
+    They could be if they are years, other labels that form a series, or dates above numbers.
+    """
     numbers: list[tuple[int, str]] = []
     for position, cell, others in values:
         if _is_year(cell) and 2 * sum(map(_is_year, others)) <= len(others):
@@ -662,11 +688,11 @@ def _can_be_column_labels(values: Sequence[tuple[int, str, Row]], *, named: bool
         series = [float(cell.replace(",", ".")) for _, cell in numbers]
     except ValueError:
         return False
-    if len(series) < 2:  # noqa: PLR2004  # one number is no series
+    if len(series) < 2:  # noqa: PLR2004  # a series needs at least two numbers
         return not series
     if all(left < right for left, right in pairwise(series)) and (named or len(series) >= _SERIES_LENGTH_MIN):
         return True
-    # The first column of an export can have the numbers of its rows, from 1.
+    # A series that starts at 1 in the first column may be the row numbers of an export, so it doesn't count.
     return series == list(range(len(series))) or (
         numbers[0][0] > 0 and series == list(range(1, len(series) + 1))
     )
@@ -677,7 +703,10 @@ def _is_year(cell: str) -> bool:
 
 
 def _matches_column_pattern(cell: str, others: Row) -> bool:
-    """Whether a cell has the pattern of most cells below it, such as two words, or a letter and digits."""
+    """Check whether a cell has the same character pattern as at least half of the cells below it.
+
+    Examples of patterns are two words, or a letter followed by digits.
+    """
     pattern = _compute_cell_pattern(cell)
     return bool(pattern) and 2 * sum(_compute_cell_pattern(other) == pattern for other in others) >= max(
         1, len(others)
@@ -686,7 +715,10 @@ def _matches_column_pattern(cell: str, others: Row) -> bool:
 
 @lru_cache(1_024)
 def _compute_cell_pattern(cell: str) -> str:
-    """The pattern of a cell: `9` for numbers, `A9.9` for `I21.4`, `Aa Aa` for two names. Empty for a single word."""
+    """Return a cell's character pattern, such as `9` for a number, `A9.9` for `I21.4`, or `Aa Aa` for a full name.
+
+    A single word has an empty pattern.
+    """
     if _ANY_NUMBER.match(cell):
         return "9"
     text = "".join("A" if char.isupper() else "a" if char.isalpha() else char for char in cell)

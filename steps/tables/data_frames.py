@@ -1,8 +1,10 @@
-"""Gives a step its input as pandas, Arrow, polars or a DuckDB relation; selects columns, and joins partitions.
+"""Converts a step's input to pandas, Arrow, Polars, or a DuckDB relation, and selects columns and partitions.
 
-The kind of a returned table is kept in the metadata of its schema, so a next step without annotations gets the same
-kind. polars and DuckDB are imported here only for a step that asks for their tables. Importing this module imports
-pandas and pyarrow.
+A table's *kind* is its Python class, such as `pandas.DataFrame`. The kind that a step returned is saved in the schema
+metadata, so a downstream step without type annotations receives the same kind. Polars and DuckDB are imported only if a
+step requests their tables.
+
+Importing this module imports pandas and pyarrow.
 """
 
 from __future__ import annotations
@@ -41,32 +43,36 @@ AS_STORED: Final = "comity/as_stored"
 types."""
 
 _KINDS: Final = (PANDAS, ARROW, READER, POLARS, POLARS_LAZY, RELATION)
-"""Each kind is the name of its class, in a library that a step may have imported."""
+"""The supported table kinds. Each is the name of a class in a library that a step may have imported."""
 _LAZY_CONVERTERS: Final = {POLARS_LAZY: to_lazy_frame, RELATION: to_duckdb_relation, READER: to_batch_reader}
-"""Kinds whose rows are read from the file when they are needed."""
+"""Converters for the table kinds that read rows from the file lazily."""
 
 T = TypeVar("T")
 
 
 def is_lazy(value: object) -> bool:
-    """Whether a table may compute its rows only when it is read, as DuckDB's relations do."""
+    """Check whether a table may defer computing its rows until it is read, as a DuckDB relation does."""
     return is_table_source(value) and not isinstance(value, (pd.DataFrame, pa.Table))
 
 
 def get_default_table_kind(value: object) -> str:
-    """The kind in which the next step gets a returned table if it asks for none.
+    """Return the kind (class name) in which a downstream step receives this table if it doesn't request a kind.
 
-    A relation of DuckDB ends with its connection, so the next step gets a pandas data frame.
+    A DuckDB relation is valid only while its connection is open, so the downstream step gets a pandas DataFrame
+    instead.
     """
     kind = get_table_kind_for_class(type(value))
     if kind == READER:
-        # A reader gives its rows once, and the next step may need them twice.
+        # A reader can be consumed only once, but the downstream step may need the rows twice.
         return ARROW
     return kind if kind in (ARROW, POLARS, POLARS_LAZY) else PANDAS
 
 
 def with_table_kind(table: T, kind: str) -> T:
-    """The table with its kind in the metadata of the schema. A table without a kind is of pandas."""
+    """Return the table with its kind (class name) saved in the schema metadata.
+
+    pandas is the default kind, and is represented by having no entry.
+    """
     untyped: Any = table
     metadata = {
         key: value for key, value in get_schema_metadata(untyped.schema).items() if key != TABLE_KIND_KEY
@@ -76,7 +82,10 @@ def with_table_kind(table: T, kind: str) -> T:
 
 
 def with_default_pandas_kind(table: Table) -> Table:
-    """The table with pandas as its kind, unless it names another one. Files leave out that kind."""
+    """Return the table with pandas saved as its kind in the schema metadata, unless it already has a kind.
+
+    Stored files omit the entry when the kind is pandas.
+    """
     return table.replace_schema_metadata(
         {TABLE_KIND_KEY: PANDAS.encode(), **get_schema_metadata(table.schema)}
     )
@@ -84,13 +93,13 @@ def with_default_pandas_kind(table: Table) -> Table:
 
 @dataclass(frozen=True, slots=True)
 class RequestedTableType:
-    """The tables that an input of a step asks for.
+    """The type of table that a step's input requests, based on its type annotation and column selection.
 
     Attributes:
-        kind: the kind of table that the input's type names, also within `Optional` and `dict`. If it names none, the
-            step gets the kind that was returned.
-        by_partition: whether the type asks for a mapping from partition to table.
-        columns: the columns that the step reads; None for all.
+        kind: the table class in the input's annotation, including inside `Optional` and `dict`. If this is `None`, the
+            step gets the kind that the upstream step returned.
+        by_partition: whether the annotation requests a mapping from partition to table.
+        columns: the columns that the step reads, or `None` for all columns.
     """
 
     kind: str | None
@@ -99,7 +108,7 @@ class RequestedTableType:
 
     @classmethod
     def from_annotation(cls, annotation: object, columns: Sequence[str] | None) -> RequestedTableType:
-        """The tables that a type asks for."""
+        """Determine the requested table type from an input's type annotation."""
         classes = list(_iter_annotation_classes(annotation))
         kind = next((kind for part in classes if (kind := get_table_kind_for_class(part)) is not None), None)
         by_partition = any(isinstance(part, type) and issubclass(part, Mapping) for part in classes)
@@ -107,23 +116,23 @@ class RequestedTableType:
 
     @property
     def is_single_table(self) -> bool:
-        """Whether the type asks for one table, so that several partitions are joined."""
+        """Whether the annotation requests a single table, in which case multiple partitions are concatenated."""
         return self.kind is not None and not self.by_partition
 
     def convert_table(self, table: object) -> object:
-        """A table of Arrow or pandas as it is wanted.
+        """Convert an Arrow or pandas table to the requested kind, with only the requested columns.
 
         Raises:
-            UnwritableError: the table lacks a wanted column.
+            `UnwritableError`: if a requested column is missing from the table.
         """
         selected = table if self.columns is None else _select_columns(table, self.columns)
         return convert_to_kind(selected, self.kind or _read_saved_table_kind(table))
 
     def combine_partitions(self, tables: Sequence[object]) -> object:
-        """The tables of several partitions as one, in this order.
+        """Concatenate the tables of several partitions, in order, into one table of the requested kind.
 
         Raises:
-            UnwritableError: a column has different types in them, or one lacks a wanted column.
+            `UnwritableError`: if a column's type differs between partitions, or a requested column is missing.
         """
         arrow_tables = (
             table.read_all() if isinstance(table, ParquetTable) else convert_to_arrow(table)
@@ -133,7 +142,7 @@ class RequestedTableType:
 
 
 def _read_saved_table_kind(table: Any) -> str:
-    """The kind of table that a step has returned, if this process can make such a table."""
+    """Return the table kind saved in a table's metadata, or pandas if there is none or it is unavailable here."""
     metadata = {} if isinstance(table, pd.DataFrame) else get_schema_metadata(table.schema)
     kind = metadata.get(TABLE_KIND_KEY, b"").decode(errors="replace")
     is_available = kind == ARROW or (kind in (POLARS, POLARS_LAZY) and importlib.util.find_spec("polars"))
@@ -142,12 +151,15 @@ def _read_saved_table_kind(table: Any) -> str:
 
 @redact_errors
 def snapshot_table(table: object) -> Table:
-    """All rows of a table as they are now. Arrow would share the memory of a data frame that the block can change."""
+    """Return a deep copy of a table, as an Arrow table.
+
+    Without the copy, Arrow would share memory with a data frame that the step's code can still modify.
+    """
     return copy.deepcopy(convert_to_arrow(table))
 
 
 def convert_to_kind(table: object, kind: str) -> object:
-    """Convert a table of Arrow or in a file, or a data frame of pandas, to a kind of table."""
+    """Convert an Arrow table, a `ParquetTable`, or a pandas DataFrame to the table class that `kind` specifies."""
     if kind == AS_STORED:
         return with_default_pandas_kind(table) if isinstance(table, pa.Table) else table
     if isinstance(table, ParquetTable):
@@ -170,17 +182,22 @@ def convert_to_kind(table: object, kind: str) -> object:
 
 
 def disable_disk_spill(value: T) -> T:
-    """A loaded input with sealed data. DuckDB would otherwise spill the work on its relations to disk."""
+    """Stop DuckDB from spilling a relation to disk, and return the value. Other values are returned unchanged.
+
+    This is used for inputs that contain sealed data.
+    """
     if get_table_kind_for_class(type(value)) == RELATION:
         cast("Any", value).query("sealed", "SET temp_directory = ''")
     return value
 
 
 def concat_partition_tables(tables: Sequence[Table]) -> Table:
-    """Several partitions as one table. A text column without rows may stand for any type, so it decides on none.
+    """Concatenate the Arrow tables of several partitions, promoting their columns to common types.
+
+    An empty string column may be a placeholder for any type, so it doesn't affect the resulting type.
 
     Raises:
-        ArrowException: the types of a column differ.
+        ArrowException: if a column has incompatible types.
     """
     typed = {
         field.name for table in tables if len(table) for field in table.schema if field.type != pa.null()
@@ -203,7 +220,8 @@ def concat_partition_tables(tables: Sequence[Table]) -> Table:
     try:
         return pa.concat_tables(map(cast_empty_string_columns_to_null, tables), promote_options="permissive")
     except pa.ArrowInvalid:
-        # Arrow takes the finer unit, and nanoseconds cannot hold the year 9999. A cast that loses a digit fails.
+        # Arrow picks the finer unit, but nanoseconds can't represent the year 9999. Retry in microseconds. The cast
+        # fails if it would lose precision.
         fields = (field for table in tables for field in table.schema)
         in_microseconds = {field.name for field in fields if getattr(field.type, "unit", "") == "us"}
         return pa.concat_tables(
@@ -243,14 +261,17 @@ def _concat_losslessly(tables: Sequence[Table]) -> Table:
 
 
 def _merge_layouts(tables: Sequence[Table]) -> FrameLayout | None:
-    """Return the first layout, with the labels of all partitions. Those of a pivot table can differ."""
+    """Return the first partition's pandas layout, extended with the column labels of all partitions.
+
+    The labels of a pivot table can differ between partitions.
+    """
     layouts = [layout for table in tables if (layout := read_layout(table.schema))]
     labels = {name: parts for layout in layouts for name, parts in layout.labels.items()}
     return msgspec.structs.replace(layouts[0], labels=labels) if layouts else None
 
 
 def _require_lossless_cast(column: Any, target_type: Any) -> None:
-    """Raise `ArrowInvalid` if the common type of several tables would turn text into bytes, or round decimals."""
+    """Raise `ArrowInvalid` if casting a column to `target_type` would turn text into bytes or round decimals."""
     if pa.types.is_decimal(column.type) and pa.types.is_floating(target_type):
         if not column.cast(target_type).cast(column.type).equals(column):
             raise pa.ArrowInvalid("rounded")
@@ -268,7 +289,10 @@ def _convert_to_polars(table: Table) -> Any:
 
 
 def _find_enum_type(polars: Any, column: Any) -> Any:
-    """Return the `Enum` type for ordered categories, also in lists, or None. polars would drop their order."""
+    """Return a Polars `Enum` type for a column of ordered categories (or lists of them), or `None` for other columns.
+
+    Without an `Enum`, Polars would lose the order of the categories.
+    """
     kind = column.type
     if (pa.types.is_list(kind) or pa.types.is_large_list(kind)) and "ordered=1" in str(kind):
         inner = _find_enum_type(
@@ -287,7 +311,7 @@ def _iter_annotation_classes(annotation: object) -> Iterator[object]:
 
 
 def get_table_kind_for_class(value: object) -> str | None:
-    """The kind of the tables of a class; None for any other class or value."""
+    """Return the table kind for a class, such as `"pandas.DataFrame"`, or `None` if it isn't a supported table class."""
     if not isinstance(value, type):
         return None
     for kind in _KINDS:

@@ -1,11 +1,13 @@
-"""Hashes a table without a file, as in the DuckDB store: SHA-256 of a fixed form, which limits the column types.
+"""Hashes tables that aren't stored as files, such as those in the DuckDB store.
 
-The rows of a large table come in batches. Its digest is that of the digests of its groups of rows, which other threads
-hash while the rows are written or read.
+The digest is the SHA-256 hash of a canonical encoding, which supports a limited set of column types and is defined in
+docs/spec/table.md. It depends only on the table's content, not on its layout in a database or in Arrow. Chunks, slices,
+dictionaries, compression, and the bytes underlying a null have no effect.
 
-docs/spec/table.md defines the forms. The digest depends on the content of the table, not on its layout in a database or
-in Arrow. Chunks, slices, dictionaries, compression, and the bytes below a missing value make no difference. Importing
-this module imports pyarrow.
+A large table arrives in batches, and its digest is a hash of the digests of its row groups. Background threads hash the
+groups while the rows are being written or read.
+
+Importing this module imports pyarrow.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from comity.steps.tables.arrow import Table, pa, redact_errors
 from comity.steps.tables.batches import iter_even_batches
 from comity.steps.tables.formats import build_unwritable_error
 
-# numpy has no types for what is done here: bytes of arrays are looked at as they lie in memory.
+# NumPy's type hints don't cover this module's use of the raw memory of arrays.
 np: Any = importlib.import_module("numpy")
 
 TABLE_MEDIA_TYPE: Final = "application/vnd.comity.table.v1"
@@ -34,10 +36,10 @@ LARGE_ENCODING_NAME: Final = "comity-table-2"
 _GROUP_DIGEST_BYTES: Final = 32
 _THREADS: Final = 2
 _PENDING_GROUPS_MAX: Final = 4
-"""Most groups that wait to be hashed. They are in memory meanwhile."""
+"""The maximum number of row groups that wait in memory to be hashed."""
 
 _DECIMAL_WORDS: Final = 2
-"""Words of eight bytes in a decimal."""
+"""The number of 8-byte words in a decimal value."""
 _MICROSECONDS: Final = "us"
 
 _FIXED_WIDTH_TYPES: Final = (
@@ -50,12 +52,12 @@ _FIXED_WIDTH_TYPES: Final = (
     *((pa.timestamp(unit), f"timestamp[{unit}]", "<i8") for unit in ("s", "ms", "us", "ns")),
     (pa.timestamp(_MICROSECONDS, tz="UTC"), "instant", "<i8"),
 )
-"""Types of a fixed size: the type in Arrow, its name in the form, and numpy's name for its bytes."""
+"""The fixed-width types, each as its Arrow type, its name in the canonical encoding, and its NumPy dtype."""
 
 
 @dataclass(frozen=True, slots=True)
 class TableDigest:
-    """SHA-256 of a table's form (hex), the size of the form in bytes, and the media type that names the form."""
+    """The hex SHA-256 digest of a table's canonical encoding, with the encoding's size in bytes and its media type."""
 
     digest: str
     size: int
@@ -64,10 +66,12 @@ class TableDigest:
 
 @redact_errors
 def cast_to_canonical_types(table: Table) -> Table:
-    """The table in the types that the form has: without dictionaries, views and zones; times in microseconds.
+    """Cast a table to the column types that the canonical encoding for digests supports.
+
+    Dictionaries and views are decoded, time zones are converted to UTC, and times use microseconds.
 
     Raises:
-        UnwritableError: a column is of a type that the form does not have, or its values lose something.
+        `UnwritableError`: if a column's type is not supported, or casting it would lose precision.
     """
     names = [str(name) for name in table.column_names]
     return pa.Table.from_arrays(list(map(_cast_to_canonical_type, names, table.columns)), names=names)
@@ -75,23 +79,23 @@ def cast_to_canonical_types(table: Table) -> Table:
 
 @redact_errors
 def compute_table_digest(table: Table) -> TableDigest:
-    """The digest of a table. Raises as `cast_to_canonical_types`."""
+    """Compute the digest of an in-memory table, raising the same errors as `cast_to_canonical_types`."""
     digest, size = _hash_table(table, hashlib.sha256())
     return TableDigest(digest.hex(), size)
 
 
 def iter_canonical_bytes(table: Table) -> Iterator[Any]:
-    """The bytes of a table's form, in parts."""
+    """Yield, in chunks, the canonical encoding of a table that its digest is computed from."""
     canonical = cast_to_canonical_types(table)
     header: list[Any] = [ENCODING_NAME, int(canonical.num_rows), encode_header_fields(canonical.schema)]
     yield pack(header)
     for column in canonical.columns:
-        # One part of a table after the other, so that no more than a column is in memory twice.
+        # Encode one column at a time, so that at most one column is duplicated in memory.
         yield from _encode_column(column)
 
 
 def encode_header_fields(schema: Any) -> list[list[str]]:
-    """The names and types of the columns of a plain table, as headers have them."""
+    """Return the `[name, type]` pairs for the header of the canonical encoding, given a schema of canonical types."""
     return [[str(field.name), _get_canonical_type_name(field.type)] for field in schema]
 
 
@@ -118,7 +122,7 @@ def _cast_to_canonical_type(name: str, column: Any) -> Any:
 
 
 def _get_canonical_type(data_type: Any) -> Any:
-    """The form's type for a type of Arrow; None if the form has none."""
+    """Return the canonical type that an Arrow type is hashed as, or `None` if the type is not supported."""
     types = pa.types
     if types.is_dictionary(data_type):
         return _get_canonical_type(data_type.value_type)
@@ -129,12 +133,12 @@ def _get_canonical_type(data_type: Any) -> Any:
     if types.is_time(data_type):
         return pa.time64(_MICROSECONDS)
     if types.is_timestamp(data_type):
-        # A zone only says how a time is shown, so it is not kept.
+        # A time zone affects only how a time is displayed, so it is not preserved.
         return data_type if data_type.tz is None else pa.timestamp(_MICROSECONDS, tz="UTC")
     if types.is_decimal(data_type):
         return pa.decimal128(data_type.precision, data_type.scale) if types.is_decimal128(data_type) else None
     if types.is_null(data_type):
-        # A database has no column without a type.
+        # Database columns can't be untyped.
         return pa.int32()
     binary = types.is_binary(data_type) or types.is_large_binary(data_type) or types.is_binary_view(data_type)
     if binary or types.is_fixed_size_binary(data_type):
@@ -156,7 +160,7 @@ def _get_canonical_type_name(data_type: Any) -> str:
 
 
 def _encode_column(column: Any) -> Iterator[Any]:
-    """Yield a bit for each row that says whether it has a value, and then the values."""
+    """Yield a column's canonical encoding: a validity bitmap with one bit per row, followed by the values."""
     is_valid = np.concatenate(
         [np.empty(0, dtype=bool), *(_build_validity_mask(chunk) for chunk in column.chunks)]
     )
@@ -181,7 +185,7 @@ def _build_validity_mask(chunk: Any) -> Any:
 
 
 def _encode_fixed_width(chunk: Any) -> Any:
-    """Values of a fixed size. A missing value is zero, and every NaN has the same bytes."""
+    """Return a chunk's fixed-width values as a NumPy array, with nulls as zero and a single bit pattern for NaN."""
     (name,) = (name for fixed_type, _, name in _FIXED_WIDTH_TYPES if fixed_type == chunk.type)
     if pa.types.is_temporal(chunk.type):
         chunk = chunk.view(pa.int32() if pa.types.is_date(chunk.type) else pa.int64())
@@ -194,7 +198,7 @@ def _encode_fixed_width(chunk: Any) -> Any:
 
 
 def _encode_decimals(chunk: Any) -> Any:
-    """Two words for each value, the lower one first."""
+    """Return a chunk's decimals as pairs of 64-bit words, with the low word first and nulls as zero."""
     words = np.frombuffer(chunk.buffers()[1], dtype="<u8")
     values = words[chunk.offset * _DECIMAL_WORDS : (chunk.offset + len(chunk)) * _DECIMAL_WORDS].reshape(
         -1, _DECIMAL_WORDS
@@ -207,7 +211,7 @@ def _encode_decimals(chunk: Any) -> Any:
 
 
 def _encode_variable_width(column: Any) -> Iterator[Any]:
-    """Yield the end of each text or byte string, counted over the whole column, and then the bytes of all of them."""
+    """Yield the encoding of a string or binary column: each value's end offset in the column, then all the bytes."""
     large = pa.large_string() if pa.types.is_string(column.type) else pa.large_binary()
     chunks = [chunk.cast(large) for chunk in column.chunks if len(chunk)]
     empty = "" if pa.types.is_string(column.type) else b""
@@ -231,7 +235,7 @@ def _as_byte_view(values: Any) -> memoryview:
 
 
 class LargeTableHasher:
-    """Hashes the rows of a large table that pass through it, within a context."""
+    """A context manager that computes a large table's digest while its rows are streamed through it."""
 
     def __init__(self, schema: Any) -> None:
         self._fields = encode_header_fields(cast_to_canonical_types(schema.empty_table()).schema)
@@ -248,11 +252,14 @@ class LargeTableHasher:
         self._threads.shutdown(cancel_futures=True)
 
     def hash_batches(self, tables: Iterable[Table]) -> Iterator[Table]:
-        """The rows in groups, in the types that the form has. Raises as `cast_to_canonical_types`."""
+        """Yield a table's rows in fixed-size groups with canonical types, hashing each group in the background.
+
+        This method raises the same errors as `cast_to_canonical_types`.
+        """
         for group in iter_even_batches(tables):
             canonical = cast_to_canonical_types(group)
             self.rows += canonical.num_rows
-            # Processors without instructions for SHA-256 compute BLAKE2b nearly twice as fast.
+            # On CPUs without SHA-256 instructions, BLAKE2b is nearly twice as fast.
             hasher = hashlib.blake2b(digest_size=_GROUP_DIGEST_BYTES)
             self._pending.append(self._threads.submit(_hash_table, canonical, hasher))
             if len(self._pending) > _PENDING_GROUPS_MAX:
@@ -260,7 +267,7 @@ class LargeTableHasher:
             yield canonical
 
     def compute_digest(self) -> TableDigest:
-        """The digest of all rows that have passed."""
+        """Wait for background hashing to finish, and return the digest of all rows that `hash_batches` has yielded."""
         while self._pending:
             self._collect_oldest_digest()
         header: list[Any] = [LARGE_ENCODING_NAME, self.rows, self._fields]
@@ -275,7 +282,7 @@ class LargeTableHasher:
 
 
 def _hash_table(table: Table, hasher: Any) -> tuple[bytes, int]:
-    """The digest of a table's form, and the size of the form."""
+    """Feed a table's canonical encoding to `hasher`, and return the digest and the encoding's size in bytes."""
     size = 0
     for part in iter_canonical_bytes(table):
         hasher.update(part)

@@ -1,8 +1,11 @@
-"""The types of DuckDB in Arrow: refusals for values that would change, and marks for types that Arrow does not tell.
+"""Preserves DuckDB types across conversion to Arrow, and rejects the types whose values would change.
 
-A HUGEINT is a decimal in Arrow, and a UUID is a text. The metadata of a table have a list of marks for each column that
-needs one. The list has an entry for each leaf of the column's type: one for a plain column, one for each field of a
-structure. A mark holds no value of the table, and it counts only if the values fit it. This module imports no library.
+Arrow can't distinguish some DuckDB types. For example, a HUGEINT becomes a decimal, and a UUID becomes a string. The
+table's metadata therefore stores a list of *type markers* (DuckDB type names) for each column that needs them. The list
+has one entry per leaf of the column's type: one for a simple column, and one per field for a struct. A marker contains
+no data values, and is applied only if the values fit it.
+
+This module imports no third-party library.
 """
 
 from __future__ import annotations
@@ -16,22 +19,22 @@ from comity.steps.tables.formats import build_unwritable_error
 _SUGGESTED_CASTS: Final = {
     "UHUGEINT": "HUGEINT or VARCHAR",
     "TIME WITH TIME ZONE": "TIMESTAMPTZ or VARCHAR",
-    # Arrow gets DuckDB's internal bytes.
+    # Arrow would receive DuckDB's internal byte representation.
     "BIT": "VARCHAR",
 }
-"""Types by name, with the types to cast them to, which keep all values."""
+"""The DuckDB types that lose information in Arrow, each with the lossless casts to suggest."""
 
 TYPE_MARKERS_KEY: Final = b"comity.duckdb_types"
-"""The entry of a schema's metadata with the marks by column, as JSON."""
+"""The schema metadata key that stores each column's type markers, as JSON."""
 HUGE_INTEGER_TYPES: Final = frozenset({"HUGEINT", "UHUGEINT"})
 TEXT_SAFE_TYPES: Final = frozenset(
     {"UUID", "JSON", "INTERVAL", "TIME WITH TIME ZONE", "BIT", "BIGNUM", "VARINT"}
 )
-"""Types whose text holds the whole value."""
+"""The types whose string representation preserves the entire value."""
 OPAQUE_TYPES: Final = frozenset({"VARIANT", "GEOMETRY", "UNION"})
-"""Types that do not come back from a Parquet file."""
+"""The types that can't be restored from a Parquet file."""
 ENUM: Final = "ENUM"
-"""The order of the categories counts."""
+"""The marker for a column whose category order is significant."""
 _KNOWN_MARKERS: Final = ("", ENUM, *HUGE_INTEGER_TYPES, *TEXT_SAFE_TYPES, *OPAQUE_TYPES)
 NESTED_TYPE_IDS: Final = frozenset({"list", "array", "struct", "tuple", "map"})
 
@@ -39,17 +42,17 @@ TypeMarkers: TypeAlias = dict[str, list[str]]
 
 
 def quote_identifier(name: str) -> str:
-    """A name in SQL."""
+    """Quote a name for use as a SQL identifier."""
     return '"' + name.replace('"', '""') + '"'
 
 
 def quote_literal(text: object) -> str:
-    """A text in SQL."""
+    """Quote a value for use as a SQL string literal."""
     return "'" + str(text).replace("'", "''") + "'"
 
 
 def is_duckdb_relation(value: object) -> bool:
-    """Whether a value is a query or table of DuckDB."""
+    """Check whether a value is a DuckDB relation (a query or table), without importing DuckDB."""
     value_type: Any = type(value)
     return value_type.__name__ == "DuckDBPyRelation" and value_type.__module__.partition(".")[0] in (
         "duckdb",
@@ -58,19 +61,19 @@ def is_duckdb_relation(value: object) -> bool:
 
 
 def open_relation_reader(relation: Any, rows: int) -> Any:
-    """The rows of a relation as a reader of Arrow, in batches of at most so many rows."""
-    # Older versions of DuckDB have another name for it.
+    """Return an Arrow batch reader over a DuckDB relation, with at most `rows` rows per batch."""
+    # The method has a different name in older DuckDB releases.
     read = relation.to_arrow_reader if hasattr(relation, "to_arrow_reader") else relation.fetch_arrow_reader
     return read(rows)
 
 
 def with_relation_type_markers(table: Any, relation: Any) -> Any:
-    """Rows of a relation in Arrow, with marks for the types that Arrow does not tell."""
+    """Add metadata to an Arrow table that records which DuckDB types of its source `relation` Arrow can't express."""
     return with_type_markers(table, build_type_markers(relation.columns, relation.types))
 
 
 def require_lossless_arrow_types(relation: Any) -> None:
-    """Raise `UnwritableError` if the values of a relation's column would change in Arrow."""
+    """Raise `UnwritableError` if converting a DuckDB relation to Arrow would change the values of any column."""
     for name, duckdb_type in zip(relation.columns, relation.types, strict=True):
         if lossy_type := _find_lossy_type(duckdb_type):
             problem = (
@@ -82,7 +85,7 @@ def require_lossless_arrow_types(relation: Any) -> None:
 
 
 def _find_lossy_type(duckdb_type: Any) -> str:
-    """The name of a type, or of a type nested in it, whose values would change; empty if there is none."""
+    """Return the name of a DuckDB type, or a type nested in it, that loses information in Arrow, or `""` if none does."""
     if str(duckdb_type) in _SUGGESTED_CASTS:
         return str(duckdb_type)
     if duckdb_type.id not in (*NESTED_TYPE_IDS, "union"):
@@ -92,12 +95,12 @@ def _find_lossy_type(duckdb_type: Any) -> str:
 
 
 def get_child_types(duckdb_type: Any) -> list[tuple[str, Any]]:
-    """The names and types inside of a nested type of DuckDB. DuckDB also lists the size of an array there."""
+    """Return the names and types of a nested DuckDB type's children, omitting the size that DuckDB lists for arrays."""
     return [(name, child) for name, child in duckdb_type.children if isinstance(child, type(duckdb_type))]
 
 
 def iter_leaf_types(duckdb_type: Any) -> Iterator[Any]:
-    """The types at the ends of a type of DuckDB."""
+    """Yield the non-nested types inside a DuckDB type, or the type itself if it isn't nested."""
     if duckdb_type.id not in NESTED_TYPE_IDS:
         yield duckdb_type
         return
@@ -106,13 +109,13 @@ def iter_leaf_types(duckdb_type: Any) -> Iterator[Any]:
 
 
 def get_type_marker(leaf: Any) -> str:
-    """The mark of a type of DuckDB that is not nested; empty if Arrow tells the type."""
+    """Return the type name to save in metadata for a non-nested DuckDB type, or `""` if the Arrow type is enough."""
     name = str(leaf).partition("(")[0]
     return name if name in _KNOWN_MARKERS else ""
 
 
 def build_type_markers(names: Iterable[str], duckdb_types: Iterable[Any]) -> TypeMarkers:
-    """The marks of the columns of a relation."""
+    """Return, for each column that Arrow can't fully describe, the DuckDB type names to save in schema metadata."""
     columns = (
         (name, list(map(get_type_marker, iter_leaf_types(duckdb_type))))
         for name, duckdb_type in zip(names, duckdb_types, strict=True)
@@ -121,7 +124,10 @@ def build_type_markers(names: Iterable[str], duckdb_types: Iterable[Any]) -> Typ
 
 
 def read_type_markers(metadata: Mapping[bytes, bytes] | None) -> TypeMarkers:
-    """The marks in the metadata of a schema. Anybody may have written them, so unknown ones are left out."""
+    """Read the DuckDB type names that are saved for each column in Arrow schema metadata.
+
+    The metadata is untrusted, so columns with unrecognized type names are skipped.
+    """
     try:
         stored = cast("dict[str, Any]", json.loads((metadata or {}).get(TYPE_MARKERS_KEY, b"{}")))
         return {
@@ -134,7 +140,7 @@ def read_type_markers(metadata: Mapping[bytes, bytes] | None) -> TypeMarkers:
 
 
 def with_type_markers(table: Any, markers: TypeMarkers) -> Any:
-    """An Arrow table with these marks in its metadata."""
+    """Return an Arrow table with the given DuckDB type names for each column saved in its schema metadata."""
     if not markers:
         return table
     return table.replace_schema_metadata(

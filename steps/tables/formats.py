@@ -1,6 +1,6 @@
-"""File formats, `CsvSettings`, the error `UnwritableError`, and tests of whether a value is a table or Spark's.
+"""Defines file formats, `CsvSettings`, table errors, and predicates that recognize tables and Spark objects.
 
-This module imports no table library, so importing it is cheap.
+This module imports no table library, so it is cheap to import.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ FORMATS: Final[dict[str, FileFormat]] = {"parquet": "parquet", "csv": "csv"}
 
 
 class UnwritableError(ComityError):
-    """A value cannot be brought within its permit, or is not a table that can be written or read.
+    """A value can't be made to comply with its permit, or is not a table that Comity can read or write.
 
     Attributes:
-        cause: a stable code with parameters, and the full message.
-        problem: the message without its final advice, for callers that give different advice.
+        cause: a stable cause code with its parameters and the full message.
+        problem: the message without its closing advice, for callers that give different advice.
     """
 
     def __init__(self, cause: CodedReason, problem: str = "") -> None:
@@ -88,13 +88,13 @@ class CsvSettings:
 
 
 class UnhashableError(ComityError):
-    """The content of a value cannot be hashed in a way that another process would repeat."""
+    """A value's content can't be hashed in a way that another process could reproduce."""
 
 
 def build_unwritable_error(
     code: str, problem: str, advice: str = "", /, **parameters: int | str
 ) -> UnwritableError:
-    """Build an error. Pass `advice` separately if a caller may need to replace it."""
+    """Build an `UnwritableError` with the cause `code`. Pass `advice` separately if a caller may need to replace it."""
     return UnwritableError(CodedReason(code, parameters, message=f"{problem} {advice}".rstrip()), problem)
 
 
@@ -110,12 +110,12 @@ def pluralize(count: int, noun: str) -> str:
 
 
 def is_spark_class(value_type: type) -> bool:
-    """Whether a class is Spark's. Comity never collects the rows of its data frames."""
+    """Check whether a class comes from PySpark. Comity never collects the rows of Spark data frames."""
     return any(base.__module__.partition(".")[0] == "pyspark" for base in value_type.__mro__)
 
 
 def is_spark_frame_class(value_type: type) -> bool:
-    """Whether a class is Spark's own data frame. The data frame of pandas on Spark is another class."""
+    """Check whether a class is a Spark SQL `DataFrame`. A pandas-on-Spark data frame doesn't count."""
     return any(
         base.__name__ == "DataFrame" and base.__module__.startswith("pyspark.sql")
         for base in value_type.__mro__
@@ -123,12 +123,12 @@ def is_spark_frame_class(value_type: type) -> bool:
 
 
 def is_spark_batch_frame(value: Any) -> bool:
-    """Whether a value is a data frame of Spark whose rows end."""
+    """Check whether a value is a non-streaming Spark `DataFrame`."""
     return is_spark_frame_class(value.__class__) and not value.isStreaming
 
 
 def is_table(value: object) -> bool:
-    """Whether a value is a table that can be written: pandas' or Arrow's, or one that streams itself."""
+    """Check whether a value is a pandas DataFrame, an Arrow table, or another table that exports an Arrow stream."""
     classes = (
         getattr(sys.modules.get("pandas"), "DataFrame", ()),
         getattr(sys.modules.get("pyarrow"), "Table", ()),
@@ -137,6 +137,6 @@ def is_table(value: object) -> bool:
 
 
 def supports_arrow_stream(value: object) -> bool:
-    """Whether a value names its columns and gives itself as a stream of Arrow, as polars and DuckDB's relations do."""
+    """Check whether a value has `columns` and exports an Arrow stream, as Polars frames and DuckDB relations do."""
     value_type: Any = type(value)
     return hasattr(value_type, "__arrow_c_stream__") and hasattr(value_type, "columns")

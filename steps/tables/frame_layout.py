@@ -1,8 +1,8 @@
-"""Flattens the index and column labels of a pandas data frame into plain columns, and restores them for readers.
+"""Flattens the index and column labels of a pandas DataFrame into plain columns, and restores them for readers.
 
-Index levels become ordinary columns, so permits, checks, and records cover them. The layout in the schema metadata only
-says how to rearrange the columns. A partner may have written it, so a label is used only if it spells its column's
-name.
+Index levels become ordinary columns, so that permits, checks, and records cover them. The layout in the schema metadata
+only describes how to rearrange the columns. A partner may have written the layout, so a label is used only if its
+string form equals its column's name.
 """
 
 from __future__ import annotations
@@ -30,25 +30,27 @@ _LABEL_ERRORS: Final = (ValueError, TypeError, LookupError, OverflowError, OSErr
 
 _Scalar: TypeAlias = str | int | float | bool | None
 _Label: TypeAlias = _Scalar | list[_Scalar]
-"""A JSON value, or the name of a type followed by its arguments."""
+"""An encoded label: a JSON value, or a type name followed by the type's arguments."""
 
 
 class FrameLayout(msgspec.Struct, frozen=True, omit_defaults=True):
-    """How the columns of a flat table were arranged in pandas."""
+    """A description of the pandas index and column labels that a flattened table originally had."""
 
     index: list[str] = []
-    """The columns that were index levels."""
+    """The columns that were originally index levels."""
     unnamed: list[str] = []
-    """The index levels whose names were generated."""
+    """The index levels that had no name, and whose column names were generated."""
     labels: dict[str, Annotated[list[_Label], msgspec.Meta(max_length=_LEVELS_MAX)]] = {}
-    """By column name: the label on each level, unless the label was a string."""
+    """The encoded label at each level, keyed by column name. Columns with plain string labels are omitted."""
     axes: list[str | None] = []
-    """The names of the levels of labels. In a pivot table, these are the columns that supplied the labels."""
+    """The names of the column label levels. In a pivot table, these are the columns that supplied the labels."""
     is_stored: bool = False
-    """Whether the table was read from a store. Its record then has the flat names, so policies can classify them."""
+    """Whether the table was read from a store. If so, its record lists the flattened names, so policies can classify
+    them.
+    """
 
     def select(self, names: Collection[str]) -> FrameLayout:
-        """Return the layout of these columns, with nothing about any other column."""
+        """Return a copy of the layout that describes only the columns in `names`."""
         present = set(names)
         return msgspec.structs.replace(
             self,
@@ -63,17 +65,20 @@ class FrameLayout(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def flatten_frame(frame: Any) -> tuple[Any, FrameLayout | None]:
-    """Return a frame without index data, and its layout unless it was flat already.
+    """Move a DataFrame's index into columns and convert its column labels to strings.
+
+    Returns:
+        The flattened frame and the layout needed to restore it, or `None` as the layout if the frame was already flat.
 
     Raises:
-        UnwritableError: the index cannot become columns.
+        `UnwritableError`: if the index cannot be converted to columns.
     """
     labels = {str(label): parts for label in frame.columns if (parts := _encode_label(label))}
     index = _build_index_column_names(frame)
     if not (labels or index):
         return frame, None
     flat = pd.DataFrame(frame).copy(deep=False)
-    # `validate_column_names` refuses the labels that cannot be encoded.
+    # Labels that can't be encoded are left unchanged, and `validate_column_names` rejects them.
     flat.columns = [str(label) if str(label) in labels else label for label in frame.columns]
     flat.index = pd.RangeIndex(len(frame))
     for level, name in enumerate(index):
@@ -84,7 +89,10 @@ def flatten_frame(frame: Any) -> tuple[Any, FrameLayout | None]:
 
 
 def _build_index_column_names(frame: Any) -> list[str]:
-    """Return a column name for each level, as `reset_index` would. Row numbers, in any order, are not stored."""
+    """Return a column name for each index level, as `reset_index` would.
+
+    The result is empty if the index contains only row numbers, in any order, because those are not stored.
+    """
     index = frame.index
     if list(index.names) == [None] and _has_only_row_numbers(index):
         return []
@@ -93,7 +101,7 @@ def _build_index_column_names(frame: Any) -> list[str]:
         generated = "index" if index.nlevels == 1 else f"level_{level}"
         name = generated if original is None else original
         if original is None and pd.api.types.is_integer_dtype(index.get_level_values(level)):
-            # Copy detection takes these for row numbers, so IDs in such a level would lose their class.
+            # Copy detection treats unnamed integers as row numbers, so IDs in such a level would lose their class.
             raise build_index_error("contains unnamed integers that could be IDs")
         if not isinstance(name, str) or name in (*names, *map(str, frame.columns)):
             raise build_index_error("has a name that is not a string or that duplicates a column name")
@@ -116,7 +124,7 @@ def build_index_error(problem: str) -> UnwritableError:
 
 
 def restore_frame(flat: Any, layout: FrameLayout | None) -> Any:
-    """Give a flat frame its index and labels back, for the columns that it still has."""
+    """Restore the original index and column labels of a flattened DataFrame, for the columns that it still has."""
     if layout is None or not flat.columns.is_unique:
         return flat
     layout, frame = layout.select(list(flat.columns)), flat.copy(deep=False)
@@ -127,7 +135,8 @@ def restore_frame(flat: Any, layout: FrameLayout | None) -> Any:
     depths = {len(layout.labels.get(name, [name])) for name in frame.columns}
     frame.columns = pd.Index(labels, tupleize_cols=len(depths) == 1)
     if list(map(str, frame.columns)) != list(map(str, labels)):
-        # pandas found a common type, such as 1.0 for 1. Classes follow names, so the spelling must not change.
+        # pandas coerced the labels to a common type, such as 1 to 1.0. Classes are assigned by name, so the labels'
+        # string form must not change.
         frame.columns = pd.Index(labels, dtype=object, tupleize_cols=False)
     if len(layout.axes) == frame.columns.nlevels:
         frame.columns.names = layout.axes
@@ -135,7 +144,7 @@ def restore_frame(flat: Any, layout: FrameLayout | None) -> Any:
 
 
 def read_layout(schema: Any) -> FrameLayout | None:
-    """Return the layout of a schema's columns, or None if it is missing or malformed."""
+    """Read the pandas index and label layout from an Arrow schema, or return `None` if it is missing or malformed."""
     metadata: dict[bytes, bytes] = schema.metadata or {}
     try:
         return msgspec.json.decode(metadata[LAYOUT_KEY], type=FrameLayout).select(schema.names)
@@ -151,7 +160,7 @@ def with_layout(table: Any, layout: FrameLayout | None) -> Any:
 
 
 def _encode_label(label: object) -> list[_Label]:
-    """Return the parts of a label, or an empty list for a string or an unsupported type."""
+    """Encode each level of a pandas column label for JSON, or return `[]` for a string or an unsupported type."""
     if isinstance(label, str):
         return []
     with contextlib.suppress(*_LABEL_ERRORS):

@@ -1,6 +1,6 @@
-"""The leaves of a column of Arrow: the column itself, or the values inside of its lists, structures and maps.
+"""Lists and transforms the *leaves* of an Arrow column, which are the scalar arrays in its lists, structs, and maps.
 
-Importing this module imports pandas and pyarrow.
+A column that isn't nested is its own leaf. Importing this module imports pandas and pyarrow.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from comity.steps.tables.arrow import get_child_fields, pa, pc
 
 
 def get_nesting_kind(data_type: Any) -> str:
-    """DuckDB's word for a nested type of Arrow; empty for a leaf."""
+    """Return DuckDB's name for a nested Arrow type (`struct`, `map`, `array`, or `list`), or `""` if it isn't nested."""
     types = pa.types
     if types.is_struct(data_type):
         return "struct" if data_type.num_fields else ""
@@ -28,16 +28,17 @@ def get_nesting_kind(data_type: Any) -> str:
 
 
 def list_leaf_types(data_type: Any) -> list[Any]:
-    """The types of the leaves, in the order in which `mapped` numbers them."""
+    """Return the scalar types nested in an Arrow type, in the order in which `map_leaves` numbers them."""
     if not get_nesting_kind(data_type):
         return [data_type]
     return [leaf for field in get_child_fields(data_type) for leaf in list_leaf_types(field.type)]
 
 
 def map_leaves(column: Any, transform: Callable[[Any, int], Any]) -> Any:
-    """A column of a table with other leaves. `change` gets the values of a leaf and its number, chunk by chunk.
+    """Apply `transform` to each scalar array (leaf) nested in a column, and return the rebuilt column.
 
-    It gets only values that rows have, and none that lie below a missing row or outside of a slice.
+    For each chunk, `transform` receives a leaf's values and the leaf's index. It receives only values that belong to
+    rows, and not those that are hidden under a null row or are outside a slice.
     """
     chunks = column.chunks or [pa.nulls(0, column.type)]
     return pa.chunked_array([_map_array_leaves(chunk, transform, count()) for chunk in chunks])
@@ -60,7 +61,7 @@ def _map_array_leaves(array: Any, transform: Callable[[Any, int], Any], leaf_ind
             children=[array.values],
         )
     ends = np.concatenate([[0], np.cumsum(pc.list_value_length(array).fill_null(0).to_numpy())])
-    # A list is missing if its offset is.
+    # A null offset makes the list null.
     offsets = pa.array(ends, pa.int32(), mask=np.append(missing.to_numpy(zero_copy_only=False), False))
     if nesting == "map":
         keys, items = (

@@ -1,4 +1,4 @@
-"""An open file that is hashed in parts, and that several readers read at once, each from its own position."""
+"""Provides an open file that can be hashed in chunks and read by several readers, each at its own position."""
 
 from __future__ import annotations
 
@@ -10,24 +10,25 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 AnyPath: TypeAlias = Any
-"""A `UPath`: a file in any file system, with the methods of `pathlib.Path`."""
+"""A `UPath`, which refers to a file in any file system and has the methods of `pathlib.Path`."""
 
 READ_CHUNK_BYTES: Final = 4 * 1_048_576
-"""Bytes that are hashed or copied at once."""
+"""The number of bytes to hash or copy at a time."""
 _READ_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
 
 class OpenFile:
-    """A file that stays open as long as anybody uses it. If somebody changes it meanwhile, it cannot be read further.
+    """A read-only file that stays open while it is referenced, and whose reads fail if the file is modified.
 
-    `handle` is its descriptor. `changed_ns` and `size` (bytes) are those at the time of opening.
+    `handle` is the file descriptor. `changed_ns` and `size` are the modification time and the size in bytes when the
+    file was opened.
     """
 
     def __init__(self, path: Path | int) -> None:
-        """Open a file, also by the descriptor of an open one. Links are not followed, and pipes are not waited for.
+        """Open a file by path, or duplicate an open descriptor. Symbolic links aren't followed, and pipes don't block.
 
         Raises:
-            OSError: it cannot be opened.
+            OSError: if the file cannot be opened.
         """
         self.handle = os.dup(path) if isinstance(path, int) else os.open(path, _READ_FLAGS)
         status = os.fstat(self.handle)
@@ -39,16 +40,16 @@ class OpenFile:
 
     @property
     def is_unchanged(self) -> bool:
-        """Whether nobody has written to the file since it was opened."""
+        """Whether the file's modification time and size are the same as when it was opened."""
         status = os.fstat(self.handle)
         return (status.st_mtime_ns, status.st_size) == (self.changed_ns, self.size)
 
     def open_view(self) -> FileView:
-        """The file from its beginning, for one more reader."""
+        """Return a new, independent reader that is positioned at the start of the file."""
         return FileView(self)
 
     def compute_digest(self) -> str:
-        """SHA-256 (hex) of the file. Raises as `FileView.read`."""
+        """Return the file's hex SHA-256 digest, or raise `OSError` if the file was modified after it was opened."""
         hasher, view = hashlib.sha256(), self.open_view()
         while chunk := view.read(READ_CHUNK_BYTES):
             hasher.update(chunk)
@@ -56,7 +57,7 @@ class OpenFile:
 
 
 class FileView(io.RawIOBase):
-    """Reads an open file from a position of its own."""
+    """A binary stream over an `OpenFile` that has its own read position."""
 
     def __init__(self, opened: OpenFile) -> None:
         self._file = opened
@@ -77,10 +78,10 @@ class FileView(io.RawIOBase):
         return self._position
 
     def read(self, size: int = -1) -> bytes:
-        """Read up to `size` bytes, or all that are left.
+        """Read up to `size` bytes, or all remaining bytes if `size` is negative.
 
         Raises:
-            OSError: the file was changed since it was opened, so it is not the one that was verified.
+            OSError: if the file was modified after it was opened, and so is no longer the file that was verified.
         """
         data = os.pread(
             self._file.handle, self._file.size - self._position if size < 0 else size, self._position
@@ -92,7 +93,10 @@ class FileView(io.RawIOBase):
 
 
 def iter_named_files(path: AnyPath) -> Iterator[tuple[str, AnyPath]]:
-    """Yield every file of a folder with its name below the folder, in the order of the names; or the file itself."""
+    """Yield `(relative_name, path)` for every file under a directory, sorted by name.
+
+    If `path` is not a directory, it is yielded with an empty name.
+    """
     if not path.is_dir():
         yield "", path
         return

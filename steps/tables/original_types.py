@@ -1,8 +1,9 @@
-"""Keeps and restores the types that the DuckDB store would lose: time zones, categories, pandas' own types.
+"""Saves and restores the column types that the DuckDB store would lose: time zones, categories, and pandas dtypes.
 
-The database keeps them as text beside the table: an empty table in the form of Arrow's IPC. They are no part of the
-table's digest. So a type counts only if the column keeps its values under it. Importing this module imports pandas and
-pyarrow.
+The types are stored next to the table as a string, which encodes an empty table in Arrow's IPC format. They are not
+covered by the table's digest, so a type is restored only if doing so changes none of the column's values.
+
+Importing this module imports pandas and pyarrow.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from comity.steps.tables.pandas_types import build_stored_metadata
 ipc: Any = importlib.import_module("pyarrow.ipc")
 
 CATEGORIES_MAX: Final = 10_000
-"""Most categories of a column that are kept. A column with more comes back as its values."""
+"""The maximum number of categories to save for a column. A column with more is read back as plain values."""
 SERIALIZED_CHARS_MAX: Final = 16 * 1_048_576
-"""Longest text that is read."""
+"""The maximum length of the serialized types to read."""
 
 
 @redact_errors
 def serialize_column_types(table: Table) -> str:
-    """The types of a table's columns as text, with the kind of table that a step returned."""
+    """Serialize a table's column types to a string, along with the table class that the step returned."""
     columns = [_build_empty_column(column) for column in table.columns]
     fields = [pa.field(name, column.type) for name, column in zip(table.column_names, columns, strict=True)]
     schema = pa.schema(normalize_fields(pa.schema(fields)), metadata=build_stored_metadata(table.schema))
@@ -38,7 +39,7 @@ def serialize_column_types(table: Table) -> str:
 
 
 class ColumnTypeCollector:
-    """The types of a large table. The categories of its columns are known when all rows were seen."""
+    """A collector of a large table's column types, whose categories are complete only after all batches are seen."""
 
     def __init__(self, schema: Any) -> None:
         self._empty = schema.empty_table()
@@ -48,7 +49,7 @@ class ColumnTypeCollector:
 
     @redact_errors
     def collect_categories(self, table: Table) -> Table:
-        """Note the categories of some rows, and return these rows."""
+        """Record the categories that appear in a batch, and return the batch unchanged."""
         for position in self._dictionary_positions:
             chunks = [*self._empty.column(position).chunks, *table.column(position).chunks]
             column = _build_empty_column(pa.chunked_array(chunks, table.column(position).type))
@@ -59,18 +60,19 @@ class ColumnTypeCollector:
         return table
 
     def serialize(self) -> str:
-        """As `serialize_column_types`."""
+        """Serialize the collected column types to a string, in the same format as `serialize_column_types`."""
         return serialize_column_types(self._empty)
 
 
 class TypesChangedError(Exception):
-    """Values of a large table do not fit the text that was kept with it."""
+    """A large table's values don't fit the original column types that were saved with the table."""
 
 
 def restore_batch_types(schema: Any, tables: Iterator[Table], types: str) -> BatchedTable:
-    """As `typed`, for a large table. With a text that is no types, the table keeps the types of the database.
+    """Restore the original column types of a large table that was read from the database in batches.
 
-    Reading the rows raises `TypesChangedError` if they have other types than the text says.
+    If `types` can't be parsed, the table keeps the database's types. Iterating over the result raises
+    `TypesChangedError` if a batch doesn't fit the saved types.
     """
     has_no_saved_types = _deserialize_column_types(types) is None
     template = (
@@ -91,7 +93,10 @@ def restore_batch_types(schema: Any, tables: Iterator[Table], types: str) -> Bat
 
 @redact_errors
 def restore_original_types(table: Table, types: str) -> Table:
-    """A table as it was before a database kept it, by the text of `serialize_column_types`; without a text, times are in UTC."""
+    """Restore the column types that a table had before it was stored in the database.
+
+    `types` comes from `serialize_column_types`. If no types were saved, time zone-aware timestamps are returned in UTC.
+    """
     template = _deserialize_column_types(types)
     table = convert_timestamps_to_utc(table)
     for position, name in enumerate(table.column_names):
@@ -99,14 +104,14 @@ def restore_original_types(table: Table, types: str) -> Table:
         if template is not None and name in template.schema.names:
             column = _cast_if_lossless(column, template.column(name))
         elif column.type == pa.int32() and column.null_count == len(column):
-            # A database keeps a column without a type as int32.
+            # The database stores an untyped column as int32.
             column = pa.chunked_array([pa.nulls(len(column))])
         table = table.set_column(position, name, column)
     return table if template is None else table.replace_schema_metadata(template.schema.metadata)
 
 
 def convert_timestamps_to_utc(table: Table) -> Table:
-    """The table with its moments in UTC. DuckDB gives them in the zone of the machine that reads them."""
+    """Convert a table's time zone-aware timestamps to UTC. DuckDB returns them in the local machine's time zone."""
     for position, field in enumerate(table.schema):
         if pa.types.is_timestamp(field.type) and field.type.tz is not None:
             column = table.column(position).cast(pa.timestamp(field.type.unit, tz="UTC"))
@@ -128,17 +133,18 @@ def _build_empty_column(column: Any) -> Any:
 
 
 def _deserialize_column_types(types: str) -> Any:
-    """The empty table in a text; None if there is none."""
+    """Parse serialized column types into an empty record batch, or return `None` if they are empty or invalid."""
     try:
         data = base64.b64decode(types[:SERIALIZED_CHARS_MAX], validate=True)
         return ipc.open_stream(data).read_next_batch() if data else None
     except (ValueError, OSError, StopIteration):
-        # Somebody else has changed the text. The values are verified, and have the types of the database.
+        # Someone has modified the saved types. Use the database's types instead, since the values are verified either
+        # way.
         return None
 
 
 def _cast_if_lossless(column: Any, empty: Any) -> Any:
-    """The column in the type of an empty one, if it has the same values in it."""
+    """Cast `column` to the type of the template column `empty`, or return it unchanged if any value would change."""
     data_type = empty.type
     if column.type == data_type:
         return column

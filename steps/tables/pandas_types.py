@@ -1,9 +1,10 @@
-"""Converts pandas data frames to Arrow and back; keeps pandas' types, and refuses mixed types.
+"""Converts pandas DataFrames to Arrow and back, preserving pandas dtypes and rejecting mixed-type columns.
 
-Arrow says that a column holds whole numbers. The metadata that pandas and Arrow share (`pandas` in the schema) say
-whether a step returned them as `int64`, `Int64` or `object`. A file gets only the types that would otherwise be lost
-when it is read. The other entries of the metadata are left out, because they may hold withheld data. Importing this
-module imports pandas and pyarrow.
+An Arrow type only says that a column contains integers, for example. The `pandas` entry in the schema metadata says
+whether the step returned them as `int64`, `Int64`, or `object`. A file stores only the dtypes that would otherwise be
+lost on reading. All other metadata is omitted, because it may contain withheld data.
+
+Importing this module imports pandas and pyarrow.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ from comity.steps.tables.parquet_types import (
     unify_categories,
 )
 
-# pyarrow comes without types. Nothing of it leaves this module but whole tables.
+# pyarrow has no type hints, so it is imported as `Any`. Only whole tables are passed out of this module.
 pa: Any = importlib.import_module("pyarrow")
 pc: Any = importlib.import_module("pyarrow.compute")
 pd: Any = importlib.import_module("pandas")
-# Arrow reads periods and intervals as numbers unless pandas has told it of them.
+# Make pandas register its extension types. Otherwise, Arrow reads periods and intervals as numbers.
 pa.array(pd.PeriodIndex([], freq="D"))
 
 STRING_TYPES: Final = (pa.string(), pa.large_string())
@@ -43,25 +44,26 @@ _NULLABLE_DTYPES: Final = {
     "string": "string",
     "large_string": "string",
 }
-"""The types that pandas has besides those of numpy, by the name of their type in Arrow."""
+"""The nullable pandas dtype for each Arrow type name."""
 TABLE_KIND_KEY: Final = b"comity.table"
-"""The entry of the metadata that names the kind of table that a step has returned, if that is not pandas."""
+"""The metadata key that stores the table class that a step returned, if it isn't a pandas DataFrame."""
 _ARROW_COLUMNS_KEY: Final = b"comity.arrow_columns"
-"""The entry of the metadata that lists the columns that pandas had kept in types of Arrow, as JSON."""
+"""The metadata key that lists, as JSON, the columns that had an `ArrowDtype` in pandas."""
 
 ARROW_ERRORS: Final = (pa.ArrowException, TypeError, ValueError, OverflowError)
-"""Errors that Arrow and pandas raise if they cannot convert. Their text holds values, so it is not repeated: a
-withheld value would reach Dagster's event log."""
+"""The errors that Arrow and pandas raise when a conversion fails. Their messages contain data values, so they are never
+shown. Otherwise a withheld value could reach Dagster's event log.
+"""
 _COERCING_TYPE_KEYWORDS: Final = ("date", "time", "duration", "binary")
-"""Words in the names of the types into which Arrow fits other values."""
+"""Substrings that identify the Arrow types to which Arrow silently coerces values of other types."""
 _DATE_TYPE_NAMES: Final = {"date", "datetime", "datetime64", "Timestamp"}
 _CONTAINERS: Final = {"list", "tuple", "set", "dict", "ndarray"}
 _REPORTED_TYPES_MAX: Final = 8
-"""Most types of values that an error names."""
+"""The maximum number of value types to list in an error message."""
 
 
 def drop_row_number_columns(table: Any) -> Any:
-    """The table of a Parquet file without the row numbers that pandas writes after rows were filtered or sorted."""
+    """Drop the row-number columns that pandas writes to a Parquet file after rows were filtered or sorted."""
     metadata: dict[str, Any] = table.schema.pandas_metadata or {}
     index: list[Any] = metadata.get("index_columns", [])
     unnamed = [name for name in index if isinstance(name, str) and name.startswith("__index_level_")]
@@ -71,7 +73,7 @@ def drop_row_number_columns(table: Any) -> Any:
 
 
 def _convert_frame(frame: Any) -> Any:
-    """A data frame as an Arrow table without its index. The metadata list the columns of Arrow's own types."""
+    """Convert a DataFrame to an Arrow table without its index, listing its `ArrowDtype` columns in the metadata."""
     table = pa.Table.from_pandas(_densify_sparse_columns(frame), preserve_index=False)
     arrow_columns = [name for name, dtype in frame.dtypes.items() if isinstance(dtype, pd.ArrowDtype)]
     table = table.replace_schema_metadata(
@@ -83,14 +85,17 @@ def _convert_frame(frame: Any) -> Any:
 
 
 def _has_custom_category_order(dtype: Any) -> bool:
-    """Whether pandas sorts texts by their categories and not by the alphabet, although Arrow is told of no order."""
+    """Check whether a dtype is an unordered categorical whose string categories aren't in alphabetical order.
+
+    pandas sorts such a column by category, although Arrow records no order for it.
+    """
     if not isinstance(dtype, pd.CategoricalDtype) or dtype.ordered:
         return False
     return bool(dtype.categories.inferred_type == "string" and not dtype.categories.is_monotonic_increasing)
 
 
 def _densify_sparse_columns(frame: Any) -> Any:
-    """The data frame without sparse columns. Arrow has no sparse columns; the values stay the same."""
+    """Convert a DataFrame's sparse columns, which Arrow doesn't support, to dense columns with the same values."""
     sparse = [name for name, dtype in frame.dtypes.items() if isinstance(dtype, pd.SparseDtype)]
     return frame.astype({name: frame[name].dtype.subtype for name in sparse}) if sparse else frame
 
@@ -101,7 +106,10 @@ def get_schema_metadata(schema: Any) -> dict[bytes, bytes]:
 
 
 def build_stored_metadata(schema: Any) -> dict[str, str] | None:
-    """The metadata of a schema, reduced to the kind of table and to types that Arrow lacks; None if empty."""
+    """Return the subset of a schema's metadata that is stored with a table, or `None` if the subset is empty.
+
+    It consists of the table's class, its pandas layout, and the type information that Arrow can't express.
+    """
     entries = _index_column_entries(schema.pandas_metadata)
     described_fields = [(field, entries[field.name]) for field in schema if field.name in entries]
     columns = [
@@ -133,10 +141,10 @@ def build_stored_metadata(schema: Any) -> dict[str, str] | None:
 
 
 def convert_to_pandas(table: Any) -> Any:
-    """An Arrow table as a pandas data frame, with the types that its metadata name.
+    """Convert an Arrow table to a pandas DataFrame, using the dtypes that its metadata specifies.
 
-    Without such a type, whole numbers get numpy's type. If values are missing, they get pandas' own type, because numpy
-    has no missing whole number, and large numbers would be rounded as floats.
+    An integer column with no saved dtype gets a NumPy dtype. If it has nulls, it gets a nullable pandas dtype instead,
+    because NumPy integers can't be missing and floats would round large values.
     """
     metadata: dict[str, Any] = table.schema.pandas_metadata or {}
     entries = _index_column_entries(metadata)
@@ -154,7 +162,7 @@ def convert_to_pandas(table: Any) -> Any:
             entries[field.name] = {**entry, "numpy_type": _NULLABLE_DTYPES[str(field.type)]}
     if entries or converted:
         table = table.replace_schema_metadata(_build_pandas_metadata(metadata, list(entries.values())))
-    # Whole numbers in lists and structures have no column that could get a type.
+    # Integers nested in lists and structs can't have a nullable dtype, so convert them to objects if they have nulls.
     frame = table.to_pandas(integer_object_nulls=True)
     for position, column in converted.items():
         frame.isetitem(position, column)
@@ -167,7 +175,7 @@ def to_original_frame(table: Any) -> Any:
 
 
 def _convert_exactly(column: Any) -> Any:
-    """Return a pandas array for a column that `to_pandas` would change, or None for any other column."""
+    """Return a pandas array for a column whose values `to_pandas` would change, or `None` for any other column."""
     dtype = column.type
     if _has_nanoseconds(column):
         return pd.arrays.ArrowExtensionArray(column)
@@ -181,7 +189,7 @@ def _convert_exactly(column: Any) -> Any:
 
 
 def _has_nanoseconds(column: Any) -> bool:
-    """Whether a column has times of day with nanoseconds, which Python's times do not have."""
+    """Check whether a column has times of day with nanoseconds, which Python's `time` can't represent."""
     if not (pa.types.is_time64(column.type) and column.type.unit == "ns"):
         return False
     truncated = column.cast(pa.time64("us"), safe=False).cast(column.type)
@@ -189,12 +197,15 @@ def _has_nanoseconds(column: Any) -> bool:
 
 
 def _has_nullable_dtype(entry: Mapping[str, Any], field: Any) -> bool:
-    """Whether a column has a type that only pandas has. If the column was cast, its entry may be out of date."""
+    """Check whether a column's pandas metadata entry specifies the nullable dtype that matches its Arrow type.
+
+    The types are compared because the entry may be stale if the column was cast.
+    """
     return bool(entry["numpy_type"] == _NULLABLE_DTYPES.get(str(field.type)))
 
 
 def _index_column_entries(metadata: Mapping[str, Any] | None) -> dict[str, dict[str, Any]]:
-    """The entry of each column in pandas' metadata, by the column's name in Arrow."""
+    """Return the per-column entries of pandas metadata, keyed by the column's Arrow field name."""
     return {entry.get("field_name", entry["name"]): entry for entry in (metadata or {}).get("columns", [])}
 
 
@@ -225,7 +236,7 @@ def strip_sensitive_metadata(table: Any) -> Any:
 
 
 def decode_dictionary(column: Any) -> Any:
-    """A column with its values in the place of a dictionary."""
+    """Decode a dictionary-encoded column to its plain values. Other columns are returned unchanged."""
     if isinstance(column, pa.ChunkedArray) and has_special_categories(column.type):
         return pa.chunked_array(
             [chunk.dictionary_decode() for chunk in column.chunks], column.type.value_type
@@ -234,13 +245,14 @@ def decode_dictionary(column: Any) -> Any:
 
 
 def convert_frame_losslessly(frame: Any) -> Any:
-    """A data frame as an Arrow table without its index. Each value arrives as it is.
+    """Convert a DataFrame to an Arrow table without its index, and verify that no value changes.
 
-    In a column of Python objects, Arrow takes the type of the first values, and fits the others into it. If the first
-    value is a date, it cuts the time of day off the others. So each value that could change is compared.
+    For an object column, Arrow infers the type from the first values and coerces the rest. If the first value is a
+    date, for example, it drops the time of day from the others. Every value that could change is therefore compared
+    with its original.
 
     Raises:
-        UnwritableError: a column holds values that Arrow cannot write, or would change.
+        `UnwritableError`: if a column contains values that Arrow cannot write or would change.
     """
     try:
         table = _convert_frame(frame)
@@ -256,7 +268,10 @@ def convert_frame_losslessly(frame: Any) -> Any:
 
 
 def _convert_frame_with_maps(frame: Any) -> Any:
-    """Convert a data frame whose lists of pairs were maps. Any other column that Arrow rejects is refused."""
+    """Convert a DataFrame to Arrow, turning columns of key-value pair lists into maps.
+
+    Any other column that Arrow can't convert raises `UnwritableError`.
+    """
     maps: dict[str, Any] = {}
     for name in frame.columns:
         if (problem := _find_conversion_error(name, frame[name])) is not None:
@@ -276,11 +291,11 @@ def _convert_frame_with_maps(frame: Any) -> Any:
 
 
 def _build_map_array(name: str, cells: list[Any]) -> Any:
-    """Lists of pairs as maps.
+    """Convert lists of key-value pairs to an Arrow map array.
 
     Raises:
-        TypeError: the cells are something else.
-        UnwritableError: the keys, or the values, have no type in common.
+        TypeError: if the cells are not lists of pairs.
+        `UnwritableError`: if the keys or the values have no common type.
     """
     rows: list[Any] = [None if pd.api.types.is_scalar(cell) and pd.isna(cell) else cell for cell in cells]
     if not all(row is None or (type(row) is list and all(map(_is_pair, row))) for row in rows):
@@ -314,7 +329,7 @@ def _is_pair(value: Any) -> bool:
 
 
 def _is_value_preserved(original: object, converted: object) -> bool:
-    """Whether Arrow has kept a value. A missing value is kept as None."""
+    """Check whether a value is unchanged after conversion to Arrow. A missing value becomes `None`, which counts."""
     if isinstance(converted, dict):
         fields = cast("Mapping[object, object]", original)
         return all(
@@ -325,7 +340,7 @@ def _is_value_preserved(original: object, converted: object) -> bool:
         return all(
             map(_is_value_preserved, cast("Iterable[object]", original), cast("list[object]", converted))
         )
-    # A time at midnight is a date.
+    # A datetime at midnight is equivalent to its date.
     return converted is None or bool(
         original == converted or (type(converted) is date and original == datetime.combine(converted, time()))
     )
@@ -347,14 +362,14 @@ def _find_conversion_error(name: str, column: Any) -> UnwritableError | None:
 
 
 def _build_mixed_types_error(name: str, column: Any) -> UnwritableError:
-    """The error for a column whose values have no type in common. It shows none of them."""
+    """Build the error for a column whose values have no common type, without revealing any of the values."""
     type_names = sorted(set(map(_describe_value_type, column)) - {"NoneType", "NaTType"})
     if any(type_name.endswith("zone") for type_name in type_names):
         remedy = "Make the values either all time zone-aware or all naive."
     elif {type_name.partition(" ")[0] for type_name in type_names} <= _DATE_TYPE_NAMES:
         remedy = f"Convert the column to a single type with pd.to_datetime(df[{name!r}])."
     elif type_names == ["int"]:
-        # Whole numbers have a common type, unless they are too large for it.
+        # Integers lack a common type only if they are too large for it.
         remedy = f"Convert the column to UInt64, or to strings with df[{name!r}].astype(str)."
     elif set(type_names) <= _CONTAINERS:
         remedy = (
@@ -372,7 +387,7 @@ def _build_mixed_types_error(name: str, column: Any) -> UnwritableError:
 
 
 def _describe_value_type(value: object) -> str:
-    """The type of a value, with the parts that Arrow could lose."""
+    """Return a value's type name, and mention a time zone or nanoseconds, which Arrow could lose."""
     zone = " with a time zone" if getattr(value, "tzinfo", None) is not None else ""
     return type(value).__name__ + (zone or (" with nanoseconds" if getattr(value, "nanosecond", 0) else ""))
 

@@ -1,9 +1,8 @@
-"""Tables in Parquet files. Large ones are written and read in batches, and are never in memory as a whole.
+"""Reads and writes Parquet tables, streaming large tables in batches instead of loading them into memory.
 
-A step can ask for a table whose rows are read on demand: of polars, DuckDB or Arrow. polars and DuckDB are imported
-here only for such a step.
+A step can request a lazily read Polars, DuckDB, or Arrow table. Polars and DuckDB are imported only in that case.
 
-A table gets the same bytes as from `arrow.serialize_table`, unless its rows are so wide that a row group would be too
+A streamed table produces the same bytes as `serialize_table`, unless its rows are so wide that a row group would be too
 large.
 """
 
@@ -39,24 +38,24 @@ from comity.steps.tables.open_file import OpenFile
 from comity.steps.tables.parquet_reader import Int96ScanResult, ParquetReader
 
 ROW_GROUP_BYTES: Final = 128 * 1_048_576
-"""Size at which a row group ends early. It is in memory while it is written."""
+"""The size at which a row group is ended early, because the whole group is in memory while it is written."""
 COPY_ROWS: Final = 131_072
 COPY_BYTES: Final = 32 * 1_048_576
-"""The same for a copy that only this process reads."""
+"""The size at which a row group is ended early in a temporary copy that only this process reads."""
 
 
 def write_large_parquet(table: BatchedTable, file: BinaryIO) -> None:
-    """Write a large table into a file.
+    """Stream a large table to a Parquet file, one row group at a time.
 
     Raises:
-        UnwritableError: the format cannot hold a column.
-        OSError: the disk refuses.
+        `UnwritableError`: if Parquet cannot represent a column.
+        OSError: if writing to the file fails.
     """
     cast_group = redact_errors(cast_to_schema)
     try:
         first = next(row_groups := iter_row_groups(table.tables, ROW_GROUP_ROWS, ROW_GROUP_BYTES), None)
         if first is None:
-            # A table without rows has one group, too.
+            # A table without rows still gets one row group.
             first = pa.Table.from_batches([], table.schema)
         schema = build_file_schema(table.schema, first)
         with pq.ParquetWriter(file, schema, compression="zstd", version="2.6") as writer:
@@ -67,7 +66,10 @@ def write_large_parquet(table: BatchedTable, file: BinaryIO) -> None:
 
 
 def write_parquet_table(table: Table | BatchedTable, file: BinaryIO) -> None:
-    """Write a table of any size into a Parquet file, as the store of files does. Raises as `write_large_parquet`."""
+    """Write a table of any size to a Parquet file, in the same way as the file store.
+
+    This function raises the same errors as `write_large_parquet`.
+    """
     large = to_batches_if_large(table)
     if large is None:
         file.write(serialize_table(collect_table(table), "parquet"))
@@ -76,7 +78,11 @@ def write_parquet_table(table: Table | BatchedTable, file: BinaryIO) -> None:
 
 
 def write_scratch_parquet(table: BatchedTable, file: BinaryIO) -> None:
-    """Write a large table as quickly as possible, for readers of this process. Raises: OSError."""
+    """Write a large table to uncompressed Parquet as fast as possible, for use only by this process.
+
+    Raises:
+        OSError: if writing to the file fails.
+    """
     with pq.ParquetWriter(file, table.schema, compression="none", use_dictionary=False) as writer:
         for group in iter_row_groups(table.tables, COPY_ROWS, COPY_BYTES):
             writer.write_table(group)
@@ -84,15 +90,15 @@ def write_scratch_parquet(table: BatchedTable, file: BinaryIO) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ParquetTable:
-    """A table in an open Parquet file, or in the bytes of a small one. Its rows are read on demand."""
+    """A lazily read table that is backed by an open Parquet file, or by the bytes of a small file."""
 
     file: OpenFile | bytes
     selected_columns: tuple[str, ...] | None = None
-    """The columns that the table has, in this order; None for all that are in the file."""
+    """The table's columns, in order, or `None` for all columns in the file."""
     int96_cache: list[Int96ScanResult] = field(
         default_factory=list[Int96ScanResult], compare=False, repr=False
     )
-    """The result of the first reader's look at the times. It serves all later readers of the file."""
+    """The cached result of the first reader's scan of INT96 timestamps, which all later readers of the file reuse."""
 
     @property
     def schema(self) -> Any:
@@ -112,18 +118,18 @@ class ParquetTable:
         return ParquetTable(self.file, tuple(names), self.int96_cache)
 
     def open_view(self) -> Any:
-        """The file from its beginning, for one more reader."""
+        """Return a new, independent binary stream that is positioned at the start of the Parquet file."""
         return pa.BufferReader(self.file) if isinstance(self.file, bytes) else self.file.open_view()
 
     def iter_column_batches(self, names: Sequence[str]) -> Iterator[Table]:
-        """The rows of some columns, in batches."""
+        """Return an iterator over batches of rows that contain only the columns in `names`."""
         return self.select(names).iter_batches()
 
     def iter_batches(self) -> Iterator[Table]:
-        """The rows in batches.
+        """Yield the table's rows in batches.
 
         Raises:
-            UnwritableError: the file is no Parquet table, or was changed.
+            `UnwritableError`: if the file is not valid Parquet, or was modified.
         """
         batches = self.open_reader().iter_batches(BATCH_ROWS, self.selected_columns)
         while (batch := read_next_batch(batches)) is not None:
@@ -131,15 +137,15 @@ class ParquetTable:
 
     @redact_errors
     def read_all(self) -> Table:
-        """All rows, in memory."""
+        """Read all rows into memory as an Arrow table."""
         return self._reorder_columns(self.open_reader().read(self.selected_columns))
 
     def _reorder_columns(self, table: Table) -> Table:
-        """The columns as they were chosen. Arrow reads them in the order of the file."""
+        """Put a table's columns in the selected order, because Arrow reads them in the file's order."""
         return table if self.selected_columns is None else table.select(list(self.selected_columns))
 
     def open_reader(self) -> ParquetReader:
-        """One more reader of the whole file."""
+        """Open a new `ParquetReader` for the whole file."""
         with translate_parse_errors("parquet"):
             reader = ParquetReader(self.open_view(), next(iter(self.int96_cache), None))
             self.int96_cache[:] = [reader.int96_scan]
@@ -147,31 +153,35 @@ class ParquetTable:
 
 
 def to_batch_reader(table: ParquetTable) -> Any:
-    """The table as a `RecordBatchReader` of Arrow."""
+    """Wrap a Parquet table in an Arrow `RecordBatchReader`."""
     return pa.RecordBatchReader.from_batches(
         table.schema, (batch for part in table.iter_batches() for batch in part.to_batches())
     )
 
 
 def to_duckdb_relation(table: ParquetTable) -> Any:
-    """The table as a relation of DuckDB, which reads the columns and rows that a query needs."""
+    """Wrap a Parquet table in a DuckDB relation, which reads only the columns and rows that a query needs."""
     source = table.open_reader().to_arrow_dataset(table.schema)
     return importlib.import_module("duckdb").connect().from_arrow(source)
 
 
 def to_lazy_frame(table: ParquetTable) -> Any:
-    """The table as a `LazyFrame` of polars, which reads the columns that a query needs. None if polars cannot do so."""
+    """Wrap a Parquet table in a Polars `LazyFrame` that reads only the columns that a query needs.
+
+    Returns:
+        The `LazyFrame`, or `None` if the table has dictionary columns or the installed Polars can't stream batches.
+    """
     polars: Any = importlib.import_module("polars")
     column_types = list(table.schema.types)
     if any(map(pa.types.is_dictionary, column_types)) or not hasattr(polars.LazyFrame, "collect_batches"):
-        # The categories of a column are only known from all rows.
+        # A column's categories are known only after all rows have been read.
         return None
     names = table.columns
 
     def read_frames(
         columns: Sequence[str] | None, predicate: Any, rows: int | None, _: int | None
     ) -> Iterator[Any]:
-        # polars asks for no column if it counts rows, and a frame without columns has none.
+        # Polars requests no columns when it counts rows, but a frame without columns has no rows, so read at least one.
         selected = names if columns is None else list(columns)
         for part in table.select(selected or names[:1]).iter_batches():
             frame = polars.from_arrow(part)

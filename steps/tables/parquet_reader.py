@@ -1,7 +1,8 @@
-"""The one reader of Parquet files. It keeps the INT96 times of Spark, Hive and Impala, such as the year 9999.
+"""Comity's only Parquet reader, which preserves the INT96 timestamps that Spark, Hive, and Impala write.
 
-Arrow reads INT96 in nanoseconds, and silently turns a time outside of the years 1677 to 2262 into another time. A
-column with such a time is read in microseconds here. All other columns are read as Arrow reads them.
+Arrow reads INT96 values as nanoseconds, and silently corrupts timestamps outside the years 1677 to 2262, such as those
+in the year 9999. This reader reads a column with such a timestamp in microseconds instead. All other columns are read
+as Arrow normally reads them.
 """
 
 from __future__ import annotations
@@ -17,29 +18,38 @@ from typing import Any, Final
 from comity.steps.tables.pandas_types import get_schema_metadata, pa, pc
 
 _SCAN_ROWS: Final = 65_536
-"""Rows whose times are compared at once."""
+"""The number of rows whose timestamps are compared at a time."""
 _NEGATIVE_TIME_REMAINDER: Final = 2**64 % 1_000
-"""Older versions of Arrow wrote a negative time of day before 1970. Such a time is right only in nanoseconds, and the
-two readings leave this rest."""
+"""Older Arrow releases wrote a negative time of day for timestamps before 1970. Such a timestamp is correct only when
+read as nanoseconds, and its nanosecond and microsecond readings differ by this remainder.
+"""
 _SPARK_SCHEMA: Final = b"org.apache.spark.sql.parquet.row.metadata"
 
 
 @dataclass(frozen=True, slots=True)
 class Int96ScanResult:
-    """The columns with a time that nanoseconds cannot hold, and whether microseconds would change any time."""
+    """The result of scanning a Parquet file's INT96 timestamps.
+
+    Attributes:
+        out_of_range_columns: the columns that contain a timestamp outside the range of nanosecond timestamps.
+        has_nanoseconds: whether reading in microseconds would change any timestamp.
+    """
 
     out_of_range_columns: frozenset[str]
     has_nanoseconds: bool
 
 
 class ParquetReader:
-    """A Parquet file, from a path or an open file. Its names and its number of rows need only its footer.
+    """A reader for a Parquet file, given as a path or an open file, that preserves out-of-range INT96 timestamps.
+
+    The column names and the row count are read from the footer alone.
 
     Args:
-        times: the `times` of an earlier reader of the same bytes. Otherwise the INT96 columns are read for them.
+        int96_scan: the scan result from an earlier reader of the same bytes. If it is omitted, the INT96 columns are
+            scanned.
 
     Raises:
-        ArrowException, OSError: the file cannot be read.
+        ArrowException, OSError: if the file cannot be read.
     """
 
     def __init__(self, source: Any, times: Int96ScanResult | None = None) -> None:
@@ -61,7 +71,7 @@ class ParquetReader:
 
     @property
     def footer_schema(self) -> Any:
-        """The schema without a look at any row. All INT96 times have nanoseconds in it."""
+        """The schema from the file's footer, which needs no row scan. All INT96 timestamps have nanosecond units in it."""
         return self._file.schema_arrow
 
     @property
@@ -101,7 +111,10 @@ class ParquetReader:
     def _iter_batches_in_both_units(
         self, rows: int, columns: Sequence[str] | None, coarse_columns: Sequence[str]
     ) -> Iterator[tuple[Any, Any]]:
-        """The same rows in nanoseconds and in microseconds. Arrow's batches of other columns may end elsewhere."""
+        """Yield pairs of batches that contain the same rows, read with nanosecond and with microsecond timestamps.
+
+        The batches are realigned, because Arrow may split them differently for different sets of columns.
+        """
         coarse = self._microsecond_file.iter_batches(batch_size=rows, columns=coarse_columns)
         buffered = pa.Table.from_batches([], self._microsecond_file.schema_arrow).select(coarse_columns)
         for batch in self._file.iter_batches(batch_size=rows, columns=columns):
@@ -118,7 +131,7 @@ class ParquetReader:
         )
 
     def read(self, columns: Sequence[str] | None = None) -> Any:
-        """All rows as an Arrow table, of all columns or of some."""
+        """Read all rows into an Arrow table, optionally with only the given columns."""
         table, out_of_range = self._file.read(columns=columns), self._find_out_of_range_columns(columns)
         return (
             _replace_out_of_range_columns(
@@ -129,7 +142,7 @@ class ParquetReader:
         )
 
     def iter_batches(self, rows: int, columns: Sequence[str] | None = None) -> Iterator[Any]:
-        """The rows as record batches of at most so many rows."""
+        """Yield the file's rows as record batches of at most `rows` rows each."""
         if out_of_range := self._find_out_of_range_columns(columns):
             for fine, coarse in self._iter_batches_in_both_units(rows, columns, out_of_range):
                 yield from _replace_out_of_range_columns(fine, coarse).to_batches()
@@ -137,7 +150,10 @@ class ParquetReader:
             yield from self._file.iter_batches(batch_size=rows, columns=columns)
 
     def to_arrow_dataset(self, schema: Any) -> Any:
-        """Some columns as a dataset of Arrow. It reads on demand, unless the file needs both units of time."""
+        """Return the columns in `schema` as an Arrow dataset.
+
+        The dataset is read lazily, unless the file needs both nanosecond and microsecond timestamps.
+        """
         datasets: Any = importlib.import_module("pyarrow.dataset")
         if self.int96_scan.out_of_range_columns and self.int96_scan.has_nanoseconds:
             return datasets.dataset(self.read(schema.names).select(schema.names))
@@ -148,12 +164,18 @@ class ParquetReader:
 
 
 def build_microsecond_read_options() -> Any:
-    """The options for a library that reads files itself, and whose times all have microseconds."""
+    """Return Parquet options that read INT96 timestamps as microseconds.
+
+    These are for a library that reads files itself, and whose timestamps all have microsecond precision.
+    """
     return importlib.import_module("pyarrow.dataset").ParquetReadOptions(coerce_int96_timestamp_unit="us")
 
 
 def restore_spark_time_zones(table: Any, schema: Any) -> Any:
-    """A table whose instants have the zone UTC. INT96 has no zone, but Spark's notes in a file's `schema` tell them."""
+    """Set the time zone to UTC on the columns that Spark wrote as time zone-aware timestamps.
+
+    INT96 values have no time zone, but Spark's metadata in the file's `schema` identifies these columns.
+    """
     instants: list[str] = []
     with contextlib.suppress(KeyError, TypeError, ValueError):
         fields = json.loads(get_schema_metadata(schema)[_SPARK_SCHEMA])["fields"]
@@ -167,7 +189,7 @@ def restore_spark_time_zones(table: Any, schema: Any) -> Any:
 
 
 def _iter_timestamp_arrays(column: Any) -> Iterator[Any]:
-    """The times of a column, also those inside of its lists, structures and maps."""
+    """Yield the timestamp arrays in a column, including those nested in lists, structs, and maps."""
     data_type = column.type
     if pa.types.is_timestamp(data_type):
         yield column
@@ -181,7 +203,10 @@ def _iter_timestamp_arrays(column: Any) -> Iterator[Any]:
 
 
 def _compute_nanosecond_remainder(fine: Any, coarse: Any) -> Any:
-    """The nanoseconds beyond the microseconds. Both sides overflow alike, so the result holds for every year."""
+    """Return the difference in nanoseconds between the nanosecond and microsecond readings of the same timestamps.
+
+    Both operands overflow in the same way, so the result is correct for any year.
+    """
     return pc.subtract(fine.cast(pa.int64()), pc.multiply(coarse.cast(pa.int64()), 1_000))
 
 

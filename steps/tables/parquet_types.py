@@ -1,7 +1,8 @@
-"""Saves and restores the types that Parquet would lose: categories other than strings, and times in seconds.
+"""Saves and restores the types that Parquet would lose: non-string categories, and times with second precision.
 
-A file has plain values, which any reader understands, and type hints in its metadata. The hints are always derived from
-the table being written, after its permit was applied. A reader uses a hint only if it changes no value.
+A file contains plain values, which any reader understands, and type hints in its metadata. The hints are always derived
+from the table that is being written, after its permit has been applied. A reader uses a hint only if it changes no
+value.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ _CATEGORIES_MAX: Final = 100_000
 class _TypeHint(msgspec.Struct, frozen=True, omit_defaults=True):
     in_seconds: bool = False
     categories: list[Annotated[list[str | None], msgspec.Meta(max_length=_CATEGORIES_MAX)]] = []
-    """One list with the categories in order. Intervals have two: their left and their right ends."""
+    """A single list of the categories, in order. Interval categories have two lists, for their left and right bounds.
+    """
     is_ordered: bool = False
     has_integer_ends: bool = False
 
@@ -33,7 +35,10 @@ def is_interval(data_type: Any) -> bool:
 
 
 def is_plain_extension_type(data_type: Any) -> bool:
-    """Check for a UUID, period, or interval. Unlike other extension types, these contain nothing but their values."""
+    """Check whether an Arrow type is a UUID, period, or interval extension type.
+
+    Unlike other extension types, these contain no information other than their values.
+    """
     name = getattr(data_type, "extension_name", "")
     if name in ("pandas.period", "pandas.interval"):
         with contextlib.suppress(TypeError, ValueError, NotImplementedError):
@@ -45,7 +50,11 @@ def is_plain_extension_type(data_type: Any) -> bool:
 
 
 def unify_categories(column: Any) -> Any:
-    """Combine the chunks of a dictionary column. Arrow cannot unify dictionaries of intervals, even equal ones."""
+    """Combine the chunks of a dictionary column into one array with a single dictionary.
+
+    Equal dictionaries are handled separately, because Arrow can't unify dictionaries of intervals even if they are
+    equal.
+    """
     chunks = [chunk for chunk in column.chunks if len(chunk)] or column.chunks or [pa.nulls(0, column.type)]
     if all(chunk.dictionary.equals(chunks[0].dictionary) for chunk in chunks[1:]):
         indices = pa.concat_arrays([chunk.indices for chunk in chunks])
@@ -54,7 +63,7 @@ def unify_categories(column: Any) -> Any:
 
 
 def has_special_categories(data_type: Any) -> bool:
-    """Check for a dictionary whose extension type or time zone Arrow would lose in Parquet or pandas."""
+    """Check whether a type is a dictionary whose extension type or time zone would be lost in Parquet or pandas."""
     if not pa.types.is_dictionary(data_type):
         return False
     return is_plain_extension_type(data_type.value_type) or bool(getattr(data_type.value_type, "tz", None))
@@ -69,7 +78,10 @@ def to_stored_field(field: Any) -> Any:
 
 
 def to_stored_values(array: Any) -> Any:
-    """Decode special categories. Intervals get float ends, because pandas misreads a missing integer interval."""
+    """Decode a dictionary array of extension or time zone-aware values to the plain values to store in Parquet.
+
+    Integer interval bounds become floats, because pandas misreads a missing integer interval.
+    """
     categories = array.dictionary
     if _has_integer_bounds(categories.type):
         categories = _cast_interval_bounds(categories, pa.float64())
@@ -86,7 +98,7 @@ def _cast_interval_bounds(intervals: Any, subtype: Any) -> Any:
 
 
 def build_type_hint_metadata(table: Any) -> dict[str, str]:
-    """Return the metadata that `apply_type_hints` needs for a table. Most tables need none."""
+    """Return the schema metadata that `apply_type_hints` needs to restore a table's types. Most tables need none."""
     hints = {
         name: hint for name in table.column_names if (hint := _build_type_hint(table[name])) != _TypeHint()
     }
@@ -114,7 +126,10 @@ def _can_store_categories(data_type: Any) -> bool:
 
 
 def split_into_primitives(array: Any) -> list[Any]:
-    """Return arrays that Arrow can hash and print exactly: both ends of intervals, and times as integers."""
+    """Split an array into primitive arrays that Arrow can hash and print exactly.
+
+    Intervals become one array per bound, and times become integers.
+    """
     if is_interval(array.type):
         return [part for end in array.storage.flatten() for part in split_into_primitives(end)]
     if isinstance(array.type, pa.BaseExtensionType):
@@ -123,7 +138,7 @@ def split_into_primitives(array: Any) -> list[Any]:
 
 
 def _join_primitives(parts: list[Any], data_type: Any) -> Any:
-    """Reverse `split_into_primitives`."""
+    """Rebuild an array of type `data_type` from the primitive arrays that `split_into_primitives` returned."""
     if is_interval(data_type):
         ends = [part.view(data_type.subtype) for part in parts]
         return data_type.wrap_array(pa.StructArray.from_arrays(ends, fields=list(data_type.storage_type)))
@@ -135,7 +150,10 @@ def _join_primitives(parts: list[Any], data_type: Any) -> Any:
 
 
 def apply_type_hints(table: Any) -> Any:
-    """Apply and remove a table's type hints. Hints that are malformed or don't fit the values are ignored."""
+    """Restore a table's types from the hints in its metadata, and remove the hints.
+
+    Hints that are malformed or don't fit the values are ignored.
+    """
     metadata: dict[bytes, bytes] = table.schema.metadata or {}
     if TYPE_HINTS_KEY not in metadata:
         return table
@@ -175,7 +193,10 @@ def _restore_column(column: Any, hint: _TypeHint) -> Any:
 
 
 def _encode_as_integers(parts: list[Any], category_parts: list[Any]) -> Any:
-    """Return one number per value, from the positions of its parts in `listed`, or null if a part is not listed."""
+    """Encode each multi-part value as one integer, based on the positions of its parts in `category_parts`.
+
+    The result is null for a value that has a part that isn't listed.
+    """
     numbers = pa.scalar(0, pa.int64())
     for part, category_values in zip(parts, category_parts, strict=True):
         numbers = pc.add(pc.multiply(numbers, len(category_values)), pc.index_in(part, category_values))

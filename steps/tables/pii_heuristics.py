@@ -1,6 +1,7 @@
-"""Guesses whether the few values of a text column are names, postal addresses or national telephone numbers.
+"""Guesses whether a low-cardinality text column contains names, postal addresses, or national phone numbers.
 
-Such values repeat in a table of orders, as labels do. A guess only changes a proposal of the review, and stops no step.
+In a table such as orders, these values repeat just as category labels do. A guess only changes what a review proposes,
+and never blocks a step.
 """
 
 from __future__ import annotations
@@ -29,13 +30,15 @@ _PARTICLES: Final = frozenset({"al", "bin", "da", "de", "del", "den", "der", "di
 _NAME_WORD: Final = re.compile(r"[^\W\d_]+(?:[-'\u2019][^\W\d_]+)*[.,]?")
 _NAME_WORDS: Final = range(2, 5)
 _NAMES_MIN: Final = 3
-"""Two values such as "Credit Card" and "Bank Transfer" are rather labels."""
+"""The minimum number of name-like values. Just two, such as "Credit Card" and "Bank Transfer", are more likely category
+labels.
+"""
 _NAMES_SHARE: Final = 0.75
-"""A list of labels mostly has several of one word."""
+"""The minimum share of name-like values. A set of category labels usually includes several single words."""
 
 
 def guess_pii_kind(labels: Sequence[str]) -> str:
-    """What the different values of a column look like; empty if they look like labels."""
+    """Return the kind of PII that a column's distinct values resemble, or `""` if they look like category labels."""
     if any(_TELEPHONE.search(_DATE.sub("", label)) for label in labels):
         return "telephone numbers"
     if any(map(_ADDRESS.search, labels)):

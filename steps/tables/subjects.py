@@ -1,6 +1,6 @@
-"""Lists the people in the `comity/subject` column of a table of decisions. No error shows a subject.
+"""Lists the data subjects (people) in the `comity/subject` column of a table of decisions about people.
 
-Importing this module imports pandas and pyarrow.
+Error messages never include a subject's ID. Importing this module imports pandas and pyarrow.
 """
 
 from __future__ import annotations
@@ -19,10 +19,13 @@ NOT_INDEXED: Final = "subjects_not_indexed"
 def collect_subjects(
     column: str, names: Sequence[str], read_columns: Callable[[Sequence[str]], Iterable[Table]]
 ) -> SubjectSet:
-    """The distinct subjects of a table with the columns `names`. Rows without a subject are left out.
+    """Return the distinct data subjects (person IDs) in a table's `column`, skipping rows without a subject.
+
+    `names` lists the table's columns.
 
     Raises:
-        UnwritableError: the column is missing, has no value, has too many, or has a value that names nobody.
+        `UnwritableError`: if the column is missing, is empty in every row, has too many distinct values, or has a value
+            that isn't a valid ID.
     """
     prefix = f"The subject column {column!r} (comity/subject)"
     if column not in names:

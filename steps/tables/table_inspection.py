@@ -1,4 +1,4 @@
-"""Finds the columns and rows in any value, file or folder, so that a project's own store can be checked.
+"""Finds the columns and rows in any value, file, or directory, so that data in a project's own store can be checked.
 
 Importing this module imports pandas and pyarrow.
 """
@@ -21,18 +21,20 @@ from comity.steps.tables.parquet_reader import ParquetReader
 
 _PARQUET_MAGIC: Final = b"PAR1"
 _LAKE_METADATA_FOLDERS: Final = ("_delta_log/", "metadata/")
-"""Folders of Delta and Iceberg. Their tables also keep files that are no longer a part of the table."""
+"""The metadata directories of Delta and Iceberg. Those formats also retain files that are no longer part of the table.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class InspectedTable:
-    """A table.
+    """A uniform, lazy view of a table that was found in a Python value, a file, or a directory.
 
     Attributes:
-        rows: counts the rows.
-        parts: gives the rows of some columns. A part lacks the columns that its file lacks.
-        frame: the data frame of Spark that has the rows, if there is one. It gives no parts.
-        schemas: gives the types of the parts, if they are known without the rows.
+        count_rows: a function that returns the number of rows.
+        read_columns: a function that returns the given columns as one or more tables. A table omits any columns that
+            its file doesn't have.
+        spark_frame: the Spark data frame that contains the rows, if any. In that case, `read_columns` can't be used.
+        get_schemas: a function that returns the tables' schemas, if they are known without reading the rows.
     """
 
     names: Sequence[str]
@@ -43,9 +45,9 @@ class InspectedTable:
 
 
 def find_column_names(value: Any) -> list[str] | None:
-    """The names of the columns of a table, of rows with named fields, or of several tables; None for other values.
+    """Return the column names of a table, of rows with named fields, or of a collection of tables.
 
-    A named index counts as columns. Nothing is computed.
+    The result is `None` for any other value. Named index levels count as columns. No rows are computed.
     """
     if isinstance(value, pd.DataFrame):
         return [*(str(name) for name in value.index.names if name is not None), *get_column_names(value)]
@@ -63,7 +65,7 @@ def find_column_names(value: Any) -> list[str] | None:
 
 
 def is_columnar_dict(value: Any) -> bool:
-    """Whether a value is a dict with a list of cells for each column."""
+    """Check whether a value is a dict that maps column names to equal-length lists of values."""
     if type(value) is not dict or not value:
         return False
     columns = cast("dict[object, Any]", value)
@@ -94,7 +96,10 @@ def _merge_column_names(name_lists: Iterable[Sequence[str] | None]) -> list[str]
 
 
 def inspect_table_value(value: Any) -> InspectedTable | None:
-    """The table in a value that a store has loaded; None if it has none. A path leads to its files."""
+    """Return an `InspectedTable` for a value that a store loaded, or `None` if the value contains no table.
+
+    If the value is a path, the files at that path are inspected.
+    """
     if isinstance(value, os.PathLike):
         return inspect_table_path(Path(cast("os.PathLike[str]", value)))
     is_dataset = hasattr(value.__class__, "to_batches") and hasattr(value.__class__, "to_table")
@@ -142,7 +147,10 @@ def inspect_table_value(value: Any) -> InspectedTable | None:
 
 
 def attach_row_counter(value: Any) -> tuple[Any, Callable[[], int] | None]:
-    """A lazy value for a writer, and a function that counts its rows afterwards; None if the value has no table."""
+    """Return a lazy value to pass to a writer, and a function that returns its row count after the write.
+
+    The function is `None` if the value contains no table.
+    """
     if not is_batch_reader(value):
         inspected = inspect_table_value(value)
         return value, None if inspected is None else inspected.count_rows
@@ -152,22 +160,25 @@ def attach_row_counter(value: Any) -> tuple[Any, Callable[[], int] | None]:
         sizes.append(len(batch))
         return batch
 
-    # A reader gives its rows once, and the writer may leave some of them.
+    # A reader can be consumed only once, and the writer may not read all of it, so count the remainder too.
     reader = pa.RecordBatchReader.from_batches(value.schema, map(count_batch, value))
     return reader, cache(lambda: sum(sizes) + sum(map(len, value)))
 
 
 def convert_series_to_arrow(column: Any) -> Any:
-    """A column of pandas in Arrow; as texts if its cells have no common type."""
+    """Convert a pandas column to an Arrow array, falling back to strings if its values have no common type."""
     try:
         return pa.array(column, from_pandas=True)
     except (pa.ArrowException, OverflowError):
-        # Old and new rows may differ in their type.
+        # Older and newer rows may have different types.
         return pa.array(column.astype(str), pa.string(), mask=column.isna().to_numpy())
 
 
 def inspect_table_path(path: AnyPath, *, csv: bool = True) -> InspectedTable | None:
-    """The table in a file, or in all files of a folder; None unless each file is Parquet or, with `csv`, CSV."""
+    """Return an `InspectedTable` for a file, or for all files in a directory.
+
+    The result is `None` unless every data file is Parquet, or CSV if `csv` is true.
+    """
     files: list[tuple[Callable[[Sequence[str]], Table], Sequence[str], dict[str, str]]] = []
     rows, schemas = 0, list[Any]()
     with contextlib.suppress(OSError, pa.ArrowException, ValueError):
@@ -184,11 +195,11 @@ def inspect_table_path(path: AnyPath, *, csv: bool = True) -> InspectedTable | N
                 table = _read_csv_columns(file, None)
                 columns, count = table.column_names, table.num_rows
             elif relative_name and file.name.startswith(("_", ".")):
-                # Marks and checksums of the writer, such as `_SUCCESS`.
+                # Skip the writer's marker and checksum files, such as `_SUCCESS`.
                 continue
             else:
                 return None
-            # A folder such as `country=NO` holds the value of a column.
+            # A Hive-style directory name, such as `country=NO`, supplies the value of a column.
             keys = dict(part.split("=", 1) for part in relative_name.split("/")[:-1] if "=" in part)
             files.append(
                 (partial(_read_parquet_columns if is_parquet else _read_csv_columns, file), columns, keys)

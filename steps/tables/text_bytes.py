@@ -1,6 +1,6 @@
-"""Many rows of text as one array of bytes, and the pieces in it that may be contact data.
+"""Joins many rows of text into one byte array, and extracts the snippets that may be contact data.
 
-NumPy compares all bytes with a sign fifty times as fast as a regular expression reads them.
+NumPy compares every byte with a character fifty times as fast as a regular expression scans the same bytes.
 """
 
 from __future__ import annotations
@@ -18,18 +18,20 @@ from comity.steps.tables.contact_patterns import (
 )
 
 _MARGIN: Final = 32
-"""Row separators before and after the rows, so that each byte has neighbours. The longest look ahead is 26 bytes."""
+"""The number of row separators that pad each end of the text, so that every byte has neighbors. The longest lookahead
+is 26 bytes.
+"""
 _IBAN_CHARS_MIN: Final = 15
-"""Norway has the shortest IBANs."""
+"""The length of Norway's IBANs, which are the shortest."""
 _SEPARATOR: Final = ROW_SEPARATOR.encode()
 _LABEL_SUFFIXES: Final = np.array([label[-4:] for label in IBAN_LABELS], "S4").view("uint32")
 _SPACE: Final = ord(" ")
 _TYPOGRAPHIC_LEAD_BYTES: Final = b"\xc2\xe2\xe3\xef"
-"""In UTF-8, each character that `normalize_typography` replaces starts with one of these bytes."""
+"""In UTF-8, every character that `normalize_typography` replaces starts with one of these bytes."""
 
 
 class TextBytes:
-    """Each mask has one truth value for each byte."""
+    """Rows of text joined into one normalized byte array, with per-byte Boolean masks such as `digit` and `letter`."""
 
     def __init__(self, rows: Any) -> None:
         lines = pa.LargeListArray.from_arrays([0, len(rows)], rows)
@@ -43,7 +45,7 @@ class TextBytes:
         self.unicode_hyphen = _build_unicode_hyphen_mask(original, self.chars)
 
     def find_positions(self, *masks: tuple[int, Any]) -> Any:
-        """The places at which all masks hold, each at its distance from the place."""
+        """Return the byte positions at which all masks are true, given `(offset, mask)` pairs relative to the position."""
         end = len(self.chars) - _MARGIN
         matches = np.ones(end - _MARGIN, bool)
         for distance, mask in masks:
@@ -51,19 +53,19 @@ class TextBytes:
         return np.flatnonzero(matches) + _MARGIN
 
     def extract_email_candidates(self) -> Any:
-        """The words with an `@`."""
+        """Return the words that contain `@`."""
         positions: Any = np.flatnonzero(self.chars == ord("@")) if b"@" in self.data else []
         return self._extract_words(positions, with_groups=False)
 
     def extract_phone_candidates(self) -> Any:
-        """The words with a `+` before a number, with the groups that follow."""
+        """Return the words that have a `+` before a number, together with the digit groups that follow them."""
         if b"+" not in self.data:
             return self._extract_words([], with_groups=True)
         first = _is_in_range(self.chars, "1", "9") | (self.chars == ord("("))
         plus = np.flatnonzero(self.chars == ord("+"))
         spaced = plus[(self.chars[plus + 1] == _SPACE) & first[plus + 2]]
         positions = np.sort(np.concatenate([plus[first[plus + 1]], spaced]))
-        # The preceding word shows whether a free-standing plus sign is part of a sum.
+        # Include the preceding word, which shows whether a free-standing plus sign is part of a sum.
         return self._extract_words(
             positions, with_groups=True, joined=np.concatenate([spaced - 1, spaced + 1])
         )
@@ -93,10 +95,10 @@ class TextBytes:
     def _extract_words(
         self, positions: Any, *, with_groups: bool, joined: Any = None, multiline: bool = False
     ) -> Any:
-        """Return the words at some positions, as an Arrow array.
+        """Return the words that contain the given byte positions, as an Arrow array.
 
-        A space ends a word, unless its position is in `joined` or, `with_groups`, at most 11 bytes after a digit.
-        With `multiline`, line breaks and tabs can separate groups too.
+        A space ends a word, unless its position is in `joined`, or `with_groups` is true and the space is at most 11
+        bytes after a digit. If `multiline` is true, line breaks and tabs can also separate the groups within a word.
         """
         if not len(positions):
             return pa.array([], pa.large_binary())
@@ -126,7 +128,7 @@ def _is_whitespace(chars: Any) -> Any:
 
 
 def _build_unicode_hyphen_mask(original: bytes, normalized: Any) -> Any:
-    """Return a mask of the normalized bytes that were Unicode hyphens."""
+    """Return a mask of the bytes in the normalized text that were Unicode hyphens in the original text."""
     spaced = original
     if len(original) != len(normalized):
         for hyphen in UNICODE_HYPHENS:
@@ -137,9 +139,9 @@ def _build_unicode_hyphen_mask(original: bytes, normalized: Any) -> Any:
 
 
 def _decode_escapes(data: bytes) -> bytes:
-    """Decode JSON escapes and the `%40` of URLs. Most text has neither."""
+    """Decode JSON escapes and URL-encoded `@` signs (`%40`). Most text has neither."""
     if b"\\" in data:
-        # JSON within JSON has doubled its backslashes, once or twice.
+        # JSON that is nested in JSON has its backslashes doubled, once or twice.
         data = data.replace(b"\\\\", b"\\").replace(b"\\\\", b"\\")
         data = data.replace(b"\\n", b"\n").replace(b"\\r", b"\n").replace(b"\\t", b"\n")
         data = data.replace(b"\\b", b"\n").replace(b"\\f", b"\n").replace(b"\\/", b"/")

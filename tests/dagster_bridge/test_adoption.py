@@ -1,4 +1,4 @@
-"""`comity adopt`: data from before a project was governed enter lineage, and governed steps read them."""
+"""Tests `comity adopt`, which records data that predates governance so that governed steps can read it."""
 
 import functools
 import re

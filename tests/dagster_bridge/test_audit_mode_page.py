@@ -1,4 +1,4 @@
-"""`docs/audit-mode.md`: typed as it stands, from the first day to enforcement."""
+"""Tests `docs/audit-mode.md` by running its commands as written, from enabling audit mode to enforcement."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pages on Dagster and its stores: their code loads, after that of the example project."""
+"""Tests that the code in the manual's Dagster and store pages loads and runs when added to the example project."""
 
 from __future__ import annotations
 

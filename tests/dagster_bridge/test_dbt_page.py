@@ -1,4 +1,4 @@
-"""`docs/dbt.md` from an existing dbt project to a governed one: typed as it stands, by real programs."""
+"""Tests `docs/dbt.md` by running its commands as written, with real programs, to govern an existing dbt project."""
 
 import os
 import signal

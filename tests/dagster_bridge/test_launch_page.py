@@ -1,4 +1,4 @@
-"""`docs/launch.md`: the launch gate of the example project, typed as it stands, by real programs."""
+"""Tests `docs/launch.md` by running its launch gate commands as written, with real programs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A project with one line, and no node: a local node starts for whoever develops it, with the rules of the project."""
+"""Tests the local node, which starts with a project's own policy when a developer runs the project without a node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`docs/masking.md`: each obligation does to its table what the page shows. And the rules by which they meet."""
+"""Tests that each obligation in `docs/masking.md` transforms its table as shown, and how obligations combine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The bridge tells a real node where data lie and which work has failed, and an OpenLineage endpoint learns both."""
+"""Tests that dataset locations and step failures reach an OpenLineage endpoint through a real node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`docs/previews.md`: typed as it stands, from the credential of a pull request to its end."""
+"""Tests `docs/previews.md` by running its commands as written, from a pull request's credential to cleanup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`docs/quickstart.md` from an existing project to governed runs: typed as it stands, by real programs."""
+"""Tests `docs/quickstart.md` by running its commands as written, with real programs, on an existing project."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`docs/rules.md`: every rule does to its example what the page shows, and passes the lint."""
+"""Tests that every rule in `docs/rules.md` passes the linter and produces the result that its example shows."""
 
 from __future__ import annotations
 

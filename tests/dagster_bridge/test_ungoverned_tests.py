@@ -1,4 +1,4 @@
-"""A project's own tests run its governed assets without a node, and nothing takes them for governed."""
+"""Tests that a project's own tests can run governed assets without a node, and are clearly labeled ungoverned."""
 
 from __future__ import annotations
 

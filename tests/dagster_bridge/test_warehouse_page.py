@@ -1,4 +1,4 @@
-"""`docs/warehouses.md`: its project is typed as it stands, and its block of `comity.step` runs with the same node."""
+"""Tests `docs/warehouses.md` by running its project as written, then its `comity.step` example on the same node."""
 
 import re
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A fourth organization joins the running demo by doing what docs/join.md says."""
+"""Tests that a fourth organization can join the running demo by following `docs/join.md`."""
 
 from __future__ import annotations
 

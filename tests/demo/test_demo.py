@@ -1,4 +1,4 @@
-"""The demos of two organizations and of a pooled query, the whole story of four, and demos that are interrupted."""
+"""Tests the two-organization demo, the pooled query demo, the full four-organization demo, and interrupted demos."""
 
 from __future__ import annotations
 

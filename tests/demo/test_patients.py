@@ -1,4 +1,4 @@
-"""The data and the direct fits that the pipeline's result is held against."""
+"""Tests the demo's patient data and the reference model fits that the pipeline's result is compared with."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whatever way the demo ends, no process of it stays."""
+"""Tests that no child process outlives the demo, however the demo exits."""
 
 from __future__ import annotations
 

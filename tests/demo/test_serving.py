@@ -1,4 +1,4 @@
-"""Commands are given as an organization and its people give them, and nodes that were killed come back."""
+"""Tests that the demo runs commands as the right organization or person, and restarts nodes that were killed."""
 
 from __future__ import annotations
 

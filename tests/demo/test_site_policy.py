@@ -1,4 +1,4 @@
-"""The demo's policy, judged as its nodes judge it: what the demo claims is what the rules say."""
+"""Tests that the demo's policy, evaluated as its nodes evaluate it, produces the outcomes that the demo claims."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the demo claims at its end: nothing counts that was not seen, each time that it was stated."""
+"""Tests the demo's final claims: a claim holds only if it was confirmed every time that it was checked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The SQL of the demo's operator fits today's store. Only a slow test runs the story around it."""
+"""Tests that the SQL with which the demo's operator tampers with a node's store matches the current schema.
+
+Only a slow test runs the surrounding demo.
+"""
 
 from __future__ import annotations
 

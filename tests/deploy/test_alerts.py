@@ -1,4 +1,4 @@
-"""Alerts: rules that Prometheus takes, that fire when they should and not else, over series that a node really has."""
+"""Tests that the Prometheus alert rules are valid, fire only when they should, and use metrics that a node exports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Four organizations behind firewalls: one open port, an HTTP proxy, and a P-256 key in a hardware security module."""
+"""Tests four organizations behind firewalls, with one open port, an HTTP proxy, and a P-256 key in an HSM."""
 
 import json
 import shlex

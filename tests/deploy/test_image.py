@@ -1,6 +1,7 @@
-"""The image: what its file has to hold to, and what it runs: without root, and with one folder to write in.
+"""Tests the Dockerfile, and that the image's commands run without root and with a single writable directory.
 
-The manifest for Kubernetes is tried without a cluster: its fields, its agreement with the image, and its commands.
+The Kubernetes manifest is tested without a cluster, by checking its fields, its consistency with the image, and its
+commands.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""docs/operate.md: its commands are those of `comity`, and its figures those of the files that it is about."""
+"""Tests that `docs/operate.md` uses valid `comity` commands and values that match the deployment files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/recovery.md: its commands are those of `comity`, and a backup and a restore work as it types them."""
+"""Tests that `docs/recovery.md` uses valid `comity` commands, and that backup and restore work as documented."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The unit under a real systemd: it starts the node with few rights, starts it again, and ends it.
+"""Tests that a real systemd starts the node's unit with minimal privileges, restarts it, and stops it.
 
-systemd boots as the first process of a container of its own. Its disk is this machine's, with all that is written kept
-apart and thrown away, and it has no network but a loopback.
+systemd boots as PID 1 of its own container. The container uses this machine's file system, but its writes are stored
+separately and discarded, and its only network interface is the loopback.
 """
 
 from __future__ import annotations

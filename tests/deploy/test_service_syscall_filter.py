@@ -1,4 +1,4 @@
-"""The node does its main jobs under the unit's limits on system calls. That needs no systemd as the first process."""
+"""Tests that the node's main features work under the systemd unit's system call filter, without booting systemd."""
 
 from __future__ import annotations
 

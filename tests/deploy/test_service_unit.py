@@ -1,4 +1,4 @@
-"""The systemd unit: systemd takes it, it gives few rights, and the node tells its manager what the unit waits for."""
+"""Tests that the systemd unit is valid and grants few privileges, and that the node sends the notifications it needs."""
 
 from __future__ import annotations
 

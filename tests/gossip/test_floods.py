@@ -1,4 +1,4 @@
-"""Strangers get few handshakes, however often they connect. Members and guests get in meanwhile."""
+"""Tests that handshakes from unknown peers are rate limited, while members and invitees can still connect."""
 
 from __future__ import annotations
 

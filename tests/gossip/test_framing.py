@@ -1,4 +1,4 @@
-"""Frames: any cut of the stream gives the same frames, and hostile bytes give one kind of error."""
+"""Tests that any split of a byte stream decodes to the same frames, and that bad input raises one kind of error."""
 
 from __future__ import annotations
 

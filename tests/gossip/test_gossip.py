@@ -1,4 +1,4 @@
-"""The gossip port, on both of its adapters: who hears, who does not, and what nobody can do with it."""
+"""Tests message delivery and limits of the gossip interface, on both the in-memory and the libp2p adapter."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Control messages of GossipSub: what one of them can make a node do has a bound."""
+"""Tests that the work that a GossipSub control message can cause on a node is bounded."""
 
 from __future__ import annotations
 

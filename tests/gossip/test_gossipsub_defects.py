@@ -1,7 +1,7 @@
-"""The defects of libp2p's GossipSub that the adapter works around, each shown on libp2p itself.
+"""Tests that reproduce, on libp2p itself, the GossipSub defects that Comity's adapter works around.
 
-When one of these fails, libp2p has mended the defect: the message says which workaround may go. That ours is
-immune is shown in `test_libp2p_gossip.py`.
+When a test here fails, libp2p has fixed the defect, and the assertion message says which workaround can be removed.
+`test_libp2p_gossip.py` shows that the adapter is not affected.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A guest reaches the node that expects it, directly or through a relay, and reaches nothing else."""
+"""Tests that an invitee can reach the inviting node, directly or through a relay, and nothing else."""
 
 from __future__ import annotations
 

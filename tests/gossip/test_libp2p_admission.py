@@ -1,4 +1,4 @@
-"""Which messages of gossip are looked at further."""
+"""Tests which gossip messages are admitted for further processing."""
 
 from __future__ import annotations
 

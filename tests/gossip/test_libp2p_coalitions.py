@@ -1,4 +1,4 @@
-"""Several coalitions on one libp2p host: a request reaches only the coalition that both ends belong to."""
+"""Tests multiple coalitions on one libp2p host: a request reaches only a coalition that both peers belong to."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The defects of libp2p 0.8.1 that the adapter works around, each shown on libp2p itself.
+"""Tests that reproduce, on libp2p itself, the defects of libp2p 0.8.1 that Comity's adapter works around.
 
-When one of these fails, libp2p has mended the defect: the message says which workaround may go. That ours is
-immune is shown beside it where it is cheap, and otherwise in `test_libp2p_transport.py`.
+When a test here fails, libp2p has fixed the defect, and the assertion message says which workaround can be removed.
+Where it is cheap, the same test shows that the adapter is not affected. Otherwise, `test_libp2p_transport.py` does.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The stream for files: its limits and timeouts, its failures beside votes, and the consent of relays."""
+"""Tests the file transfer stream: its limits, timeouts, and failures, its effect on votes, and relay consent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gossip over real connections: what a hostile member, a restart and a defect of GossipSub cannot do."""
+"""Tests that gossip over real connections withstands malicious members, restarts, and GossipSub defects."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Peers that cannot dial each other meet through a relay, which can neither read nor forge."""
+"""Tests that peers that cannot dial each other connect through a relay, which cannot read or forge their traffic."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the adapter on libp2p promises beyond the port: whom it lets in, how it returns, what it leaves."""
+"""Tests the libp2p adapter's guarantees beyond the transport interface: admission, reconnection, and cleanup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The controls of the network in memory."""
+"""Tests the in-memory network's simulation of delays, message loss, partitions, and rate limits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Requests and answers over one byte stream, against peers that keep no rules."""
+"""Tests requests and responses over a single byte stream, against peers that violate the protocol."""
 
 from __future__ import annotations
 

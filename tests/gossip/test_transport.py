@@ -1,4 +1,4 @@
-"""The contract of the transport port, on every road."""
+"""Tests the contract of the transport interface against every transport implementation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Why a peer is not connected: a fault of the network, of its key, or of two nodes with one key."""
+"""Tests how the transport diagnoses a disconnected peer: a network fault, a wrong key, or a duplicate key."""
 
 from __future__ import annotations
 

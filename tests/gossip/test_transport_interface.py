@@ -1,4 +1,4 @@
-"""The parts of the port that every adapter shares: names, addresses, events."""
+"""Tests the parts of the transport interface that all adapters share: peer names, addresses, and events."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The contracts of outputs, lakes and pooling: with the ends of the ranges in `pyproject.toml`, and the current dbt."""
+"""Tests the output, data lake, and pooling contracts against other versions of the optional dependencies.
+
+The contract suites run with the lowest and newest versions that `pyproject.toml` allows, and with the current dbt.
+"""
 
 import json
 import os

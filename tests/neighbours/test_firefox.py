@@ -1,4 +1,7 @@
-"""An officer in Firefox makes a key, approves a step, and looks at a result. The test speaks WebDriver itself."""
+"""Tests the web UI in Firefox: an approver creates a key, approves a step, and previews a result.
+
+The tests use the WebDriver protocol directly.
+"""
 
 import json
 import os

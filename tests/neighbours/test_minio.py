@@ -1,4 +1,4 @@
-"""Copies for partners in MinIO, with real nodes."""
+"""Tests publishing copies for partners to a MinIO bucket, with real nodes."""
 
 import json
 import re

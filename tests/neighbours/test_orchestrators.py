@@ -1,4 +1,4 @@
-"""The recipes of `docs/python.md` under Airflow's scheduler and Prefect's server."""
+"""Tests the recipes in `docs/python.md` with a real Airflow scheduler and Prefect server."""
 
 import contextlib
 import fcntl

@@ -1,4 +1,4 @@
-"""The tests of engines and of dbt, against the oldest and the newest PostgreSQL that the manual names."""
+"""Tests the database engines and dbt against the oldest and newest PostgreSQL versions listed in the manual."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""Sling loads a file into PostgreSQL under Dagster, and Comity checks the table."""
+"""Tests that Comity checks a table that Sling loads from a file into PostgreSQL under Dagster."""
 
 import os
 import re

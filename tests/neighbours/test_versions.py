@@ -1,4 +1,7 @@
-"""Python 3.13, and the lowest versions that `pyproject.toml` allows: the demo, and a proxy that inspects HTTPS."""
+"""Tests the demo and login through an HTTPS-inspecting proxy with other Python and dependency versions.
+
+The tests run on Python 3.13, and with the lowest versions that `pyproject.toml` allows.
+"""
 
 import subprocess
 import tomllib

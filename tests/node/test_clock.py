@@ -1,4 +1,4 @@
-"""The clock of the machine, and the one that tests turn."""
+"""Tests the system clock and the manual clock that tests control."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A configuration version reaches a node that is starting, and a report says when it did."""
+"""Tests that a new epoch reaches a node during startup, and that audit reports show when an epoch arrived."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Facts and views only read. The import contracts cannot see what they call on the core that they are given."""
+"""Tests that the modules for derived state and views never sign or write records.
+
+The import contracts can't check this, because they don't see which methods a module calls on the core that it receives.
+"""
 
 from __future__ import annotations
 

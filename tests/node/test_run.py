@@ -1,4 +1,4 @@
-"""The composition root: what a node needs to begin, how it says that something is wrong, and how it ends."""
+"""Tests the node's composition root: startup requirements, error reporting, and shutdown."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The type for the names and patterns of assets."""
+"""Tests the type that represents asset names and patterns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bundles: one encoding, in one order, and closed under what their targets depend on."""
+"""Tests bundles: canonical encoding, record order, and the dependency closure of their targets."""
 
 from __future__ import annotations
 

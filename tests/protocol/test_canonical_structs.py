@@ -1,4 +1,4 @@
-"""Every form of the protocol: what its types allow, and that what is written is read back."""
+"""Tests every protocol struct: the field types that it may use, and that its values round-trip."""
 
 from __future__ import annotations
 

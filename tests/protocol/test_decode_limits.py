@@ -1,4 +1,4 @@
-"""What a value would take is counted before anything is built of it."""
+"""Tests that the decoder checks an encoded value's size and depth before allocating the value."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Canonical MessagePack: one value, one spelling."""
+"""Tests canonical MessagePack, in which each value has exactly one valid encoding."""
 
 from __future__ import annotations
 

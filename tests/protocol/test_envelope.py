@@ -1,4 +1,4 @@
-"""The envelope: what is signed, what the id is, and which parts fit each other."""
+"""Tests the record envelope: the signed bytes, the record ID, and consistency between its parts."""
 
 from __future__ import annotations
 

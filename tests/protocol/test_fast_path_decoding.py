@@ -1,4 +1,4 @@
-"""The quick way to read a record says what the close look says, of every record and of bytes that are nearly one."""
+"""Tests that the record decoder's fast path agrees with its slow path on valid and corrupted records."""
 
 from __future__ import annotations
 

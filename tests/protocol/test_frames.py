@@ -1,4 +1,4 @@
-"""Frames between peers: each is what its tag says, and nothing else."""
+"""Tests encoding and decoding of the tagged frames that peers exchange."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hostile bytes at every parser: whatever comes, it is a value or a DecodeError, and soon."""
+"""Tests that every parser handles malicious input quickly, returning a value or raising `DecodeError`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names: which are names, and which patterns lie within which."""
+"""Tests identifier validation, and matching and containment of asset patterns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table of kinds: complete, unambiguous, and the same in code and specification."""
+"""Tests that the table of record kinds is complete, unambiguous, and consistent with the specification."""
 
 from __future__ import annotations
 

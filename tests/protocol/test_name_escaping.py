@@ -1,4 +1,4 @@
-"""Names of other scripts, with spaces or line breaks, go into records and come back as they were."""
+"""Tests that names with non-Latin scripts, spaces, or line breaks round-trip through record escaping."""
 
 import msgspec
 import pytest

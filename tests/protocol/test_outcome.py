@@ -1,4 +1,4 @@
-"""The lattice of outcomes: its laws, and what a vote supports."""
+"""Tests the laws of the outcome lattice, and which claims a vote supports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The tables of forms in docs/spec say what the types say: every field, its type, and whether it is required."""
+"""Tests that the field tables and examples in `docs/spec` match the code.
+
+For each struct, the table must list every field, its type, and whether the field is required.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""State is a function of the set of records: arrival order never matters (law 5)."""
+"""Tests that governance state depends only on the set of records, not on their arrival order (law 5)."""
 
 from __future__ import annotations
 

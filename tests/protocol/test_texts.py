@@ -1,4 +1,4 @@
-"""Texts that people see: the vectors of docs/spec/names.md section 6, in every place where a form has one."""
+"""Tests the user-visible string fields of every struct against `docs/spec/names.md`, section 6."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""TOML files as people save them: the values are right, and an error names file, line and key."""
+"""Tests parsing of handwritten TOML files, and that errors report the file, line, and key."""
 
 from __future__ import annotations
 

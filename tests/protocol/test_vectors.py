@@ -1,4 +1,4 @@
-"""The golden vectors: the code writes what it wrote before, and a reader that shares no code with it agrees."""
+"""Tests that the code reproduces the golden vectors, and that an independent decoder agrees with them."""
 
 from __future__ import annotations
 

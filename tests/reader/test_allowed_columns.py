@@ -1,4 +1,7 @@
-"""The product and the second reader agree on which columns a claim allows (lineage.md section 3, row 11)."""
+"""Tests that Comity and the independent reader agree on which columns a claim allows.
+
+The rule is specified in `lineage.md`, section 3, row 11.
+"""
 
 from importlib import import_module
 from pathlib import Path

@@ -1,7 +1,7 @@
-"""A peer that was written from docs/spec alone is a member like any other: over real connections, with a real node.
+"""Tests that a peer written from `docs/spec` alone interoperates with a real node over real connections.
 
-`peer.py` shares no code with the product. Its keys are a member's in the coalition of the tests; its node's
-certificate came to the other node as with the coalition's file.
+`peer.py` shares no code with Comity. It uses the keys of a member of the test coalition. The real node receives the
+peer's node certificate in advance, as it would from the coalition file.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The product and a verifier based on docs/spec/proofs.md agree on pooled proofs, including those an asker rewrites."""
+"""Tests that Comity and a verifier based on `docs/spec/proofs.md` agree on proofs of pooled queries.
+
+The cases include proofs that the requester has rewritten.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""The reader that was written from docs/spec alone and the product accept and refuse the same bundles.
+"""Tests that Comity and a reader written from `docs/spec` alone accept and reject the same bundles.
 
-Where they differ, page or program has a defect. The bundles of the first half come from the product and are
-damaged; those of the second are written by the pages, whole and rightly signed, with one rule broken.
+Any disagreement is a defect in the specification or in the code. The first half of the tests corrupt bundles that
+Comity exported. The second half build complete, correctly signed bundles from the specification, each of which breaks
+one rule.
 """
 
 from __future__ import annotations

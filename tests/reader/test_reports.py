@@ -1,4 +1,4 @@
-"""The verifier that was written from docs/spec/report.md alone gives the results of the vectors."""
+"""Tests a verifier written from `docs/spec/report.md` alone against the audit report test vectors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The second reader and the product accept the same vouchers, and catch a quorum that relies on a bad one."""
+"""Tests that Comity and the independent reader accept the same vouchers and detect permits based on bad ones."""
 
 from __future__ import annotations
 

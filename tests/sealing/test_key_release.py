@@ -1,4 +1,4 @@
-"""The writer's node gives a key only under a permit in force. The tests also ask in the place of a lying partner."""
+"""Tests that a writer's node provides decryption keys only under a valid permit, even to a dishonest partner."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""No digest confirms a guess at a version that is sealed, or whose copy waits for an officer."""
+"""Tests that salted digests prevent confirming a guess about a version that is sealed or awaits approval."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The format of sealed files: public vectors and our own, its frame, and files that were changed in any way."""
+"""Tests the sealed file format: public and project test vectors, framing, and tamper detection."""
 
 from __future__ import annotations
 

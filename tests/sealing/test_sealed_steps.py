@@ -1,4 +1,4 @@
-"""Sealed assets in every kind of step: ciphertext on each disk, and plaintext only under a permit."""
+"""Tests that in every kind of step, sealed assets stay encrypted on disk and are decrypted only under a permit."""
 
 from __future__ import annotations
 

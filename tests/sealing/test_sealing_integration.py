@@ -1,4 +1,4 @@
-"""Sealing together with several coalitions, withdrawals, reports, buckets, workers, previews and rollbacks."""
+"""Tests sealing with multiple coalitions, withdrawals, reports, buckets, workers, previews, and rollbacks."""
 
 from __future__ import annotations
 

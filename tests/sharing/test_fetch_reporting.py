@@ -1,4 +1,7 @@
-"""Shares in `comity uses`, the report, `why` and `release`: a fetch is shown as a fetch, and no copy is ever due."""
+"""Tests how shares appear in `comity uses`, `comity why`, `comity release`, and audit reports.
+
+A fetch is reported as a fetch, and a shared asset never has a pending copy.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Data from `comity share --to` reaches other members only with its owner's consent."""
+"""Tests that data shared with `comity share --to` reaches other members only with its owner's consent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whatever happens at a partner, the reader's definitions load, and only the steps that read its asset fail."""
+"""Tests that failures at a partner affect only the steps that read its asset, and that definitions still load."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A partner's partitioned asset maps to downstream partitions exactly as an asset of the same project does."""
+"""Tests that a partner's partitioned asset maps to downstream partitions like an asset in the same project."""
 
 from __future__ import annotations
 

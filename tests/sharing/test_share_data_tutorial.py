@@ -1,4 +1,4 @@
-"""`docs/share-data.md` from two empty homes, with real nodes: nine commands lead to a partner's verified read."""
+"""Tests the walkthrough in `docs/share-data.md` with real nodes, starting from two empty node directories."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The files that a writer's node keeps, and the parser of an answer with a range."""
+"""Tests the shared files that a writer's node stores, and the parser for byte range responses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A partner reads a shared data frame with its original index, labels, and types."""
+"""Tests that a partner reads a shared data frame with its original index, labels, and types."""
 
 from itertools import product
 

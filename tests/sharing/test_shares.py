@@ -1,4 +1,4 @@
-"""`comity share` with scripts: who gets which bytes, what the writer's node keeps, and how a transfer fails."""
+"""Tests `comity share` with scripts: access control, file retention on the writer's node, and transfer failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shared assets in Dagster: any IO manager at the writer, and none at the reader."""
+"""Tests shared assets in Dagster, where the writer may use any IO manager and the reader needs none."""
 
 from __future__ import annotations
 

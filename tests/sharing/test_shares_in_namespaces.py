@@ -1,4 +1,7 @@
-"""A table between two members that only dial out, one through an HTTP proxy: cut links, and killed nodes."""
+"""Tests a relayed transfer between two outbound-only members when links are cut and nodes are killed.
+
+One of the members connects through an HTTP proxy.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Every run of four members over three ballots and two rival epochs: the rule never lets both be chosen.
+"""Tests exhaustively that four members never choose both of two rival epochs within three ballots.
 
-The walk asks the product's own `may_prepare` and `may_commit`. One member lies: it prepares and commits everything. So
-it also stands for an honest fourth member. Messages need no state: a member that knows more may say more, so no order
-of arrival adds a run. The same walk finds a fork as soon as a part of the rule is missing.
+The search calls Comity's own `may_prepare` and `may_commit`. One member is dishonest and prepares and commits
+everything, so it also covers every behavior of an honest fourth member. The model needs no state for messages: knowing
+more only allows a member to make more statements, so no arrival order adds a run. The same search finds a fork as soon
+as any part of the rule is removed.
 """
 
 from __future__ import annotations

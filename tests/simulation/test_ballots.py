@@ -1,6 +1,6 @@
-"""Whole nodes choose epoch after epoch, with other members and keys, in a storm and among liars.
+"""Tests that simulated nodes choose successive epochs despite faults and dishonest members.
 
-A failure prints the seed that repeats it.
+The epochs change members and keys. A failure prints the seed that reproduces it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Logs and witnesses under power cuts, restores, new keys, disks that are set back, liars and loss."""
+"""Tests logs and witnesses under power loss, restores, new keys, reverted disks, dishonest members, and loss."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Nodes that die, lose power, fill their disks and hear one way only. A failure prints the seed that repeats it."""
+"""Tests simulated nodes under crashes, power loss, full disks, and one-way network partitions.
+
+A failure prints the seed that reproduces it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The real core over a bad network, many seeds. A failure prints the seed that repeats it."""
+"""Tests the real core over a simulated unreliable network, with many seeds.
+
+A failure prints the seed that reproduces it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Members with two nodes, which share no votes, and a requester that lies. Spec: docs/spec/decision.md section 5.5."""
+"""Tests members that run two nodes with no shared votes, combined with a dishonest requester.
+
+See `docs/spec/decision.md`, section 5.5.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Every page of docs/spec has an example before its rules, and the code says what the example says.
+"""Tests that every page in `docs/spec` has an example before its rules, and that the example matches the code.
 
-Examples in bytes, with ids, sizes and numbers are checked beside what they are about, by `test_spec`,
-`test_specification` and `test_measurement`: those of encoding, record, signatures, outcome, evidence, weighting and
-bundle.
+Examples that show bytes, IDs, sizes, and numbers (for encoding, record, signatures, outcome, evidence, weighting, and
+bundle) are checked alongside the code that they describe, in `tests/test_spec.py`,
+`tests/protocol/test_specification.py`, and `tests/steps/evidence/test_measurement.py`.
 """
 
 from __future__ import annotations

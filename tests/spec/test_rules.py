@@ -1,4 +1,4 @@
-"""Every sentence of docs/spec that says MUST has its tests: rules.toml names them, here the two are compared."""
+"""Tests that `rules.toml` maps every MUST sentence in `docs/spec` to existing tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rules of docs/spec/epochs.md section 6: what a member may say in ballots, and when."""
+"""Tests the rules in `docs/spec/epochs.md`, section 6, on when a member may prepare and commit in a ballot."""
 
 from __future__ import annotations
 

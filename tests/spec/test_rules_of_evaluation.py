@@ -1,4 +1,4 @@
-"""Rules of docs/spec that a voter, a requester, an engine and a maker of bundles keep, and no other test shows."""
+"""Tests rules in `docs/spec` for voters, requesters, engines, and bundle exporters that no other test covers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rules of docs/spec that an organization keeps as it signs: epochs, certificates, what a context says of itself."""
+"""Tests rules in `docs/spec` on how a member signs epochs and certificates, and measures its installed packages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rules of docs/spec/peer.md on gossip, at the place where a message is looked at first (section 7)."""
+"""Tests the gossip rules in `docs/spec/peer.md`, section 7, at the point where a message is first validated."""
 
 from __future__ import annotations
 

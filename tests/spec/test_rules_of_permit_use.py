@@ -1,4 +1,4 @@
-"""Rules of docs/spec on the use of a permit, each shown by the node that has to keep it (decision.md section 7)."""
+"""Tests that a node follows the rules on using a permit in `docs/spec/decision.md`, section 7."""
 
 from __future__ import annotations
 

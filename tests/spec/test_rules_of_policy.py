@@ -1,4 +1,8 @@
-"""Rules of docs/spec/policy.md that no other test shows: on characters, `has`, obligations, acceptance and faults."""
+"""Tests the rules in `docs/spec/policy.md` that no other test covers.
+
+These rules concern forbidden characters, the `has` operator, obligations, acceptance of policies, and evaluation
+faults.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The bounds on bodies of docs/spec/record.md section 5, at their edges."""
+"""Tests the boundary values of the body size limits in `docs/spec/record.md`, section 5."""
 
 from __future__ import annotations
 

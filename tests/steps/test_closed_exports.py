@@ -1,6 +1,7 @@
-"""Closed exports under a real node: the lines of an entry, steps that ship data, and the parts that meet them.
+"""Tests closed exports on a real node: policy entry keys, steps that send data, and related features.
 
-`tests/test_output_contract.py` takes the three locks through every kind of step and store.
+`tests/test_output_contract.py` tests the three checks on an export (allowlist, column class, and values) with every
+kind of step and store.
 """
 
 from __future__ import annotations

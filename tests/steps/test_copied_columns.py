@@ -1,4 +1,8 @@
-"""A copy of a classed column in each kind of step, with real nodes: its class, its fate, and its second intent."""
+"""Tests copies of classified columns in each kind of step, with real nodes.
+
+The tests cover the class that a copy inherits, the restrictions that apply to it, and the second intent that it
+triggers.
+"""
 
 from __future__ import annotations
 

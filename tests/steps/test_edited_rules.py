@@ -1,4 +1,4 @@
-"""Steps whose project has rules that are not in force, and outputs that nearly match a stricter entry."""
+"""Tests steps whose project has unpublished policy changes, and outputs that almost match a stricter entry."""
 
 import os
 import time

@@ -1,4 +1,4 @@
-"""Exports without rows: frames that have no columns or only guessed types, and what the review proposes for them."""
+"""Tests exports of empty data frames with no columns or inferred types, and the review's proposals for them."""
 
 from __future__ import annotations
 

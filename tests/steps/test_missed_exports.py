@@ -1,4 +1,7 @@
-"""Exports that a closed policy could miss: unclassified assets, shadowed patterns, and dbt models that write files."""
+"""Tests exports that a closed policy could miss.
+
+The cases are unclassified assets, shadowed patterns, and dbt models that write files.
+"""
 
 from __future__ import annotations
 

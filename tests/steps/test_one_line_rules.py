@@ -1,4 +1,4 @@
-"""Rules of one line in `policy.toml`, from `comity policy publish` to the stored table."""
+"""Tests one-line rules in `policy.toml` end to end, from `comity policy publish` to the stored table."""
 
 import hashlib
 import re

@@ -1,7 +1,7 @@
-"""A clinic whose sealed tables can be put to every use that needs clearance, with whole nodes and real files.
+"""A clinic with sealed tables, full nodes, and real files, for testing every use that needs an access check.
 
-The clinic has rules of its own (`home`). It carries a table of its region's other clinic into an alliance with an
-institute. Only the rules at home ask for the approval of each version of `result`.
+The clinic has its own coalition, named `home`. It also carries a table from the other clinic in its region into an
+alliance with an institute. Only the `home` policy requires an approval for each version of `result`.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ ALLIANCE_ASSET_CLASSES = {"*/regional": "pooled", "*/result": "pooled", "*/poole
 
 @dataclass
 class TrialVersions:
-    """The subjects of one trial, by the ids of their records in the alliance."""
+    """The asset versions that one trial uses, identified by the IDs of their records in the alliance."""
 
     plain: str
     copied_result: str
@@ -100,9 +100,9 @@ class TrialVersions:
 class AccessCheckClinic:
     here: object
     services: dict = field(default_factory=dict)
-    """The running service of each member in each coalition."""
+    """The running service for each pair of member name and coalition name."""
     requests: list = field(default_factory=list)
-    """The institute's requests for keys."""
+    """The key requests that the institute has sent."""
     numbers: itertools.count = field(default_factory=itertools.count)
 
     def set_up(self, monkeypatch):
@@ -165,7 +165,7 @@ class AccessCheckClinic:
             )
         )
 
-    # People
+    # Actions by people
 
     def consent_to_transfer(self):
         self.crossing = publish_cross_transition(self.south, "region", self.alliance, "*/regional")
@@ -220,7 +220,7 @@ class AccessCheckClinic:
 
     @property
     def home(self):
-        """The files of the clinic's own coalition."""
+        """The node directory paths for the clinic's own coalition."""
         own = self.services[NORTH, "home"].core.coalition.hex()
         return next(
             home
@@ -229,12 +229,15 @@ class AccessCheckClinic:
         )
 
     def advance_alliance_epoch(self):
-        """The alliance gets one more purpose."""
+        """Create a new epoch of the alliance by adding a purpose to its policy."""
         purpose = f'[[purposes]]\nname = "other_{next(self.numbers)}"\n'
         self.change_policy("alliance", [self.institute, self.north], self.in_alliance + purpose)
 
     def decline_release(self, version):
-        """The officer signs a decline. The command offers that only for a version that waits."""
+        """Sign and store the officer's decision to decline the release of a version.
+
+        This bypasses the CLI, which can decline only a version that is awaiting approval.
+        """
         signing = create_signing_context(self.home)
         identity = signing.load_holder_identity(
             self.officer.key, signing.load_credential(self.officer.credential)
@@ -255,7 +258,7 @@ class AccessCheckClinic:
 
         return self.call_with_core(NORTH, "alliance", find_counterpart_id)
 
-    # Before a condition is made true
+    # Setup that runs before a test changes an access condition
 
     def _build_table(self):
         return pd.DataFrame({"id": ["p1", "p2"], "ward": ["a", "b"], "number": next(self.numbers)})
@@ -268,7 +271,7 @@ class AccessCheckClinic:
         return step.versions[0].record
 
     def _write_cross_coalition_version(self, asset):
-        """A version that is made from the other clinic's table."""
+        """Write a version of `asset` derived from the other clinic's table, and return its record ID in the alliance."""
         run_source_step("source", self._build_table(), home=self.south.home, store=self._south_store)
         store = replace(self.store, read_from={SOUTH: self._south_store.exchange})
         run_copy_step(f"{SOUTH}/source", asset, home=self.north.home, store=store, wait_max_s=15)
@@ -279,7 +282,7 @@ class AccessCheckClinic:
         return comity.Files(self.south.home / "data", exchange=self.here.place / "region", publish=["source"])
 
     def prepare(self):
-        """Make new versions and permits, which are cleared for all uses."""
+        """Create new versions and permits that pass the access checks for every use."""
         north, plain = self.north, self._write_cross_coalition_version("regional")
         self.consent_to_release("regional")
         self.approval = (
@@ -312,7 +315,7 @@ class AccessCheckClinic:
         self.extract_permits = self._list_extract_permit_ids()
 
     def _drop_shared_file(self, version):
-        """The node would release an approved result within a second, unless it lacks the file."""
+        """Delete a version's shared file, so that the node doesn't release the version within a second of approval."""
         body = self.call_with_core(
             NORTH, "alliance", lambda core: core.record_set.get(bytes.fromhex(version)).body
         )
@@ -333,7 +336,7 @@ class AccessCheckClinic:
         )
         return VoucherCandidate((record.id,), state, f"{SOUTH}/above", "study")
 
-    # The uses. Each says whether the other side has received something.
+    # The uses, which `attempt_use` looks up by name. Each returns a true value if the recipient received something.
 
     def attempt_use(self, use):
         try:
@@ -372,7 +375,7 @@ class AccessCheckClinic:
         return fetch_decryption_keys(self.north, self.permit, "regional")
 
     def partner_key(self, asset="regional"):
-        """The institute's node sends its request again, whatever it knows by now."""
+        """Resend the institute's earlier key request, regardless of what its node has learned since."""
         return self.run_in_event_loop(
             self._ask_writer, self.services[INSTITUTE, "alliance"], NORTH, self.frames[asset]
         )
@@ -381,7 +384,10 @@ class AccessCheckClinic:
         return self.partner_key("result")
 
     def fetch(self, asset="regional"):
-        """The institute's node asks for the file under the same permit. Only clearance may refuse it."""
+        """Request the shared file as the institute, under its earlier permit, and check whether sealed data arrives.
+
+        The only acceptable reason for a refusal is a failed access check.
+        """
         frame, service = self.frames[asset], self.services[INSTITUTE, "alliance"]
         ask = FileRangeRequest(frame.permit, frame.versions, records=frame.records)
         response = self.run_in_event_loop(share_routes._fetch_range_from_writer, service, NORTH, ask)
@@ -413,13 +419,13 @@ class AccessCheckClinic:
         return self.call_with_core(NORTH, "alliance", list_latest_permit_ids)
 
     def extract(self):
-        """Only rows count that come under the permit from before."""
+        """Run an agent query, and check whether it returned rows under the same permit as during setup."""
         return self.agent.call_tool("query", sql="SELECT ward FROM regional").get("rows") and (
             self._list_extract_permit_ids() == self.extract_permits
         )
 
     def voucher(self):
-        """The other clinic asks for this one's word."""
+        """Request this clinic's voucher signature as the other clinic, and check whether the signature is returned."""
         service = self.services[SOUTH, "region"]
         epoch, entries = service.core.record_set.epoch, (self.crossed.entry(OTHER_COALITION_ID),)
         expires_at = service.core.clock.now() + 3_600

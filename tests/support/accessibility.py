@@ -1,4 +1,4 @@
-"""Checks of a page on a phone: axe-core, the width of the page, and the size of its controls."""
+"""Accessibility checks for web UI tests: axe-core rules, horizontal scrolling, and control sizes on phones."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from system_tools import ROOT, skip_or_fail_in_ci
 
 AXE = ROOT / ".venv-axe-core/node_modules/axe-core/axe.min.js"
 PHONE_SCREENS = ((360, "light"), (320, "dark"))
-"""The widths and colour schemes of a usual run."""
+"""The viewport widths and color schemes that an ordinary test run checks."""
 ALL_SCREENS = tuple((width, scheme) for width in (320, 360, 960) for scheme in ("light", "dark"))
 
 _VIOLATIONS_SCRIPT = """async () => {
@@ -31,7 +31,7 @@ _VIOLATIONS_SCRIPT = """async () => {
 def find_accessibility_violations(
     page: Page, screens: Sequence[tuple[int, Any]] = PHONE_SCREENS
 ) -> list[str]:
-    """The serious and critical faults of the view that is shown, with all folded parts open."""
+    """Return the serious and critical accessibility violations of the current view, with all sections expanded."""
     if not AXE.exists():
         skip_or_fail_in_ci("axe-core is not here: scripts/test --all fetches it with npm")
     if not page.evaluate("'axe' in window"):

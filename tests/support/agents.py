@@ -1,4 +1,4 @@
-"""A clinic whose node runs queries, and agents that call its tools as `comity mcp` does."""
+"""A clinic whose node runs agent queries, and test agents that call the node's tools as `comity mcp` does."""
 
 from __future__ import annotations
 
@@ -61,13 +61,13 @@ _NAME_COUNTER = itertools.count(1)
 
 
 def update_node_config(member: StudyMember, **settings: Any) -> None:
-    """Change the settings of a node. It reads them at its next start."""
+    """Change the settings of a member's node. The changes take effect the next time the node starts."""
     path = NodeDirectory(member.home).config
     write_config(path, replace(read_config(path), **settings), replace=True)
 
 
 def create_query_member(here: StudyHarness, name: str = "clinic.example", **settings: Any) -> StudyMember:
-    """A member whose node looks for data in the folder `data` of its home."""
+    """Create a member whose node serves agent queries from the `data` folder in its node directory."""
     member = here.member(name)
     update_node_config(member, **{"agents_data": ("data",), "agents_results": "results", **settings})
     return member
@@ -76,7 +76,7 @@ def create_query_member(here: StudyHarness, name: str = "clinic.example", **sett
 def write_asset_version(
     member: StudyMember, asset: str, columns: Any, *inputs: str, partition: str = ""
 ) -> Path:
-    """Make a version of an asset, in a file as Comity's IO manager keeps it."""
+    """Materialize a version of an asset, store it as Comity's IO manager would, and return the file's path."""
     table, sink = pa.table(columns), io.BytesIO()
     response = member.step([OutputSpec(asset, partition, table.column_names)], *inputs)
     (output,) = response.outputs
@@ -101,7 +101,7 @@ def write_asset_version(
 
 @dataclass
 class CredentialHolder:
-    """A person or an agent, with its key and its newest credential."""
+    """A person or an agent, with their key and their most recent credential."""
 
     member: StudyMember
     name: str
@@ -143,7 +143,7 @@ class CredentialHolder:
         return self.caller.call(tool, arguments)
 
     def query_rows(self, sql: str, **more: Any) -> list[Any]:
-        """The rows of a query that has to succeed, with the texts of cells."""
+        """Run a query that must be permitted, and return its rows as tuples of plain cell values."""
         result = self.call_tool("query", sql=sql, **more)
         assert result["outcome"] in ("execute", "restrict"), result
         return unwrap_cells(result["rows"])

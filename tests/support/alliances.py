@@ -1,4 +1,8 @@
-"""Two regions of three clinics, and an alliance of one clinic from each and an institute. Whole nodes run them."""
+"""Regional coalitions and an alliance between them, on full nodes, for tests of cross-coalition data.
+
+The standard setup has two regions of three clinics each. The alliance consists of an institute and one clinic from each
+region.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ CLASS_MAPPING = (
 
 
 class Libp2pStudyHarness(StudyHarness):
-    """Each node is a process, and they talk over libp2p."""
+    """A variant of `StudyHarness` in which each node is a separate process and the nodes communicate over libp2p."""
 
     def __init__(self, place: Path, stack: contextlib.ExitStack) -> None:
         self.place, self._stack, self._ports = place, stack, iter(find_free_ports(8))
@@ -70,7 +74,7 @@ def run_libp2p_studies() -> Generator[StudyHarness]:
 def build_recognition_entry(
     here: StudyHarness, member: StudyMember, coalition: str, classes: str = CLASS_MAPPING
 ) -> str:
-    """The entry of a policy that recognises a coalition, by the roots that one of its members gives."""
+    """Return a policy entry that recognizes `coalition`, using the roots exported by `member`."""
     roots = here.place / f"{coalition}-roots.toml"
     member.comity("coalition", "roots", "--out", roots, "--force", "--coalition", coalition)
     return f'[[recognises]]\nroots = "../{roots.name}"\ntier = 1\nclasses = {{ {classes} }}\n'
@@ -83,7 +87,7 @@ def publish_cross_transition(owner: StudyMember, coalition: str, to: str, asset:
 
 @dataclass
 class Region:
-    """The first member carries."""
+    """A regional coalition of clinics. Its first member is the carrier."""
 
     name: str
     members: Sequence[StudyMember]
@@ -99,7 +103,7 @@ class Region:
         return self.members[0]
 
     def pool_released_data(self) -> None:
-        """The other clinics release, and the carrier pools that in the region."""
+        """Have every clinic except the carrier release a table, and have the carrier combine those tables."""
         for member in self.members[1:]:
             member.make("secret_released")
         self.carrier.make("secret_pool", *(f"{each.name}/secret_released" for each in self.members[1:]))
@@ -126,7 +130,10 @@ class Alliance:
     def create(
         cls, here: StudyHarness, *regions: Region, rules: str = VOUCHER_RULE, later: bool = False
     ) -> Alliance:
-        """With `later`, the recognition is a change of the alliance's policy."""
+        """Create an alliance of an institute and the carriers of `regions`.
+
+        If `later` is true, the regions are recognized by a later policy change instead of by the initial policy.
+        """
         institute, entries = (
             here.member(INSTITUTE),
             "".join(build_recognition_entry(here, r.carrier, r.name) for r in regions),
@@ -156,7 +163,7 @@ def describe_causes(answer):
 
 
 def find_missing_voucher_causes(member, output, *inputs):
-    """The causes of a step that is deferred, once the members have voted."""
+    """Submit a step, and return its causes if it is deferred or held for a missing voucher, or `{}` otherwise."""
     response = member.step(output, *inputs, wait_s=0.3)
     return (
         describe_causes(response)
@@ -166,7 +173,11 @@ def find_missing_voucher_causes(member, output, *inputs):
 
 
 def set_up_carried_asset(here, size=2, **how):
-    """One region, whose carrier has made `regional` in an alliance."""
+    """Create one region and an alliance, and have the region's carrier materialize `regional` in the alliance.
+
+    Returns:
+        The region, the alliance, and the IDs of the transitions that allow the transfer.
+    """
     north = Region.create(here, "north", size)
     alliance = Alliance.create(here, north, **how)
     north.pool_released_data()

@@ -1,4 +1,4 @@
-"""Verified records that differ from what was signed in one thing: as if their author had signed that."""
+"""Helpers that change fields of a verified record, to test it as if its author had signed those values."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def with_header_changes(record: VerifiedRecord[Any], **changes: Any) -> VerifiedRecord[Any]:
-    """The record with another header."""
+    """Return a copy of `record` with the given header fields replaced."""
     header = msgspec.structs.replace(record.header, **changes)
     return replace(record, record=replace(record.record, header=header))
 
 
 def with_body_changes(record: VerifiedRecord[Any], **changes: Any) -> VerifiedRecord[Any]:
-    """The record with another body."""
+    """Return a copy of `record` with the given body fields replaced."""
     return replace(record, body=msgspec.structs.replace(record.body, **changes))

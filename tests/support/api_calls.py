@@ -1,4 +1,4 @@
-"""What programs and people ask a node for, over its local API: the calls that several tests make."""
+"""Common local API calls for tests with running nodes: issue credentials, submit steps, and record outputs."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ SOLO = (NORTH,)
 
 @asynccontextmanager
 async def run_solo_node(place: Path, **options: Any) -> AsyncGenerator[InProcessNode]:
-    """The node of a coalition of one, with a credential for automation."""
+    """Run the node of a single-member coalition that has an automation credential."""
     homes = create_coalition(place, SOLO, **options)
     async with run_connected_nodes(homes) as nodes:
         await publish_automation_credential(nodes[NORTH])
@@ -41,7 +41,7 @@ async def run_solo_node(place: Path, **options: Any) -> AsyncGenerator[InProcess
 
 
 async def publish_automation_credential(house: InProcessNode, **changes: Any) -> SignedRecord:
-    """Publish a credential that the node's own key holds."""
+    """Publish an automation credential that is held by the node's own key, and return its record."""
     credential_options = CredentialOptions(
         "node/n1", "automation", ("data-steward",), node_key=True, assets=("**",)
     )
@@ -53,7 +53,7 @@ async def publish_automation_credential(house: InProcessNode, **changes: Any) ->
 
 
 async def create_approver(house: InProcessNode, key: Path, *classes: str) -> str:
-    """Make the key of a person who may approve with these classes. Answers with the id of the credential."""
+    """Create a key and a credential for a person who can approve with `classes`, and return the credential ID."""
     create_key(key)
     public = key.with_name(f"{key.stem}.pub.json")
     credential_options = CredentialOptions(
@@ -95,7 +95,7 @@ async def materialize_output(
     copies: bool = False,
     withheld: list[str] | None = None,
 ) -> str:
-    """Do the work that was permitted; answers with the sidecar."""
+    """Start a permitted step, record `content` as its only output, and return the output's sidecar."""
     (output,) = answer.outputs
     started = await house.call_api(
         lambda client: client.start_output(StartRequest(answer.intent, output.asset, copies=copies))
@@ -117,7 +117,7 @@ async def materialize_output(
 
 
 async def materialize_released_asset(house: InProcessNode) -> str:
-    """`patients`, and `released` from it. Answers with the sidecar of the latter."""
+    """Materialize `patients`, derive `released` from it, and return the sidecar of `released`."""
     await materialize_output(
         house, await submit_step(house, build_step_request("patients", purpose="survival_study")), b"patients"
     )
@@ -130,7 +130,7 @@ PURPOSES_WITH_EXECUTION_MODES = (Purpose("care", ways=("dry_run", "staged")), Pu
 
 
 async def materialize_and_invalidate(house: InProcessNode) -> list[StepResponse]:
-    """Two versions of `plain/a`, of which the second fails a verification and is rolled back."""
+    """Materialize two versions of `plain/a`, then fail a verification of the second so that it is rolled back."""
     output = OutputSpec("plain/a", media_type="text/csv", reversible=True, isolates=True)
     responses: list[StepResponse] = []
     for run in ("run-1", "run-2"):

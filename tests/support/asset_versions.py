@@ -1,4 +1,4 @@
-"""Versions of assets that whole nodes ask for and make, as a step of an orchestrator would."""
+"""Requests permits and records asset versions on running nodes, as an orchestrator's step would."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def request_permit(
 
 
 async def record_permitted_output(node: VirtualTimeNode, answer: StepResponse, content: bytes) -> bytes:
-    """Do what was permitted. Answers with the actuation."""
+    """Record the start and materialization of a permitted step's only output, and return the new version's ID."""
     assert answer.outcome == "execute", answer
     (output,) = answer.outputs
     started = await node.service.call(

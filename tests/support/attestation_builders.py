@@ -1,4 +1,4 @@
-"""Evidence of devices under test roots, for intents of a `MemoryCoalition`."""
+"""Builds hardware attestations that chain to test root certificates, for the intents of a `MemoryCoalition`."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ CONTEXT_KEY = derive_test_key("context")
 
 
 def sign_reference_values(publisher: MemoryOrganization, **fields: Any) -> SignedRecord:
-    """Reference values for the software of `CONTEXT`, or for what the fields say."""
+    """Sign reference values that approve the software in `CONTEXT`, or whatever `fields` specifies."""
     software = (
         {} if "type" in fields else {"distributions": (CONTEXT.distributions,), "code": (CONTEXT.code,)}
     )
@@ -55,7 +55,10 @@ def sign_reference_values(publisher: MemoryOrganization, **fields: Any) -> Signe
 def sign_challenges(
     world: MemoryCoalition, members: Iterable[str], at: int = START, tpm: FakeTpm | None = None
 ) -> list[SignedRecord]:
-    """Challenges of members. The secret of one for a TPM is the digest of the member's name."""
+    """Sign an attestation challenge on behalf of each member.
+
+    The secret of a challenge for a TPM is the digest of the member's name.
+    """
     tpm_id = compute_tpm_digest(*tpm.get_identity()) if tpm is not None else None
     return [
         world[name].node.create_record(
@@ -66,7 +69,7 @@ def sign_challenges(
 
 
 def make_tpm_quoter(tpm: FakeTpm, opened: Iterable[str]) -> Callable[[bytes], SyntheticEvidence]:
-    """A TPM that has unwrapped the challenges of some members."""
+    """Return a function that quotes a nonce with `tpm`, including the challenge secrets of the members in `opened`."""
     secrets = tuple(sha256(name.encode()) for name in opened)
 
     def create_quote(nonce: bytes) -> SyntheticEvidence:
@@ -78,13 +81,13 @@ def make_tpm_quoter(tpm: FakeTpm, opened: Iterable[str]) -> Callable[[bytes], Sy
 
 @dataclass(frozen=True)
 class AttestationRecords:
-    """An attestation, and the records that give it its highest tier."""
+    """An attestation, with the challenges and endorsements that it needs to reach its highest trust tier."""
 
     attestation: SignedRecord
     challenges: Sequence[SignedRecord]
     endorsements: Sequence[SignedRecord]
     machines: dict[str, Any]
-    """The fields of reference values that recognise the machine."""
+    """The reference value fields that approve the attested machine."""
 
     def list_records(self) -> tuple[SignedRecord, ...]:
         return (self.attestation, *self.challenges, *self.endorsements)
@@ -98,7 +101,11 @@ def build_attestation(
     context: ContextMeasurement = CONTEXT,
     context_key: bytes = CONTEXT_KEY.public_key.value,
 ) -> AttestationRecords:
-    """Evidence of a device, which gets the binding. Without a device it is a software measurement."""
+    """Build an attestation of an intent from the evidence that `device` returns.
+
+    `device` is called with the digest that binds the evidence to the intent. If `device` is `None`, the attestation is
+    a software measurement.
+    """
     ids = tuple(each.id for each in answered)
     binding = compute_evidence_binding(intent, by.node.signer.key_id, context_key, context, ids)
     evidence = (
@@ -129,13 +136,13 @@ def build_attestation(
 
 
 def build_signed_content_fields(asset: str, content: Content, by: Any = CONTEXT_KEY) -> dict[str, Any]:
-    """The fields of an actuation whose content a context has signed."""
+    """Return the `content` and `signature` fields of a materialization record, signed by the step's context key."""
     statement = encode_output_statement(asset, "", content.digest, content.size, content.bound_by)
     return {"content": content, "signature": by.sign(statement)}
 
 
 def add_device_vectors(telling: Any) -> None:
-    """The part of the conformance vectors with devices, challenges, and the signatures of contexts."""
+    """Add the conformance vectors for attestation devices, challenges, and outputs signed by a context key."""
     world, tpm, both = telling.world, FakeTpm(), (NORTH, SOUTH)
     institute, content = world[INSTITUTE], Content(digest=sha256(b"rows"), size=4, media_type="text/csv")
 

@@ -1,4 +1,4 @@
-"""A month of two clinics, with every outcome that a report knows."""
+"""A month of activity at two clinics that covers every outcome in an audit report, for tests of reports."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ async def poll_until(look):
 
 
 async def request_revote(house, service, intent: str) -> None:
-    """Have the members vote again, as the node does for an agent, and wait for their votes."""
+    """Request a new vote on an intent, as the node does for an agent, and wait for the members' votes."""
     fetch_intent = partial(house.call_api, lambda client: client.get_intent(intent), "reader")
     request_count = (await fetch_intent())["asks"]
     await service.call(partial(service.core.retry_vote_request, bytes.fromhex(intent)))
@@ -78,13 +78,13 @@ def read_decision_rows(folder: Path) -> list[dict[str, Any]]:
 
 
 def delete_records(house: InProcessNode, where: str, *values: object) -> None:
-    """Delete records from a store, as somebody with its file can."""
+    """Delete records directly from a node's database, as anyone with access to the file could."""
     with closing(sqlite3.connect(house.home.store)) as store, store:
         assert store.execute(f"DELETE FROM records WHERE {where}", values).rowcount
 
 
 def tamper_and_resign_report(folder: Path, house, name: str, old: str, new: str) -> Path:
-    """A copy of a report in which the node itself has changed a file."""
+    """Copy a report, replace `old` with `new` once in its file `name`, and sign the copy with the node's key."""
     copy = Path(shutil.copytree(folder, folder.with_name(f"{folder.name}-{time.monotonic_ns()}")))
     text = (copy / name).read_bytes()
     assert old.encode() in text
@@ -93,7 +93,11 @@ def tamper_and_resign_report(folder: Path, house, name: str, old: str, new: str)
 
 
 def resign_report(folder: Path, house, *, with_page: bool = False) -> Path:
-    """Sign a folder as it is. `with_page`: first make table, totals and page fit, as a changed program would."""
+    """Sign the current contents of a report folder with the node's key.
+
+    If `with_page` is true, first regenerate the CSV table, the totals, and the HTML page to match the decision rows, as
+    a modified program would.
+    """
     statement = msgspec.json.decode((folder / "statement.json").read_bytes(), type=ReportStatement)
     for path in folder.glob("statement.*"):
         path.unlink()
@@ -128,7 +132,7 @@ class AuditScenario:
     async def generate_report(
         self, *words: object, at: InProcessNode | None = None, status: int = 0
     ) -> tuple[Path, Any]:
-        """A new report, and what the command said of it."""
+        """Run `comity audit`, and return the folder of the new report and the command's JSON output."""
         self.reports += 1
         folder = self.place / f"report-{self.reports}"
         return folder, (

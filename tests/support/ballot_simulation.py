@@ -1,8 +1,9 @@
-"""Whole cores that choose epoch after epoch, in the storms of `restarts` and with members that lie or are silent.
+"""Simulates cores that choose successive epochs by ballot despite faults and dishonest or silent members.
 
-In addition to those storms, there are partitions, slow messages, clocks that differ by seconds, rival drafts, and
-stores that are restored from old backups. Drafts dismiss members, admit others and name new keys for ballots. After the
-storm, liars and silent members stay as they are.
+In addition to the faults in `tests/support/crash_simulation.py`, this simulation has network partitions, slow messages,
+clocks that differ by seconds, competing drafts, and stores that are restored from old backups. Drafts remove members,
+admit new members, and replace ballot keys. Dishonest and silent members keep their behavior after the fault period
+ends.
 """
 
 from __future__ import annotations
@@ -39,28 +40,28 @@ from memory_coalition import ENGINES, MemoryCoalition, MemoryOrganization, deriv
 from next_epochs import build_next_epoch
 
 FAULT_PERIOD_S = 40.0
-"""So long there are faults. After that messages get through and everybody comes back."""
+"""How long faults are injected. Afterward, messages are delivered and all crashed nodes restart."""
 PULL_INTERVAL_MAX_S = 10.0
-"""At most so many seconds lie between two pulls from one peer."""
+"""The maximum time between two pulls from the same peer."""
 MESSAGE_DELAY_MAX_S = 12.0
-"""A slow message takes up to so long: more than two ballots."""
+"""The maximum delay of a slow message, which is longer than two ballots."""
 BACKUP_INTERVAL_S = 15.0
-"""Seconds between two backups of a store."""
+"""The time between two backups of a store."""
 NEW_MEMBER_POLL_S = 3.0
-"""Seconds between two looks for newcomers."""
+"""The time between two checks for newly admitted members."""
 CHANGES = ("", "admit", "dismiss", "admit, dismiss", "renew")
-"""Changes of members and keys that a draft can make."""
+"""The changes to members and keys that a draft can make."""
 MEMBERS_MIN = 4
-"""Members of the smallest coalition that tolerates a fault."""
+"""The size of the smallest coalition that tolerates one faulty member."""
 KEY_LOSS_PROBABILITY = 0.3
-"""How likely a node that dies also loses its key, if nodes lose keys."""
+"""The probability that a crashing node also loses its key, if `loses_keys` is set."""
 CLOCK_SKEW_S = 4
-"""One member's clock is wrong by so much, and the others' by up to a second."""
+"""The clock error of one member. The other members' clocks are off by at most one second."""
 
 
 @cache
 def build_ballot_world(size: int) -> MemoryCoalition:
-    """A coalition of so many members, and one organization that it can admit."""
+    """Build a coalition of `size` members that uses ballots, plus one outside organization that it can admit."""
     names = tuple(f"m{number}.example" for number in range(size + 1))
     world = MemoryCoalition(names[:size], ballots=True)
     world.members[names[-1]] = MemoryOrganization(names[-1], world.genesis.id, world.genesis)
@@ -71,7 +72,7 @@ FAULT_RATES = FaultRates(death=0.01, power=0.5, set_back=0.0, full=0.002, deaf=3
 
 
 def build_ballot_roster(epoch: Epoch, before: dict[str, tuple[bytes, int]]) -> dict[str, tuple[bytes, int]]:
-    """The members of an epoch, each with the id of its key for ballots, and since when epochs list this key."""
+    """Map each member of an epoch to its ballot key ID and the time since which epochs have listed that key."""
     roster: dict[str, tuple[bytes, int]] = {}
     for member, own in zip(epoch.members, epoch.ballot_keys, strict=True):
         known = before.get(member.id)
@@ -87,17 +88,16 @@ def submit_draft(draft: SignedRecord, core: CoalitionCore) -> None:
 
 @dataclass
 class BallotSimulation(CrashSimulation):
-    """One run.
+    """One run of the ballot simulation.
 
     Attributes:
-        liars: members that prepare and commit everything, and tell each member something else.
-        silent: members that never say anything.
-        restores: whether one member comes back from an old backup each time it dies.
-        apart: two members that never hear each other directly, not even after the storm.
-        loses_keys: whether nodes that die may also lose their keys. Then their organizations certify new ones.
-        drafts: all drafts, by the epoch that they follow.
-        rolls: the members of each epoch and draft, with the ids of their keys for ballots, and since when these keys
-            are listed.
+        liars: Members that prepare and commit every draft, and send different statements to each member.
+        silent: Members that never send anything.
+        restores: Whether one member is restored from an old backup every time it crashes.
+        apart: Two members that can never reach each other directly, even after the fault period.
+        loses_keys: Whether crashing nodes may also lose their keys, after which their organizations certify new keys.
+        drafts: All drafts, grouped by the ID of the epoch that they follow.
+        rolls: For each epoch and draft, its members, their ballot key IDs, and since when each key has been listed.
     """
 
     storm: FaultRates = FAULT_RATES
@@ -140,7 +140,8 @@ class BallotSimulation(CrashSimulation):
                         self._random.uniform(0, PULL_INTERVAL_MAX_S),
                         partial(self.pull_periodically, name, other),
                     )
-        # If all had forgotten what one has said, it could learn it from nobody.
+        # Only one member is restored from backups. If every member forgot a statement, its author could not recover it
+        # from anyone.
         self._forgets = self._random.choice([name for name in self.honest_members if name in genesis.members])
         self._backups = {name: self.stores[name].recover_after_crash("kill") for name in names}
         self.schedule_after(BACKUP_INTERVAL_S, self.back_up_stores)
@@ -155,7 +156,7 @@ class BallotSimulation(CrashSimulation):
         return self._begun and self.now < FAULT_PERIOD_S
 
     def correct_clocks(self) -> None:
-        """The clocks stay as they are."""
+        """Do nothing, because the clocks stay skewed for the whole simulation."""
 
     def compute_quorum(self, epoch: bytes) -> int:
         return 2 * len(self.rolls[epoch]) // 3 + 1
@@ -168,7 +169,8 @@ class BallotSimulation(CrashSimulation):
 
     def build_core(self, name: str, started: int, behind: int = 0) -> CoalitionCore:
         signer, *earlier = self._signers[name]
-        # The node of a liar answers like any other, and says nothing in ballots: its lies are made here.
+        # A dishonest member's node responds like any other, but takes no part in ballots. The simulation creates its
+        # conflicting statements.
         author = replace(self.world[name].node, signer=signer, authority=self._certificates[signer.key_id].id)
         if name in self.liars:
             author = replace(author, signer=derive_test_key(f"{name}/other"))
@@ -189,7 +191,7 @@ class BallotSimulation(CrashSimulation):
         return core
 
     def set_clock(self, name: str, ahead: int) -> None:
-        """Set the clock of a member that runs. Its node looks at the ballots at once, as at each message."""
+        """Set a running member's clock ahead, and have its node check the ballots immediately, as after a message."""
         core = self.cores[name]
         self._clocks[name] = self._behind[name] = -ahead
         if core is not None and isinstance(core.clock, SimulatedClock):
@@ -204,7 +206,7 @@ class BallotSimulation(CrashSimulation):
 
     def crash_node(self, name: str, death: CrashKind) -> None:
         core = self.cores[name]
-        # A node keeps drafts as files in its home.
+        # Drafts survive a crash, because a node stores them as files in its node directory.
         self._at_home[name] = core.epoch_chooser.drafts if core is not None else ()
         super().crash_node(name, death)
         is_restored = self.restores and name == self._forgets
@@ -214,11 +216,11 @@ class BallotSimulation(CrashSimulation):
             self.count("lost")
             self.rotate_node_key(name, keeps=False)
         if death == "power":
-            # The store may lack records, so others read it from the beginning.
+            # The store may have lost records, so a new incarnation ID makes peers read its feed from the beginning.
             self.stores[name]._incarnation = self._lives[name].to_bytes(16)
 
     def restore_backup(self, name: str) -> None:
-        """Put a backup in place of a node's store."""
+        """Replace a node's store with its backup."""
         self.count("restored")
         self._restored.add(name)
         self.stores[name] = self._backups[name].recover_after_crash("kill")
@@ -231,7 +233,11 @@ class BallotSimulation(CrashSimulation):
         self.call_node(name, lambda core: core.admit_records([certificate]))
 
     def rotate_node_key(self, name: str, *, keeps: bool = True) -> None:
-        """Give a node a new key. It keeps the old ones for the ballots that name them, unless they are lost."""
+        """Certify a new key for a node.
+
+        If `keeps` is true, the node retains its old keys for the ballots that list them. Otherwise, the old keys are
+        lost.
+        """
         retained_keys = self._signers[name] if keeps else ()
         own = derive_test_key(f"{name}/node at {self.now}")
         self._signers[name] = (own, *retained_keys)
@@ -242,11 +248,12 @@ class BallotSimulation(CrashSimulation):
         )
         self._certificates[own.key_id] = certificate
         if retained_keys:
-            # Somebody has found the old key, and lies with it in all epochs that do not name it.
+            # Simulate a thief who has the old key and signs conflicting statements with it in every epoch that doesn't
+            # list the key.
             self._lying["thief"] = (name, retained_keys[0])
 
     def start_new_members(self) -> None:
-        """Newcomers start their nodes, and give them the epochs that another member has."""
+        """Start the nodes of newly admitted members, and give them the epochs that an existing member has."""
         self.schedule_after(NEW_MEMBER_POLL_S, self.start_new_members)
         newest = self.find_newest_epoch()
         chains = [
@@ -271,7 +278,7 @@ class BallotSimulation(CrashSimulation):
     # Messages
 
     def handle_peer_request(self, member: str, frame: bytes, sender: str) -> bytes | None:
-        """Answer a member. Other organizations get the epochs, and nothing that they send is taken."""
+        """Respond to a peer's request. Nonmembers can only fetch epochs, and the records that they send are ignored."""
         core = self.cores[member]
         if core is None or sender in core.record_set.epoch.members:
             return super().handle_peer_request(member, frame, sender)
@@ -281,7 +288,11 @@ class BallotSimulation(CrashSimulation):
         return response if isinstance(response, bytes) else None
 
     def survives_send(self, name: str) -> bool:
-        """Nodes die at their commits only. To die between two messages is to lose the second."""
+        """Check whether a node is running, without injecting a crash at the message that it sends.
+
+        Nodes crash only at store commits here, because a crash between two messages is equivalent to losing the second
+        message.
+        """
         return self.cores[name] is not None
 
     def send(self, source: str, target: str, act: Any, *, lives: int | None = None) -> None:
@@ -308,7 +319,7 @@ class BallotSimulation(CrashSimulation):
         self.pull(name, source)
 
     def pull(self, name: str, source: str) -> None:
-        """One round of anti-entropy."""
+        """Run one anti-entropy round, in which member `name` fetches new records from `source`."""
         life, core = self._lives[name], self.cores[name]
         if core is None or source not in core.record_set.epoch.members:
             return
@@ -337,7 +348,7 @@ class BallotSimulation(CrashSimulation):
             self.pull(name, source)
 
     def observe_sent_record(self, name: str, record: SignedRecord) -> None:
-        """A statement leaves a node. It has to keep the rule, and the liars hear of it at once."""
+        """Check that a statement sent by a node follows the ballot rules, and let dishonest members react at once."""
         self._trace.update(record.id)
         if record.header.kind not in ("prepare", "commit"):
             return
@@ -346,7 +357,7 @@ class BallotSimulation(CrashSimulation):
         if name in self._restored:
             before[:] = self._list_delivered_statements(name, body.previous)
         last, is_commit = max(before, default=(-1, False, b"")), record.header.kind == "commit"
-        # In a ballot a member first prepares, and then commits.
+        # Within a ballot, a member must prepare before it commits.
         assert (body.ballot, is_commit) > last[:2], f"{name} goes back from ballot {last[0]} to {body.ballot}"
         lock, _, epoch = max(
             (statement for statement in before if statement[1]), default=(-1, True, body.epoch)
@@ -359,7 +370,10 @@ class BallotSimulation(CrashSimulation):
         self.send_conflicting_statements(body.previous, body.ballot + 1)
 
     def _list_delivered_statements(self, name: str, previous: bytes) -> list[tuple[int, bool, bytes]]:
-        """The statements of a member that others hold. It need not learn a statement again that reached nobody."""
+        """List a member's ballot statements that other honest members have stored.
+
+        A restored member isn't required to recover a statement that reached no one.
+        """
         stores = [self.stores[other] for other in self.honest_members if other != name]
         kinds = itertools.product(stores, ("prepare", "commit"))
         records = [record for store, kind in kinds for record in store.find_by_kind(kind, member=name)]
@@ -371,7 +385,7 @@ class BallotSimulation(CrashSimulation):
         return statements
 
     def _has_prepare_quorum(self, prepare: Prepare, after: int) -> bool:
-        """Whether a quorum has prepared an epoch in one of the ballots between another and the present one."""
+        """Check whether a quorum prepared the same epoch in a ballot later than `after` and earlier than `prepare`."""
         members: dict[int, set[str]] = defaultdict(set)
         for store in self.stores.values():
             for record in store.find_by_subject(prepare.epoch, "prepare"):
@@ -382,11 +396,15 @@ class BallotSimulation(CrashSimulation):
         return any(len(members[ballot]) >= quorum for ballot in range(after + 1, prepare.ballot))
 
     def _has_valid_signer(self, record: SignedRecord, previous: bytes) -> bool:
-        """Whether a statement is by a key that speaks for a member of the epoch before."""
+        """Check whether a ballot statement was signed by a valid key of a member of the epoch `previous`."""
         return self._is_valid_ballot_key(record.header.member, record.header.key, previous)
 
     def _is_valid_ballot_key(self, name: str, own: bytes, previous: bytes) -> bool:
-        """Whether an epoch lists a key for ballots, or the member's organization has certified the key since."""
+        """Check whether key `own` may sign ballot statements for member `name` in the epoch `previous`.
+
+        The key is valid if the epoch lists it, or if the member's organization has certified it since the current
+        ballot key was first listed.
+        """
         listed, since = self.rolls[previous].get(name, (b"", 0))
         certificate = self._certificates.get(own)
         return own == listed or (bool(listed) and certificate is not None and certificate.header.at >= since)
@@ -396,13 +414,14 @@ class BallotSimulation(CrashSimulation):
         if isinstance(body, Commit) and self._has_valid_signer(record, body.previous):
             self.committed[body.previous, body.ballot, body.epoch].add(record.header.member)
 
-    # Liars
+    # Dishonest members
 
     def send_conflicting_statements(self, previous: bytes, ballot: int) -> None:
-        """Prepare and commit every draft in a ballot, each before some of the members."""
+        """Have each dishonest signer prepare and commit every draft in a ballot, sending each record to some members."""
         for (name, signer), epoch in itertools.product(self._lying.values(), sorted(self.drafts[previous])):
             if name in self.honest_members and self._is_valid_ballot_key(name, signer.key_id, previous):
-                # Nobody but the member speaks with this key, or the member would be a liar.
+                # Only an honest member itself may sign with a key that is valid for it. Otherwise, the member would
+                # count as dishonest.
                 continue
             certificate = self._certificates[signer.key_id].to_bytes()
             if (signer.key_id, previous, ballot, epoch) in self._lies:
@@ -418,10 +437,10 @@ class BallotSimulation(CrashSimulation):
                     if self._random.random() < 0.6:
                         self.send(name, other, partial(self.call_node, other, hear))
 
-    # Actions of people
+    # Operator actions
 
     def find_newest_epoch(self) -> EpochState:
-        """The newest epoch that an honest organization has ever known."""
+        """Return the newest epoch that any honest organization has ever known."""
         known = [
             core.record_set.newest_epoch
             for name in self.honest_members
@@ -431,20 +450,23 @@ class BallotSimulation(CrashSimulation):
         return self._newest
 
     def list_lagging_members(self, number: int) -> list[str]:
-        """The honest organizations that know no later epoch. Former members have to learn of it, too."""
+        """List the honest organizations that are down or know no epoch later than `number`.
+
+        Former members are included, because they must also learn about new epochs.
+        """
         names = self._joined | self.find_newest_epoch().members.keys()
         cores = ((name, self.cores[name]) for name in self.honest_members if name in names)
         return [name for name, core in cores if core is None or core.record_set.epoch.number <= number]
 
     def _list_members_at_epoch(self, epoch: EpochState) -> list[str]:
-        """The honest organizations whose newest epoch this is."""
+        """List the running honest organizations whose newest epoch is `epoch`."""
         cores = ((name, self.cores[name]) for name in self.honest_members)
         return [
             name for name, core in cores if core is not None and core.record_set.newest_epoch.id == epoch.id
         ]
 
     def propose_drafts(self, rivals: int = 1) -> None:
-        """Quorums sign drafts of the next epoch, and hand each to one member."""
+        """Create `rivals` competing drafts of the next epoch, each signed by a quorum and delivered to one member."""
         before = self.find_newest_epoch()
         for _ in range(rivals):
             draft = self.build_random_draft(before)
@@ -455,7 +477,7 @@ class BallotSimulation(CrashSimulation):
             self.send_conflicting_statements(before.id, ballot + ahead)
 
     def deliver_draft(self, before: EpochState, draft: SignedRecord) -> None:
-        """Hand a draft to a member that knows the epoch before. If none is up, try again later."""
+        """Deliver a draft to a member that knows the preceding epoch, or retry later if no such member is running."""
         members = sorted(before.members.keys() & set(self._list_members_at_epoch(before)))
         if members:
             self.call_node(self._random.choice(members), partial(submit_draft, draft))
@@ -463,7 +485,7 @@ class BallotSimulation(CrashSimulation):
             self.schedule_after(NEW_MEMBER_POLL_S, partial(self.deliver_draft, before, draft))
 
     def build_random_draft(self, before: EpochState) -> SignedRecord:
-        """A draft that dismisses a member, admits another organization, both, or names another key for ballots."""
+        """Build a signed draft that may remove a member, admit an organization, do both, or replace a ballot key."""
         change = self._random.choice(CHANGES)
         outside = sorted(self.world.members.keys() - before.members.keys())
         names = set(before.members)
@@ -507,7 +529,7 @@ class BallotSimulation(CrashSimulation):
     # Invariants
 
     def check_epochs(self) -> None:
-        """No two members have different epochs of one number, and no two are committed by a quorum."""
+        """Assert that members agree on the epoch for each number, and that quorums never committed competing epochs."""
         numbers: dict[int, bytes] = {}
         for name in self.honest_members:
             core = self.cores[name]

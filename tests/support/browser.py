@@ -1,7 +1,7 @@
-"""A real browser without a window: the Chromium that is on the machine, driven by Playwright.
+"""Drives the machine's Chromium in headless mode with Playwright, for tests of the web UI.
 
-Playwright's objects belong to one thread, and nodes run in another. What a browser does is therefore a function of a
-page, run in the browser's thread while the test waits.
+Playwright objects belong to a single thread, and the nodes run in a different thread. A test therefore passes each
+browser action as a function that takes a page, and waits while the function runs in the browser's thread.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ CHROMIUM_FLAGS = (
 
 
 def find_chromium() -> str:
-    """The program. Where there is none the test is skipped and says so; in CI it fails."""
+    """Return the path of Chromium. If it isn't installed, skip the test, or fail the test in CI."""
     configured = os.environ.get("COMITY_CHROMIUM", "")
     executable = configured or next(
         (path for name in CHROMIUM_EXECUTABLES if (path := shutil.which(name))), ""
@@ -50,7 +50,7 @@ def find_chromium() -> str:
 
 @dataclass
 class BrowserSession:
-    """One person at one browser: a profile of its own, with as many tabs as wanted."""
+    """One user's browser session, with its own profile and any number of tabs."""
 
     _thread: ThreadPoolExecutor
     context: BrowserContext
@@ -58,21 +58,21 @@ class BrowserSession:
     errors: list[str]
 
     async def run_in_first_tab(self, work: Callable[[Page], T]) -> T:
-        """Do something at the first tab."""
+        """Call `work` with the session's first tab in the browser's thread, and return the result."""
         return await _run_in_thread(self._thread, lambda: work(self.page))
 
     async def open_tab(self) -> Page:
-        """Another tab of the same browser."""
+        """Open another tab in the same session."""
         page = await _run_in_thread(self._thread, self.context.new_page)
         _collect_errors(page, self.errors)
         return page
 
     async def run_in_tab(self, page: Page, work: Callable[[Page], T]) -> T:
-        """Do something at a tab."""
+        """Call `work` with the tab `page` in the browser's thread, and return the result."""
         return await _run_in_thread(self._thread, lambda: work(page))
 
     async def wait_until(self, condition: Callable[[Page], bool]) -> None:
-        """Look until something is so."""
+        """Poll the session's first tab until `condition` is true."""
         wait = PollTimer(DEADLINE_MS / 1_000)
         while not await self.run_in_first_tab(condition):
             await wait.pause_async()
@@ -91,14 +91,14 @@ def _collect_errors(page: Page, errors: list[str]) -> None:
 
 @dataclass
 class SharedBrowser:
-    """The browser of a test process."""
+    """The browser that all tests in one process share, and the thread that drives it."""
 
     thread: ThreadPoolExecutor
     browser: Browser
 
     @contextmanager
     def open_session(self, **options: Any) -> Generator[BrowserSession]:
-        """A fresh profile with one tab."""
+        """Open a session with a fresh profile and one tab, and close it on exit."""
         errors: list[str] = []
 
         def open_context() -> tuple[BrowserContext, Page]:
@@ -111,7 +111,7 @@ class SharedBrowser:
 
         def close_context() -> None:
             for page in context.pages:
-                # What is still being answered may end as it will: nobody looks at it any more.
+                # Ignore errors from route handlers that are still running, because their results are no longer needed.
                 page.unroute_all(behavior="ignoreErrors")
             context.close()
 
@@ -123,7 +123,7 @@ class SharedBrowser:
 
 @contextmanager
 def launch_browser() -> Generator[SharedBrowser]:
-    """Start the browser, and end it."""
+    """Start Chromium in a dedicated thread, and stop it on exit."""
     program = find_chromium()
     thread = ThreadPoolExecutor(1, "browser")
 

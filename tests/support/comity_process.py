@@ -1,6 +1,6 @@
-"""`comity` in processes of their own that import nothing anew: see forking_comity.py, which is what starts them.
+"""Runs `comity` commands in separate processes without paying the import cost each time.
 
-Tests use it, and the demo for its commands.
+The processes are forked by `tests/support/forking_comity.py`. Both the tests and the demo use this module.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ FORK_SERVER_SCRIPT: Final = Path(__file__).with_name("forking_comity.py")
 
 
 class ComityProcess:
-    """A command that runs or ran, with what tests use of `subprocess.Popen`.
+    """A forked `comity` command, with the parts of the `subprocess.Popen` interface that tests use.
 
     Args:
-        words: the command, without `comity`.
-        stdin, stdout, stderr: PIPE, DEVNULL, an open file's number, or None for the stream of the tests.
-        alone: it leads a session of its own, as a service does.
-        folder: where it runs, if not where the tests do.
-        user: the number of the user and group that it becomes; root alone may say it.
-        network: the file of the network namespace that it enters; root alone may say it.
-        program: the program that forks for it.
+        words: The command's arguments, without `comity`.
+        stdin, stdout, stderr: `PIPE`, `DEVNULL`, an open file descriptor, or `None` to inherit the test's stream.
+        alone: Whether the process starts its own session, as a service does.
+        folder: The working directory. Defaults to the test's working directory.
+        user: The user and group ID to run as. Requires root.
+        network: The path of the network namespace to enter. Requires root.
+        program: The fork server script that starts the process.
     """
 
-    def __init__(  # noqa: PLR0913  # as many as Popen has
+    def __init__(  # noqa: PLR0913  # mirrors the parameters of Popen
         self,
         words: Sequence[str],
         environment: Mapping[str, str],
@@ -104,7 +104,7 @@ class ComityProcess:
 
     @property
     def pid(self) -> int:
-        """Its process id. For the first one, everything has to be imported."""
+        """The process ID. For the first process, this blocks until the fork server has finished its imports."""
         while self._pid is None:
             select.select([self._end], [], [])
             self._read_status_pipe()
@@ -116,7 +116,7 @@ class ComityProcess:
         return None
 
     def wait(self, timeout: float | None = None) -> int:
-        """Its exit status; the number of the signal that ended it, negative."""
+        """Wait for the process to exit, and return its exit status, or the negated signal number if it was killed."""
         deadline = None if timeout is None else time.monotonic() + timeout
         while self.returncode is None:
             remaining_s = None if deadline is None else max(0.0, deadline - time.monotonic())
@@ -126,7 +126,10 @@ class ComityProcess:
         return self.returncode
 
     def _read_status_pipe(self) -> None:
-        """Take up what is told next, if another thread has not: first its process id, then its exit status."""
+        """Read the fork server's next message, unless another thread already has.
+
+        The first message is the process ID, and the second is the exit status.
+        """
         with self._heard:
             if self.returncode is not None or not select.select([self._end], [], [], 0)[0]:
                 return
@@ -147,7 +150,7 @@ class ComityProcess:
         self.send_signal(signal.SIGKILL)
 
     def communicate(self, words: str = "", timeout: float | None = None) -> tuple[str, str]:
-        """Give it its input, and read what it says to its end."""
+        """Write `words` to the process's standard input, wait for it to exit, and return its stdout and stderr."""
         outputs = {"stdout": "", "stderr": ""}
 
         def read_stream(name: str, stream: IO[str]) -> None:
@@ -201,7 +204,7 @@ def _start_fork_server(path: Path) -> socket.socket:
             [sys.executable, "-P", str(path), str(theirs.fileno()), *purpose],
             pass_fds=[theirs.fileno()],
             stdin=DEVNULL,
-            # Byte code serves all who cannot write it, and later programs.
+            # Write bytecode caches, which benefit later programs and processes that can't write the caches themselves.
             env=SINGLE_THREADED_ENV | {"PYTHONDONTWRITEBYTECODE": ""},
         )
 

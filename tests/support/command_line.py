@@ -1,4 +1,4 @@
-"""`comity` as people type it, in this process."""
+"""Runs `comity` commands inside the test process, and validates command lines without running them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from comity.node.os_utils import process_lock
 
 @dataclass(frozen=True)
 class CommandResult:
-    """What a command did: its exit status, and what it printed."""
+    """The exit status and captured output of a command."""
 
     status: int
     output: str
@@ -33,19 +33,19 @@ class CommandResult:
 
 @functools.cache
 def get_root_command() -> Any:
-    """All commands. Reading their options takes longer than most of them."""
+    """Return the CLI's command tree, which is cached because building it takes longer than most commands."""
     return typer.main.get_command(app)
 
 
 def run_comity(*arguments: object, status: int | None = 0) -> CommandResult:
-    """Run a command. `status` is what it has to end with; None allows any."""
+    """Run a `comity` command in this process, and assert that it exits with `status` unless `status` is `None`."""
     command, exit_code = get_root_command(), None
     with CliRunner().isolation(env={"COMITY_HOME": None}) as (output, errors, _):
         try:
             command.main([str(argument) for argument in arguments], prog_name=command.name)
         except SystemExit as exc:
             exit_code = exc.code
-        # The end of a real process releases the lock of `comity node start`.
+        # Release the lock taken by `comity node start`, as the exit of a real process would.
         while arguments[:2] == ("node", "start") and process_lock._locked_descriptors:
             os.close(process_lock._locked_descriptors.pop())
         sys.stdout.flush()
@@ -66,11 +66,11 @@ PLACEHOLDERS = {
     "N": "1",
     "TIER": "0",
 }
-"""What stands for a number in an example; other placeholders are words."""
+"""Sample values for the numeric placeholders in example commands. Other placeholders are valid as plain strings."""
 
 
 def find_usage_error(line: str) -> str:
-    """Why a command line is none that `comity` takes; empty where it is one."""
+    """Return the reason that `comity` would reject a command line, or an empty string if the line is valid."""
     program, *tokens = shlex.split(line)
     if program != "comity":
         return f"{line}: no command of comity"

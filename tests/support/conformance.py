@@ -1,6 +1,7 @@
-"""The conformance vectors: one coalition's asks of every kind, each with one voter's vote.
+"""Generates the conformance vectors: one coalition's vote requests of every kind, each with one voter's vote.
 
-`scripts/conformance` writes them into the package; a test compares.
+`scripts/conformance` writes the vectors into the package, and a test compares the packaged vectors with the output of
+this module.
 """
 
 from __future__ import annotations
@@ -148,7 +149,7 @@ _REGION = ("east.example", "west.example", "far.example")
 
 
 class _VectorBuilder:
-    """The world, what the parts of the story hand on, and the votes that were cast."""
+    """The state shared by the vector scenarios: the test coalition, reusable record IDs, and the votes cast."""
 
     def __init__(self, edition: Edition) -> None:
         policy = build_policy_body(RULES + _CHECK_AND_REVERSIBILITY_RULES, observation_weight=100_000)
@@ -194,7 +195,7 @@ class _VectorBuilder:
 
 
 def build_conformance_bundle(edition: Edition) -> Bundle:
-    """Every outcome, cause and need that an edition knows, as far as this world can bring it about."""
+    """Build a bundle of votes covering every outcome, cause, and need of `edition` that the test setup can produce."""
     builder = _VectorBuilder(edition)
     parts = (
         _add_basic_vectors,
@@ -240,7 +241,7 @@ def build_conformance_bundle(edition: Edition) -> Bundle:
 
 
 def _add_basic_vectors(telling: _VectorBuilder) -> None:
-    """Plain work, refused work, both in one intent."""
+    """Add vectors for a permitted step, a refused step, and an intent that contains both kinds of output."""
     north = telling.world[NORTH]
     telling.request_votes(north.intent("plain/a"))
     telling.request_votes(north.intent("forbidden/a"))
@@ -261,7 +262,10 @@ def _add_basic_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_dependent_output_vectors(telling: _VectorBuilder) -> None:
-    """One intent makes assets from each other: classes, restrictions, refusals and needs pass on."""
+    """Add vectors for an intent whose outputs derive from each other.
+
+    A derived output inherits its parents' classes, restrictions, refusals, and needs.
+    """
     names = (
         "patients",
         "from-patients",
@@ -289,7 +293,7 @@ def _add_dependent_output_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_lineage_vectors(telling: _VectorBuilder) -> None:
-    """Lineage, restriction, owners, consent, transitions."""
+    """Add vectors for lineage, restrictions, owners, consent, and transitions."""
     world = telling.world
     north = telling.world[NORTH]
     south = telling.world[SOUTH]
@@ -328,7 +332,7 @@ def _add_lineage_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_tier_vectors(telling: _VectorBuilder) -> None:
-    """Tier and slope."""
+    """Add vectors for trust tiers and trust downgrades."""
     world = telling.world
     institute = telling.world[INSTITUTE]
     guarded = institute.intent("guarded")
@@ -345,7 +349,7 @@ def _add_tier_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_approval_vectors(telling: _VectorBuilder) -> None:
-    """Approvals."""
+    """Add vectors for a missing, a valid, and an expired approval."""
     world = telling.world
     south = telling.world[SOUTH]
     institute = telling.world[INSTITUTE]
@@ -367,7 +371,7 @@ def _add_approval_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_delegation_vectors(telling: _VectorBuilder) -> None:
-    """Delegation, tickets, bounds, expiry."""
+    """Add vectors for delegated credentials, tickets, credential scope, and expiry."""
     world = telling.world
     institute = telling.world[INSTITUTE]
     institute.credential("operator/lead", delegations=2)
@@ -413,7 +417,10 @@ def _add_delegation_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_data_check_vectors(telling: _VectorBuilder) -> None:
-    """What members found good: by whom, of which version, how often; and a rule that demands a check."""
+    """Add vectors for a rule that requires a passed data check on its inputs.
+
+    The vectors vary who reported the check, on which version, and how often.
+    """
     world = telling.world
     institute, north, south, board = (world[name] for name in (INSTITUTE, NORTH, SOUTH, BOARD))
     days = [
@@ -454,7 +461,7 @@ def _add_data_check_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_agent_check_vectors(telling: _VectorBuilder) -> None:
-    """What an agent found good, before and after its credential is taken back."""
+    """Add vectors for data checks reported by an agent, before and after the agent's credential is revoked."""
     world, institute = telling.world, telling.world[INSTITUTE]
     credential = institute.credential("agent/checker", kind="agent", actions=("observe",))
     own, versions = institute.node, list[bytes]()
@@ -485,7 +492,7 @@ def _add_agent_check_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_adverse_record_vectors(telling: _VectorBuilder) -> None:
-    """Classes, corroboration, adverse records."""
+    """Add vectors for mixed input partitions, corroborated inputs, and failure reports or revocations."""
     world = telling.world
     north = telling.world[NORTH]
     institute = telling.world[INSTITUTE]
@@ -510,7 +517,12 @@ def _add_adverse_record_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_contradiction_vectors(telling: _VectorBuilder) -> None:
-    """A slot made twice, whose other actuation is held, or only the proof; an ask that is one of two; two votes."""
+    """Add vectors for members that sign contradictory records.
+
+    The cases are a version slot that was materialized twice, where the voter has either the other materialization
+    record or only the proof of misbehavior, and a vote request that conflicts with another request, which gets a second
+    vote.
+    """
     world = telling.world
     institute = telling.world[INSTITUTE]
     made = [
@@ -546,7 +558,11 @@ def _sign_misbehavior_proof(world: MemoryCoalition, one: Any, other: Any) -> Sig
 
 
 def _add_owner_rule_vectors(telling: _VectorBuilder) -> None:
-    """More obligations than can be recorded; a consent that only a voter holds, and that ends soon."""
+    """Add vectors for owner policies.
+
+    In the first case, an owner imposes more obligations than a record can contain. In the second, only one voter has an
+    owner's latest consent, which expires soon.
+    """
     world = telling.world
     south = telling.world[SOUTH]
     institute = telling.world[INSTITUTE]
@@ -565,7 +581,11 @@ def _add_owner_rule_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_revoked_credential_vectors(telling: _VectorBuilder) -> None:
-    """Something made under a credential that was taken back since, for an owner who minds and in the eyes of all."""
+    """Add vectors for inputs that were materialized under a credential that has since been revoked.
+
+    The vectors cover both the rule of an owner who defers steps with tainted inputs and the checks that every voter
+    applies.
+    """
     world = telling.world
     south = telling.world[SOUTH]
     institute = telling.world[INSTITUTE]
@@ -579,14 +599,15 @@ def _add_revoked_credential_vectors(telling: _VectorBuilder) -> None:
     world.distribute_records(south.revoke(south.credentials["automation/main"][1].id))
     telling.request_votes(institute.intent("plain/marked", inputs=telling.inputs, run="marked"))
     telling.request_votes(institute.intent("plain/marked", inputs=telling.inputs[:1], run="half"))
-    # Said again, more often than a vote has room for, it is said once.
+    # A vote reports the problem once, even if more records repeat it than a vote has room for.
     again = [
         south.suspend(south.credentials["automation/main"][1].id, START + YEAR + n)
         for n in range(ADVERSE_PER_VOTE_MAX + 4)
     ]
     world.distribute_records(*again)
     telling.request_votes(institute.intent("plain/marked", inputs=telling.inputs, run="often"))
-    # An ask that rests on another intent, whose credential was taken back: nobody reads what was made under that.
+    # The vote request depends on another intent whose credential was revoked. The step reads nothing that was
+    # materialized under that credential.
     other = institute.credential("automation/other", kind="automation", held_by="node/n1", delegations=1)
     world.distribute_records(other, institute.revoke(other.id))
     telling.request_votes(
@@ -595,7 +616,10 @@ def _add_revoked_credential_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_invalidated_ancestor_vectors(telling: _VectorBuilder) -> None:
-    """Something whose input was found wrong since: said by who owns a part of it, by who owns none, and often."""
+    """Add vectors for an input whose ancestor has since been invalidated.
+
+    The invalidation is reported by a member that owns none of the data, by an owner, and many times over.
+    """
     world = telling.world
     institute, south, board = world[INSTITUTE], world[SOUTH], world[BOARD]
     for run, observations in (
@@ -614,14 +638,18 @@ def _add_invalidated_ancestor_vectors(telling: _VectorBuilder) -> None:
         telling.request_votes(institute.intent("plain/below", inputs=(telling.made,), run=run))
     if telling.edition >= Edition.FOURTH:
         _add_withdrawal_vectors(telling)
-    # Of what was not made it says what every report does.
+    # When its subject is not a materialization record, this report has the same effect as any other report.
     intent = institute.intent("plain/beside", run="intended")
     world.distribute_records(institute.observe(intent.id, "disputed", claim=ANCESTOR_FAILED))
     telling.request_votes(intent)
 
 
 def _add_withdrawal_vectors(telling: _VectorBuilder) -> None:
-    """A withdrawal has reached an input: by a mark of a stranger, by a mark of the writer, and by its verification."""
+    """Add vectors for an input that is out of date because a person withdrew consent.
+
+    The input is reported by a nonowner's observation, by the writer's observation, and by the writer's failed
+    verification.
+    """
     world, north = telling.world, telling.world[NORTH]
     made = north.record_materialization(
         telling.request_votes(north.intent("plain/listed", run="listed")).permit.record
@@ -639,7 +667,10 @@ def _add_withdrawal_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_unbound_input_vectors(telling: _VectorBuilder) -> None:
-    """Inputs whose content no digest binds: read by their writer and by another member, under each rule of policy."""
+    """Add vectors for inputs without a content digest, read by their writer and by another member.
+
+    The vectors cover each policy setting for such inputs: `unbound`, `bound`, and neither.
+    """
     world, institute, north = telling.world, telling.world[INSTITUTE], telling.world[NORTH]
     nothing = Content(digest=sha256(b""), size=0, media_type="", bound_by="nothing")
     for name in ("loose", "unsaid", "bound"):
@@ -651,7 +682,10 @@ def _add_unbound_input_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_salted_digest_vector(telling: _VectorBuilder) -> None:
-    """An input of another member with a salted digest. It binds the content, although no voter can compute it."""
+    """Add a vector for another member's input that has a salted digest.
+
+    The digest binds the content, although no voter can compute it.
+    """
     world, institute = telling.world, telling.world[INSTITUTE]
     content = Content(digest=sha256(b"salted"), size=12, media_type="text/csv", rows=1, salted=True)
     made = institute.record_materialization(
@@ -661,7 +695,7 @@ def _add_salted_digest_vector(telling: _VectorBuilder) -> None:
 
 
 def _add_multi_partition_start_vectors(telling: _VectorBuilder) -> None:
-    """Inputs under a start of many partitions, which covers them or not."""
+    """Add vectors for inputs whose start record spans several partitions and does or doesn't cover the input."""
     world, institute = telling.world, telling.world[INSTITUTE]
     items = tuple(OutputPartition(generation=1, partition=day) for day in ("1", "2", "3"))
     for run, last in (("covered", "2"), ("beyond", "1")):
@@ -672,7 +706,7 @@ def _add_multi_partition_start_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_column_class_vectors(telling: _VectorBuilder) -> None:
-    """Columns that one asset classes, in tables that nobody classed."""
+    """Add vectors for column classes that pass from a classified asset to unclassified downstream tables."""
     north = telling.world[NORTH]
 
     def build_output(name: str, *columns: str, **more: Any) -> PartitionGroup:
@@ -743,7 +777,7 @@ def _add_column_class_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_cross_coalition_vectors(telling: _VectorBuilder) -> None:
-    """Data that only another coalition of the writer has records of."""
+    """Add vectors for inputs whose records exist only in another of the writer's coalitions."""
     north = telling.world[NORTH]
     quasi = (ClassifiedColumns("quasi_identifier", keys=compute_column_key("inst")),)
     small = (Obligation(code="min_group_rows", parameters={"column": "inst", "rows": 5}),)
@@ -766,7 +800,7 @@ def _add_cross_coalition_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_extract_vectors(telling: _VectorBuilder) -> None:
-    """An extract of a partner's asset, and tables that are made from an extract."""
+    """Add vectors for an extract of a partner's asset, and for tables that are derived from an extract."""
     north, name = telling.world[NORTH], build_extract_id(NORTH, f"{SOUTH}/classed")
     extract = PartitionGroup(name, (OutputPartition(generation=1),), ("inst", "time"))
     child = PartitionGroup(f"{NORTH}/plain/child", (OutputPartition(generation=1),), parents=(0,))
@@ -778,7 +812,7 @@ def _add_extract_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_class_obligation_vectors(telling: _VectorBuilder) -> None:
-    """An obligation for a class of columns."""
+    """Add vectors for an obligation that applies to a whole class of columns."""
     telling.request_votes(telling.world[NORTH].intent("replaced", columns=("age", "inst", "time")))
     if telling.edition >= Edition.FIFTH:
         north, notes = (
@@ -792,7 +826,7 @@ def _add_class_obligation_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_export_vectors(telling: _VectorBuilder) -> None:
-    """Lists of columns, and the lines that hold against inherited classes."""
+    """Add vectors for the column allowlists of exports, and for the settings that override inherited classes."""
     north = telling.world[NORTH]
     content = Content(digest=sha256(b""), size=1, media_type="text/csv", columns=("ward", "work_email"))
     source = north.record_materialization(
@@ -830,7 +864,11 @@ def _add_export_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_code_review_vectors(telling: _VectorBuilder) -> None:
-    """Authors and reviewers: a person, an agent, the agent's delegator, CI, and evidence of other code."""
+    """Add vectors for code authors and reviewers.
+
+    The vectors cover a person, an agent, the person who delegated to the agent, CI, and evidence that measured
+    different code.
+    """
     world = telling.world
     north = world[NORTH]
     both = {"actions": ("approve", "materialize")}
@@ -863,7 +901,11 @@ def _add_code_review_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_voucher_vectors(telling: _VectorBuilder) -> None:
-    """Data of a recognised region: without a voucher, with one, altered, read again, and after a newer epoch."""
+    """Add vectors for data from a recognized regional coalition.
+
+    The data is used without a voucher, with a voucher, with an altered statement, by a downstream step, and after the
+    region has a newer epoch.
+    """
     world, region, replace = telling.world, telling.region, msgspec.structs.replace
     border = CarrierMember(region, world, NORTH)
     border.consent_to_transfer(_REGION[0])
@@ -889,7 +931,10 @@ def _add_voucher_vectors(telling: _VectorBuilder) -> None:
 
 
 def _add_superseded_epoch_vector(telling: _VectorBuilder) -> None:
-    """An input whose permit is of long after the next epoch began, by what its edition calls long."""
+    """Add a vector for an input whose permit was issued too long after the next epoch began.
+
+    The time limit depends on the edition.
+    """
     world = telling.world
     late_s = EDITION_LIMITS[telling.edition].late_s
     institute = telling.world[INSTITUTE]
@@ -900,7 +945,7 @@ def _add_superseded_epoch_vector(telling: _VectorBuilder) -> None:
 
 
 def _merge_record_sets(world: MemoryCoalition) -> RecordSet:
-    """One member that holds what all of them hold."""
+    """Copy every member's records to the board member, and return the board member's record set."""
     record_set = world[BOARD].holdings
     for name in world.members:
         copy_execution_records(world, name, BOARD)

@@ -1,4 +1,7 @@
-"""Texts with contact data, and texts that only look so. The search has to judge them alike in memory and in engines."""
+"""Sample strings with and without contact or payment data, for testing the PII scan.
+
+The strings in `CLEAN` only resemble such data. The scan must give the same results in memory and in every SQL engine.
+"""
 
 MAIL, PHONE, IBAN, CARD = "e-mail addresses", "telephone numbers", "IBANs", "card numbers"
 FINDINGS = {

@@ -1,4 +1,7 @@
-"""Steps of Dagster as a node sees them: what is asked for, decided and made, on the nodes of `nodes`."""
+"""Submits steps and records their outputs directly on a node's core, for tests that don't need Dagster.
+
+The helpers work with the `VirtualTimeNode` instances from `tests/support/virtual_time_nodes.py`.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +66,7 @@ def is_decided(node: VirtualTimeNode, intent: bytes) -> bool:
 async def record_first_output(
     node: VirtualTimeNode, answer: StepResponse, content: bytes, columns: tuple[str, ...] = ()
 ) -> str:
-    """Do the work: start, then say what was made. Returns the sidecar."""
+    """Record the start and materialization of a permitted step's first output, and return the sidecar."""
     output = answer.outputs[0]
     started = await node.service.call(
         lambda: starts.record_start(node.core, StartRequest(answer.intent, output.asset, output.partition))

@@ -1,7 +1,7 @@
-"""Cores that die at a chosen boundary, by a kill or by a loss of power, and come back from what their store has.
+"""Deterministically crashes a node's core at a chosen point and restarts it from its store, to test recovery.
 
-Everything runs in one thread, messages are carried one after the other, and time is told: the same boundary is the same
-run. What leaves a node is heard by an auditor that holds everything.
+A crash can be a kill or a power loss. Everything runs in one thread, messages are delivered one at a time, and time is
+simulated, so the same crash point always produces the same run. An auditor collects every record that a node sends.
 """
 
 from __future__ import annotations
@@ -45,20 +45,23 @@ from memory_store import MemoryStore
 
 T = TypeVar("T")
 CrashKind = Literal["kill", "power", "set_back", "disk"]
-"""`disk`: a write fails, and the node stops, as its service does. `set_back`: a kill, after which the node's clock is
-found to have been fast and is set back."""
+"""The ways in which a node can crash. With `disk`, a write fails and the node stops, as its service does. With
+`set_back`, the node is killed, and its clock turns out to have been fast and is rolled back.
+"""
 CLOCK_ROLLBACK_S = 9
-"""By so much: what was asked before lies behind the new process's start and margin, and soon in its window."""
+"""How far the clock is rolled back. This puts earlier vote requests after the new process's start time and safety
+margin, and soon inside its voting window.
+"""
 STEPS_MAX = 400
-"""Messages and wakes of one story: far more than any needs."""
+"""The maximum number of messages and timer events to simulate, which is far more than any scenario needs."""
 
 
 class ProcessKilledError(BaseException):
-    """The process is gone. No handler of the product's may stop it."""
+    """A simulated process kill. It derives from `BaseException` so that Comity's handlers don't catch it."""
 
 
 class CrashableMemoryStore(MemoryStore):
-    """A store that tells of each commit before and after it, and knows what a loss of power leaves."""
+    """An in-memory store with a crash point before and after each commit, which can simulate a power loss."""
 
     def __init__(self, boundary: Callable[[], None]) -> None:
         super().__init__(bytes(16))
@@ -79,7 +82,7 @@ class CrashableMemoryStore(MemoryStore):
         with super().open_batch(durable=durable):
             yield
             if outermost:
-                # Inside: whatever dies here has its batch taken back.
+                # This crash point is inside the batch, so a crash here rolls the batch back.
                 self._boundary()
         if outermost:
             if durable:
@@ -91,7 +94,7 @@ class CrashableMemoryStore(MemoryStore):
             self._safe = self._snapshot_tables()
 
     def recover_after_crash(self, death: CrashKind) -> CrashableMemoryStore:
-        """What the next process finds."""
+        """Return the store as the next process would find it after a crash of the given kind."""
         recovered = CrashableMemoryStore(self._boundary)
         recovered.__dict__.update(self._safe if death == "power" else self._snapshot_tables())
         recovered._safe = recovered._snapshot_tables()
@@ -101,7 +104,7 @@ class CrashableMemoryStore(MemoryStore):
 
 @dataclass
 class SimulatedClock:
-    """The one time of a story, as a process sees it."""
+    """One process's view of the scenario's shared simulated time."""
 
     seconds_: list[float]
     started: int
@@ -119,11 +122,11 @@ class SimulatedClock:
 
 @dataclass
 class CrashScenario:
-    """A coalition that makes one asset, while one of its nodes dies once.
+    """A coalition that materializes one asset while one of its nodes crashes once.
 
     Args:
-        victim: whose node dies.
-        dies_at: the boundary at which it does, counted from 0; None for a run in which nobody dies.
+        victim: The member whose node crashes.
+        dies_at: The zero-based index of the crash point at which the node crashes, or `None` for no crash.
     """
 
     world: MemoryCoalition
@@ -165,7 +168,7 @@ class CrashScenario:
         )
 
     def pass_crash_point(self, name: str) -> None:
-        """Something is about to take effect, or just did."""
+        """Count a point just before or after a side effect, and crash the victim's node if this is the chosen point."""
         if name != self.victim or not self.begun or self.died:
             return
         self.passed += 1
@@ -174,7 +177,7 @@ class CrashScenario:
             raise StoreError("no space is left") if self.death == "disk" else ProcessKilledError
 
     def call_node(self, name: str, call: Callable[[CoalitionCore], T]) -> T | None:
-        """Call into a node and carry what it leaves; None where that killed it."""
+        """Call `call` with a node's core and queue its outgoing messages. Return `None` if the call crashed the node."""
         try:
             result = call(self.cores[name])
             outgoing = self.cores[name].drain_outbox()
@@ -189,14 +192,14 @@ class CrashScenario:
         return result
 
     def restart_node(self, name: str) -> None:
-        """Two seconds later a new process takes up what the store has. What was to be sent is gone."""
+        """Restart a node from its store after two simulated seconds, discarding its unsent messages."""
         self.carried = deque(entry for entry in self.carried if entry[0] != name)
         self.wakes = [wake for wake in self.wakes if wake[1] != name]
         self.time[0] += 2
         self.stores[name] = self.stores[name].recover_after_crash(self.death)
         behind = self.behind[name] = CLOCK_ROLLBACK_S if self.death == "set_back" else 0
         self.cores[name] = self.create_core(name, int(self.time[0]) - behind, behind)
-        # The coalition's file and anti-entropy bring governance back.
+        # On a real node, the coalition file and anti-entropy restore the governance records.
         self.call_node(name, lambda core: core.admit_records(self.world.common))
         self.call_node(name, lambda core: core.resume_intents())
         if behind:
@@ -204,11 +207,11 @@ class CrashScenario:
         self.provoke_double_votes(name)
 
     def provoke_double_votes(self, name: str) -> None:
-        """Whatever was asked is asked once more, after something came that makes another vote of it."""
+        """Resend every earlier vote request to a node, after giving the node a dispute that would change its vote."""
         for item in tuple(self.asked):
             requester = item.vote_request.header.member
             if requester == name:
-                # Its own intent is not taken away from it.
+                # Don't dispute the node's own intent.
                 continue
             (intent,) = item.vote_request.header.subject
             disputed = self.world[requester].observe(intent, "disputed")
@@ -218,7 +221,7 @@ class CrashScenario:
                 self.audit_response(response)
 
     def run_until(self, done: Callable[[], bool]) -> None:
-        """Carry messages, and let time pass where there are none."""
+        """Deliver messages until `done` returns true, and advance time whenever no message is pending."""
         for _ in range(STEPS_MAX):
             if done():
                 return
@@ -235,7 +238,10 @@ class CrashScenario:
         raise AssertionError(f"it does not come to an end: {self.victim} {self.death} at {self.dies_at}")
 
     def deliver_message(self, sender: str, item: Any) -> None:
-        """One message to all that it is for, each answer back. The sender may die between two of them."""
+        """Deliver one message to all its recipients and pass back their responses.
+
+        The sender may crash between two recipients.
+        """
         match item:
             case OutgoingVoteRequest():
                 self.audit_request(item.to_frame())
@@ -254,7 +260,7 @@ class CrashScenario:
                 pass
 
     def survives_crash_point(self, name: str) -> bool:
-        """Whether a node goes on after the next thing that it sends."""
+        """Pass the crash point of a node's next message, and return whether the node survived. Restart it if not."""
         try:
             self.pass_crash_point(name)
         except (ProcessKilledError, StoreError):
@@ -299,7 +305,7 @@ class CrashScenario:
             self.auditor.admit([decode_record(response.vote)])
 
     def materialize_asset(self, name: str, asset: str, run: str) -> None:
-        """Ask for a step, start it and say what it made, as the bridge does: again whatever got no answer."""
+        """Submit a step, start it, and record its output, retrying unanswered calls as the Dagster bridge does."""
         request = StepRequest(
             orchestrator="dagster",
             run=run,
@@ -325,12 +331,15 @@ class CrashScenario:
         raise AssertionError(f"it is never made: {self.victim} {self.death} at {self.dies_at}")
 
     def get_intent_status(self, name: str, answer: StepResponse) -> str:
-        """Where an intent stands; empty where its node has forgotten it."""
+        """Return the status of an intent, or an empty string if its node has forgotten the intent."""
         tracked = self.cores[name].requester.get_tracked_intent(bytes.fromhex(answer.intent))
         return tracked.status if tracked is not None else ""
 
     def execute_step(self, name: str, answer: StepResponse) -> bool:
-        """Whether the output is made. What was forgotten, or is another's, is asked for again."""
+        """Start a permitted step and record its output, and return whether the output has been materialized.
+
+        If this returns false, for example because the node has forgotten the intent, the caller submits the step again.
+        """
         try:
             current = self.call_node(
                 name, lambda core: decisions.resolve_step_decision(core, bytes.fromhex(answer.intent))
@@ -348,18 +357,19 @@ class CrashScenario:
                 start=started.start,
                 asset=output.asset,
                 partition="",
-                # No two runs make the same bytes.
+                # Make each attempt produce different content.
                 digest=sha256(f"{started.start} at {self.time[0]}".encode()).hex(),
                 size=7,
                 media_type="text/csv",
             )
             done = self.call_node(name, lambda core: materializations.record_materialization(core, request))
         except RequestRefusedError as exc:
-            # Made before the crash, and recorded: the bridge finds that out at its next read.
+            # The output was materialized and recorded before the crash. The bridge would discover that on its next
+            # read.
             return exc.code in ("permit_used", "slot_taken")
         if done is None:
             return False
-        # A partner sees it, and after that its writer may die.
+        # A partner sees the new version, after which its writer may crash.
         self.auditor.admit(collect_head_records(self.cores[name], output.asset, ""))
         self.survives_crash_point(name)
         return True

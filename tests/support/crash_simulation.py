@@ -1,8 +1,9 @@
-"""Whole cores in one process, on virtual time, whose nodes die, lose power, fill their disks and hear one way only.
+"""Simulates node crashes, power loss, full disks, and one-way network failures, for crash-safety tests.
 
-The machines and the store's rules are the product's; here are a clock, a heap of things to come, and the faults. All
-that is random comes from one seed. What leaves a node is written down by an onlooker that no fault reaches, and is
-compared by plain reading, not by the product's own search for contradictions.
+Complete coalition cores run in one process on virtual time. The state machines and the store's rules are Comity's own,
+and this module adds only a clock, an event queue, and the faults. All randomness comes from one seed. An observer that
+no fault can affect tracks every record that a node sends. It compares the records directly, without relying on Comity's
+own detection of conflicting records.
 """
 
 from __future__ import annotations
@@ -46,24 +47,28 @@ from voting_simulation import check_permit
 
 T = TypeVar("T")
 FAULT_PHASE_S = 90.0
-"""So long there are faults. After that messages get through and everybody comes back."""
+"""How long faults are injected. Afterward, all messages are delivered and all nodes restart."""
 DEADLINE_S = 1_300.0
-"""When all that is right has to be made: after the longest pause of a requester, and the asks that follow."""
+"""The time by which every permissible step must have completed. It allows for a requester's longest pause and the vote
+requests that follow that pause.
+"""
 REPLAY_S = 25.0
-"""How long after it was said an ask may come once more."""
+"""The maximum delay between a vote request and its replay."""
 
 
 @dataclass(frozen=True)
 class FaultRates:
-    """What happens to nodes and roads while it lasts, as probabilities.
+    """The rates of the node and network faults that a simulation injects during its fault phase.
 
     Args:
-        death: that a node dies at a boundary: before or after a commit, or a message.
-        power: that a death is a loss of power, so that what was not fsynced is gone.
-        set_back: that a node's clock is found to have been fast and is set back as it comes.
-        full: that a commit finds the disk full, and for some time each after it.
-        deaf: how many directions between two members carry nothing, for some time each.
-        loss, replay: that a message is lost, or an ask is carried once more a while later.
+        death: the probability that a node crashes just before or after a commit or a message.
+        power: the probability that a crash is a power loss, which discards everything that was not fsynced.
+        set_back: the probability that a node's clock turns out to have been fast, and is moved back when the node
+            restarts.
+        full: the probability that a commit finds the disk full. Later commits then also fail for some time.
+        deaf: the number of one-way links between two members that drop all messages, each for a limited time.
+        loss: the probability that a message is lost.
+        replay: the probability that a vote request is delivered again later.
     """
 
     death: float = 0.02
@@ -77,7 +82,7 @@ class FaultRates:
 
 @dataclass
 class RecordObserver:
-    """What was ever said, by what there may be one of."""
+    """Tracks the records that nodes emit, and detects a signer that issues two where only one is allowed."""
 
     said: dict[tuple[Any, ...], bytes] = field(default_factory=dict)
     twice: list[str] = field(default_factory=list)
@@ -92,7 +97,7 @@ class RecordObserver:
 
 
 def _get_uniqueness_key(record: SignedRecord) -> tuple[Any, ...] | None:
-    """What an author may say one thing of."""
+    """Return the key for which a signer may issue only one record, or `None` if `record` has no such limit."""
     body: Any = decode_body(record)
     kind, author = record.header.kind, record.header.key
     if kind in ("vote", "ask"):
@@ -106,10 +111,9 @@ def _get_uniqueness_key(record: SignedRecord) -> tuple[Any, ...] | None:
 
 @dataclass
 class CrashSimulation:
-    """A coalition in a storm.
+    """A simulated coalition whose nodes and network suffer random faults during an initial fault phase.
 
-    Attributes:
-        wanted: what each member makes; those that are refused, and those that are disputed, are named so.
+    Steps are added with `schedule_step`. An asset's name indicates whether its step is meant to be refused or disputed.
     """
 
     seed: int
@@ -147,7 +151,11 @@ class CrashSimulation:
         self.schedule_after(FAULT_PHASE_S, self.correct_clocks)
 
     def correct_clocks(self) -> None:
-        """With clocks that are wrong by more than the window of t nothing is decided, as is right."""
+        """Reset all clock offsets to zero.
+
+        While clocks are off by more than the allowed window for a vote request's timestamp `t`, nodes correctly decide
+        nothing.
+        """
         for name, core in self.cores.items():
             self._behind[name] = 0
             if core is not None and isinstance(core.clock, SimulatedClock):
@@ -177,7 +185,7 @@ class CrashSimulation:
         self.time[0] = START + until
 
     def run_until(self, done: Callable[[], bool], deadline: float) -> None:
-        """Let time pass until something holds, or until the deadline."""
+        """Advance virtual time until the fault phase is over and `done` returns true, or until `deadline`."""
         while not (done() and not self.is_fault_phase) and self.now < deadline:
             self.run(min(self.now + 10.0, deadline))
 
@@ -194,7 +202,7 @@ class CrashSimulation:
         )
 
     def inject_fault(self, name: str) -> None:
-        """Something takes effect now, or just did."""
+        """Randomly inject a crash or a full disk on the node `name`, just before or after a commit or a message."""
         if not self.is_fault_phase:
             return
         committing = bool(self.stores[name]._depth)
@@ -207,7 +215,10 @@ class CrashSimulation:
             raise ProcessKilledError
 
     def call_node(self, name: str, call: Callable[[CoalitionCore], T]) -> T | None:
-        """Call into a node and carry what it leaves; None where it is down, or that ended it."""
+        """Run `call` on a node's core, dispatch the resulting messages and timers, and return the call's result.
+
+        Returns `None` if the node is down, or if it crashes during the call.
+        """
         core = self.cores[name]
         if core is None:
             return None
@@ -219,7 +230,7 @@ class CrashSimulation:
             self.crash_node(name, "power" if self._random.random() < self.storm.power else "kill")
             return None
         except StoreError:
-            # As the service does: a disk that fails ends the node.
+            # A disk failure stops the node, as it does in the real service.
             self.crash_node(name, "disk")
             return None
         life = self._lives[name]
@@ -234,7 +245,8 @@ class CrashSimulation:
         self.cores[name] = None
         self._lives[name] += 1
         if death == "power":
-            # What was fsynced is what was promised; the others' margin covers the rest.
+            # Only fsynced records are guaranteed to survive a power loss. The other members' safety margin covers the
+            # rest.
             self.onlooker.promised[name] = set()
         self.stores[name] = self.stores[name].recover_after_crash(death)
         self.schedule_after(self._random.uniform(0.5, 8.0), lambda: self.restart_node(name))
@@ -253,7 +265,11 @@ class CrashSimulation:
             self.provoke_conflicting_votes(name)
 
     def provoke_conflicting_votes(self, name: str) -> None:
-        """What was asked lately is asked again, after something came that makes another vote of it."""
+        """Try to make a restarted node contradict its earlier votes.
+
+        The node receives a dispute that would change its vote, and then a replay of each recent vote request for the
+        disputed intent.
+        """
         for at, item in tuple(self._asked):
             requester, (intent,) = item.vote_request.header.member, item.vote_request.header.subject
             if (
@@ -266,7 +282,7 @@ class CrashSimulation:
                 self.replay(name, item.to_frame(), requester)
 
     def _find_disputed_intents(self) -> set[bytes]:
-        """The intents that their own organization disputes, as far as anybody filed them."""
+        """Return the IDs of the stored intents for a `disputed` asset, which their own organization will dispute."""
         found: set[bytes] = set()
         for store in self.stores.values():
             for record in store.find_by_kind("intent"):
@@ -278,7 +294,11 @@ class CrashSimulation:
     # Messages
 
     def send(self, source: str, target: str, act: Callable[[], None], *, lives: int | None = None) -> None:
-        """Carry something, or not. `lives` is in which of its lives the target waits for it."""
+        """Deliver a message by calling `act` after a random delay, unless a network fault drops the message.
+
+        If `lives` is given, the message is delivered only if the target has crashed exactly that many times. This
+        prevents a response from reaching a later process than the one that awaits it.
+        """
         if self.is_fault_phase and any(
             (source, target) == (s, t) and since <= self.now < until for s, t, since, until in self._deaf
         ):
@@ -294,7 +314,7 @@ class CrashSimulation:
         self.schedule_after(self._random.uniform(0.001, 0.3), deliver)
 
     def survives_send(self, name: str) -> bool:
-        """Whether a node goes on at a message that it sends."""
+        """Possibly crash a node that is sending a message, and return whether the node is still running."""
 
         def inject_send_fault(_: CoalitionCore) -> bool:
             self.inject_fault(name)
@@ -349,13 +369,13 @@ class CrashSimulation:
             self.schedule_after(self._random.uniform(0.0, REPLAY_S), lambda: self.replay(member, frame, name))
 
     def replay(self, member: str, frame: bytes, name: str) -> None:
-        """An ask comes once more, perhaps to another life of the voter. What it says to it counts."""
+        """Deliver a vote request again, possibly after the voter has restarted, and check its vote for conflicts."""
         answer = self.handle_peer_request(member, frame, name)
         if answer is not None:
             self.observe_response(member, answer)
 
     def deliver_offer(self, member: str, frame: bytes, sender: str) -> None:
-        """Records come that nobody asked for; what is answered is of no use to anybody."""
+        """Deliver unsolicited records to `member`, and discard the response."""
         self.handle_peer_request(member, frame, sender)
 
     def handle_peer_request(self, member: str, frame: bytes, sender: str) -> bytes | None:
@@ -386,16 +406,16 @@ class CrashSimulation:
             self.observe_sent_record(name, decode_record(answer.vote))
 
     def observe_sent_record(self, name: str, record: SignedRecord) -> None:
-        """Something left a node: from now on it is bound by it."""
+        """Report to the observer that the node `name` has sent `record`, which the node must never lose or contradict."""
         self._trace.update(record.id)
         self.onlooker.observe_record(record)
         if record.header.member == name:
             self.onlooker.promised.setdefault(name, set()).add(record.id)
 
-    # What people do
+    # User actions
 
     def schedule_step(self, name: str, asset: str, at: float) -> None:
-        """Somebody runs a step until it is made, or refused, as an orchestrator does."""
+        """Schedule a step that is resubmitted, as by an orchestrator, until it materializes `asset` or is refused."""
         request = StepRequest(
             orchestrator="dagster",
             run=f"run-{asset}",
@@ -433,7 +453,7 @@ class CrashSimulation:
             done = self.call_node(name, lambda core: materializations.record_materialization(core, request))
         except RequestRefusedError as exc:
             if exc.code in ("permit_used", "slot_taken"):
-                # Made, and the answer was lost as the node died.
+                # The asset was materialized, but the response was lost when the node crashed.
                 self.made.add((name, asset))
             return
         if done is not None:
@@ -441,13 +461,19 @@ class CrashSimulation:
             self.made.add((name, asset))
 
     def observe_stored_record(self, name: str, record_id: bytes) -> None:
-        """The orchestrator was told of it. Starts and actuations outlast a loss of power."""
+        """Report to the observer that a node has confirmed a start or materialization record to the orchestrator.
+
+        Both kinds of record must survive a power loss.
+        """
         (record,) = self.stores[name].get([record_id])
         self.onlooker.observe_record(record)
         self.onlooker.promised.setdefault(f"{name} for good", set()).add(record_id)
 
     def dispute(self, name: str, at: float) -> None:
-        """A member disputes intents, and some hear of it: what these vote from then on is another."""
+        """Schedule a member's dispute of the intents for `disputed` assets, and deliver it to random members.
+
+        The members that receive the dispute vote differently from then on.
+        """
 
         def publish_disputes() -> None:
             for intent in sorted(self._find_disputed_intents()):
@@ -460,7 +486,7 @@ class CrashSimulation:
 
         self.schedule_after(at, publish_disputes)
 
-    # What must hold
+    # Invariants
 
     def check(self) -> None:
         assert not self.onlooker.twice, self.onlooker.twice
@@ -490,7 +516,10 @@ class CrashSimulation:
         assert not permits & refusals, "a permit and a refusal of one round"
 
     def check_slots(self) -> None:
-        """No slot has two promoted actuations, whoever wrote them."""
+        """Assert that no version slot has two committed materialization records, regardless of who wrote them.
+
+        A version slot is the combination of writer, asset, partition, and generation.
+        """
         slots: dict[Any, bytes] = {}
         for core in self.cores.values():
             assert core is not None

@@ -1,9 +1,10 @@
-"""Writes to a DuckDB database, each in a process that may die: at a call to the database or the node, or at a moment.
+"""A script that writes to DuckDB in forked processes and kills them at chosen points, for crash tests.
 
     python crashing_duckdb_writer.py DATABASE HOME
 
-It reads one request per line and answers with the exit status of the process that did it, both JSON. It has imported
-everything once and forks for each.
+A process is killed at a call to the database or the node, or after a delay. The script reads one JSON request per line,
+and prints the exit status of the process that handled the request. It imports everything once and forks for each
+request.
 """
 
 from __future__ import annotations
@@ -40,9 +41,9 @@ _used = (table_digest, duckdb_connection.require_duckdb(), __import__("pandas"))
 
 
 class CrashCountdown:
-    """Comes at a call: `at` counts down, and where it is 0 at the beginning it never comes.
+    """A countdown that kills the process at wrapped call number `at`, or never if `at` is 0.
 
-    With `first` the count begins at the first call of that function.
+    If `first` is given, counting starts at the first call to that function.
     """
 
     def __init__(self, at: int, when: str, first: Callable[..., Any] | None = None) -> None:
@@ -67,9 +68,9 @@ class CrashCountdown:
         return call_or_crash
 
     def wrap_connection(self, connection: Any) -> Any:
-        """A connection whose statements, and whose end, are mortal.
+        """Wrap a connection so that its write statements and `close` count as crash points.
 
-        A statement that only reads is not: death around it leaves the same as death around the next one that writes.
+        Read-only statements don't count, because a crash at a read leaves the same state as a crash at the next write.
         """
         writes = self.wrap_function(connection.execute)
 
@@ -90,15 +91,16 @@ def write_versions(path: Path, home: str, request: dict[str, Any]) -> None:
     at, when = int(request["at"]), str(request["when"])
     connect = duckdb_connection._connect
     actuate: Any = client.record_materialization
-    # Until the first of several partitions is recorded it is as with one.
+    # With several partitions, start counting when the first is recorded. Earlier crashes are the same as with a single
+    # partition.
     countdown = CrashCountdown(at, when, actuate if len(request["partitions"]) > 1 else None)
 
     def connect_with_crash(*args: Any, **kwargs: Any) -> Any:
         if when != "moment":
             return countdown.wrap_connection(connect(*args, **kwargs))
         if at:
-            # An unhandled alarm ends the process at once, also within DuckDB.
-            # Alarms that the parent ignored or blocked would stay so.
+            # An unhandled alarm kills the process immediately, even inside DuckDB. Reset the signal, because the child
+            # inherits it as ignored or blocked if the parent set it that way.
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGALRM})
             signal.setitimer(signal.ITIMER_REAL, at / 1e6)
@@ -137,11 +139,11 @@ def write_in_child_process(path: Path, home: str, request: dict[str, Any]) -> in
             write_versions(path, home, request)
             signal.setitimer(signal.ITIMER_REAL, 0)
             status = 0
-        except Exception:  # noqa: BLE001  # what it was is told, and the status says that it was
+        except Exception:  # noqa: BLE001  # prints the error, and the exit status reports the failure
             traceback.print_exc()
         finally:
             sys.stderr.flush()
-            # Not exit(): what the parent has registered for its own end is not the child's.
+            # Use `os._exit`, so that the child doesn't run the parent's exit handlers.
             os._exit(status)
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 

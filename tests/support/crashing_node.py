@@ -1,13 +1,14 @@
-"""A program that runs a node as `comity node start` does, and ends it by SIGKILL at a boundary that a file names.
+"""A script that runs a real node and kills it with SIGKILL at a chosen point, for crash recovery tests.
 
     python crashing_node.py
 
-reads lines of JSON from its standard input: `{"home": FOLDER}`. For each it forks a process that runs the node of that
-home, over the product's SQLite store and libp2p, and prints a line as the node is ready, and one as it has ended. What
-is imported, is imported once.
+The script reads lines of JSON, `{"home": FOLDER}`, from standard input. For each line, it forks a process that runs
+that node as `comity node start` does, with the real SQLite store and libp2p. It prints one line when the node is ready
+and another when the node has exited. Everything is imported only once.
 
-Around the store and the transport, which are arguments of `run_node`, lies what counts nothing and changes nothing: it
-looks whether the file `dies` in the home names what is about to take effect, or just did, and kills the process there.
+The store and the transport that are passed to `run_node` are wrapped without changing their behavior. Before and after
+each side effect, the wrappers check whether the file `dies` in the node directory names that point, and kill the
+process if it does.
 """
 
 from __future__ import annotations
@@ -37,16 +38,18 @@ from comity.protocol.exchange.frames import VoteRequestFrame, decode_request
 from comity.protocol.serialization.envelope import SignedRecord
 
 COMMITTED_KINDS = ("ask", "vote", "permit", "start", "actuation")
-"""What a requester commits on its way, each with what it rests on: an ask with its intent, a permit with its votes."""
+"""The record kinds that a requester commits during a step. Each is committed with its dependencies: a vote request with
+its intent, and a permit with its votes.
+"""
 
 
 def get_crash_point_path(home: Path) -> Path:
-    """The file that names the boundary."""
+    """Return the path of the file that names the point at which the node should crash."""
     return home / "dies"
 
 
 class CrashTrigger:
-    """Whether the process ends here."""
+    """A trigger that kills this process when it reaches the crash point named in the node's `dies` file."""
 
     def __init__(self, home: Path) -> None:
         self._file = get_crash_point_path(home)
@@ -62,7 +65,7 @@ class CrashTrigger:
 
 
 class CrashableStore(Store):
-    """The product's store, with a boundary before and after each commit."""
+    """The real SQLite store, with a crash point before and after each commit."""
 
     def __init__(self, path: Path, fate: CrashTrigger) -> None:
         self._fate = fate
@@ -97,7 +100,7 @@ class CrashableStore(Store):
 
 
 class CrashableTransport(Libp2pTransport):
-    """The product's transport, with a boundary before each ask that leaves, and after each answer that comes."""
+    """The real libp2p transport, with a crash point before each outgoing vote request and after each response."""
 
     fate: CrashTrigger
     sent: Counter[bytes]
@@ -106,7 +109,7 @@ class CrashableTransport(Libp2pTransport):
     async def request(self, peer: str, payload: bytes, *, timeout_s: float) -> bytes:
         if not is_vote_request(payload):
             return await super().request(peer, payload, timeout_s=timeout_s)
-        # To each member goes the same frame, and each ask has one of its own.
+        # Count by payload, because every member receives the same frame and each vote request has a different frame.
         self.sent[payload] += 1
         self.fate.kill_if_selected(f"before ask {self.sent[payload]}")
         response = await super().request(peer, payload, timeout_s=timeout_s)
@@ -127,7 +130,7 @@ def print_event(**what: Any) -> None:
 
 
 def run_crashable_node(home: Path) -> None:
-    """One life of the node."""
+    """Run the node in the directory `home` until it stops or is killed."""
     trigger = CrashTrigger(home)
 
     def create_transport(house: NodeDirectoryContents, handler: RequestHandler) -> CrashableTransport:

@@ -1,6 +1,6 @@
-"""A proxy on the loopback between a worker and its node, which cuts connections before or after a request has arrived.
+"""A loopback proxy that drops connections between a worker and its node, to test lost requests and responses.
 
-It ends TLS with the node's own certificate, so that it sees where a request ends.
+The proxy terminates TLS with the node's own certificate, so that it can tell where each request ends.
 """
 
 from __future__ import annotations
@@ -19,22 +19,24 @@ from comity.node.client import WorkerAccess
 from comity.node.node_dir.node_directory import NodeDirectory
 
 CutPoint = Literal["before", "after", "within"]
-"""`before` the node gets the request, `after` it has answered, or `within` its answer."""
+"""When to drop a connection: `before` the node receives the request, `after` the node has responded, or partway through
+(`within`) the response.
+"""
 
 
 @dataclass
 class CuttingProxy:
-    """Passes requests on, unless `cuts` has something for them."""
+    """A proxy that forwards requests to a node, and drops one connection for each entry queued in `cuts`."""
 
     access: WorkerAccess
     home: NodeDirectory
     cuts: deque[CutPoint] = field(default_factory=deque)
     arrived: list[str] = field(default_factory=list)
-    """The requests that the node has answered."""
+    """The method and path of each request that the node has responded to."""
 
     @contextmanager
     def serve(self) -> Generator[WorkerAccess]:
-        """The access of a worker that goes through the proxy."""
+        """Run the proxy, and yield worker access settings that connect through it."""
         proxy, address = self, self.access.parse_address()
 
         class Handler(http.server.BaseHTTPRequestHandler):
@@ -56,7 +58,7 @@ class CuttingProxy:
                 try:
                     upstream.request(self.command, self.path, body or None, dict(self.headers))
                 except ConnectionRefusedError:
-                    # The node does not run. The next request that it could answer is cut.
+                    # The node isn't running, so save the cut for the next request that the node can answer.
                     if cut is not None:
                         proxy.cuts.appendleft(cut)
                     return
@@ -72,7 +74,7 @@ class CuttingProxy:
                 self.wfile.write(data[: len(data) // 2] if cut == "within" else data)
 
             def log_message(self, *_: object) -> None:
-                """Say nothing."""
+                """Suppress request logging."""
 
         server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -1,8 +1,8 @@
-"""Dagster's SQLite databases in the process of the tests: the same statements, without what Dagster repeats.
+"""Speeds up Dagster's SQLite databases in the test process, without changing the statements that they run.
 
-Dagster makes a SQLAlchemy engine for each connection, so it compiles each statement anew, and it reads all its
-migrations for each instance and each run. Here the engines share what is compiled. They do not wait for the disk: no
-test in this process is about a loss of power.
+Dagster creates a SQLAlchemy engine for each connection, so it recompiles every statement. It also reads all its
+migrations for each instance and each run. With this module, the engines share their compiled statements. They also skip
+disk syncs, because no test in this process simulates a power loss.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def speed_up_dagster_databases() -> Iterator[None]:
         )
         patch.setattr(runs_in_memory, "RunStorageSqlMetadata", _CachedSchema(RunStorageSqlMetadata))
         for module in (events_in_memory, runs_in_memory):
-            # Nothing migrates a database in memory.
+            # An in-memory database is never migrated.
             patch.setattr(module, "stamp_alembic_rev", lambda *_: None)
         patch.setattr(events_in_memory.InMemoryEventLogStorage, "_connect", _connect_event_log)
         patch.setattr(runs_in_memory.InMemoryRunStorage, "connect", lambda runs: runs._engine.begin())
@@ -60,7 +60,7 @@ def _connect_event_log(storage: events_in_memory.InMemoryEventLogStorage) -> Ite
 
 
 class _CachedSchema:
-    """The empty tables of a new database in memory. They are created once, and then copied."""
+    """A stand-in for SQLAlchemy metadata that creates the empty tables once and copies them into new databases."""
 
     def __init__(self, described: db.MetaData) -> None:
         self._described = described
@@ -99,12 +99,12 @@ def _get_or_create_engine(
         options = {**(connect_args or {}), "check_same_thread": False}
         engine = db.create_engine(url, poolclass=db.QueuePool, connect_args=options)
         if "mode=memory" in url:
-            # Dagster would set this anew for each statement.
+            # Dagster would otherwise set this pragma again for every statement.
             db.event.listen(engine, "connect", lambda opened, _: opened.execute("PRAGMA foreign_keys=ON"))
         else:
-            # Dagster disposes of such an engine after each event.
+            # Dagster disposes of file-based engines after every event.
             engine.dispose = lambda: None
-        # Statements are compiled for a dialect, and are found by it.
+        # Compiled statements are cached by dialect, so all engines must share one dialect object.
         engine.dialect = engine.pool._dialect = _get_template_engine().dialect
         engine._compiled_cache = _get_template_engine()._compiled_cache
         db.event.listen(engine, "connect", _disable_sync)
@@ -113,7 +113,7 @@ def _get_or_create_engine(
 
 
 def close_databases() -> None:
-    """Close what was opened since the last time."""
+    """Close all database connections that were opened since the previous call."""
     while _engines_by_url:
         _engines_by_url.popitem()[1].pool.dispose()
 
@@ -122,7 +122,7 @@ def close_databases() -> None:
 def _get_template_engine() -> db.Engine:
     engine = db.create_engine("sqlite://", query_cache_size=STATEMENTS_MAX)
     with engine.connect():
-        # Its first connection tells the dialect what this SQLite can do.
+        # The first connection lets the dialect detect the features of this SQLite version.
         return engine
 
 

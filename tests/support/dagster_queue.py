@@ -1,4 +1,7 @@
-"""A Dagster instance with the governed launcher and queue: its code location in this process, its daemon by hand."""
+"""A Dagster instance with Comity's run launcher and coordinator, for in-process tests of the launch gate.
+
+The code location runs in the test process, and the test runs each iteration of the queue daemon explicitly.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ COORDINATOR = {"module": "comity.dagster_bridge", "class": "GovernedRunCoordinat
 
 @dataclass
 class RunQueue:
-    """Runs of one code location. `turn` is one round of the queue's daemon."""
+    """The run queue of one code location. Call `run_daemon_iterations` to process the queue."""
 
     instance: dg.DagsterInstance
     process: WorkspaceProcessContext
@@ -62,10 +65,10 @@ class RunQueue:
         config: Mapping[str, object] | None = None,
         again: str | None = None,
     ) -> str:
-        """Put a run of some assets into the queue, as the user interface does. Answers with its id.
+        """Queue a run of the given assets, as the Dagster UI does, and return the run ID.
 
         Args:
-            again: the run that it executes again.
+            again: The ID of the run to re-execute.
         """
         workspace = self.process.create_request_context()
         (location,) = workspace.code_locations
@@ -129,7 +132,7 @@ class RunQueue:
         return self.get_run(run_id).status.value
 
     def get_comity_tags(self, run_id: str) -> dict[str, str]:
-        """Our own tags of a run, without what differs each time."""
+        """Return a run's `comity/` tags, with that prefix removed from the keys."""
         return {
             key.removeprefix("comity/"): value
             for key, value in self.get_run(run_id).tags.items()
@@ -137,12 +140,12 @@ class RunQueue:
         }
 
     def get_tag_timestamp(self, run_id: str, tag: str) -> int:
-        """A time in one of our tags, in seconds since 1970. It is written so that people can read it."""
+        """Parse the human-readable time in one of a run's `comity/` tags, and return it as a Unix timestamp."""
         text = self.get_comity_tags(run_id)[tag]
         return int(datetime.strptime(text, "%Y-%m-%dT%H:%M:%SZ").replace(tzinfo=UTC).timestamp())
 
     def list_bridge_messages(self, run_id: str) -> list[tuple[str, dict[str, Any]]]:
-        """The messages in a run's log with their metadata, those that the bridge wrote."""
+        """Return the messages that Comity's launcher and coordinator wrote to a run's log, each with its metadata."""
         messages: list[tuple[str, dict[str, Any]]] = []
         for entry in self.instance.all_logs(run_id):
             event = entry.dagster_event
@@ -167,7 +170,7 @@ class RunQueue:
 
 
 def _unwrap_metadata(value: Any) -> Any:
-    """Metadata as Python values: a table as its rows."""
+    """Convert Dagster metadata to a plain Python value. A table becomes a list of rows."""
     if isinstance(value, dg.TableMetadataValue):
         return [dict(row.data) for row in value.records]
     return value.value
@@ -175,7 +178,7 @@ def _unwrap_metadata(value: Any) -> Any:
 
 @functools.cache
 def _create_instance_template() -> tempfile.TemporaryDirectory[str]:
-    """A folder with the databases of an instance that has seen nothing: Dagster takes half a second to make them."""
+    """Return a folder with the databases of an empty Dagster instance, cached because they take 0.5 s to create."""
     folder = tempfile.TemporaryDirectory(prefix="empty-instance-")
     with dg.DagsterInstance.from_ref(InstanceRef.from_dir(folder.name)) as instance:
         assert instance.get_runs_count() == 0
@@ -184,7 +187,7 @@ def _create_instance_template() -> tempfile.TemporaryDirectory[str]:
 
 @contextmanager
 def open_run_queue(place: Path, definitions: Path, home: Path, **settings: Any) -> Generator[RunQueue]:
-    """An instance in a folder, whose code location is a file of definitions."""
+    """Open a Dagster instance in the folder `place`, with the file `definitions` as its code location."""
     config = {
         "inner": {"module": "recording_launcher", "class": "RecordingLauncher"},
         "home": str(home),

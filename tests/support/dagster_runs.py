@@ -1,4 +1,4 @@
-"""Running governed definitions in this process, and what a run said."""
+"""Helpers that run governed Dagster assets in the test process and inspect the results."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ NO_COMPUTE_LOGS = """
 telemetry: {enabled: false}
 compute_logs: {module: dagster._core.storage.noop_compute_log_manager, class: NoOpComputeLogManager}
 """
-"""For `dagster.yaml`. Dagster cannot end the capture of a process whose output pytest captures, and waits a minute."""
+"""Settings for `dagster.yaml` that disable compute logs. Dagster can't stop capturing output that pytest also captures,
+and would wait for a minute.
+"""
 
 
 def materialize(
@@ -33,8 +35,8 @@ def materialize(
     tags: Mapping[str, str] | None = None,
     **options: Any,
 ) -> dg.ExecuteInProcessResult:
-    """Govern these assets by the node and run them as `dg.materialize` does, which no launcher sees."""
-    # A folder without code. Otherwise each run would hash all of this folder.
+    """Govern `assets` with a fake node and run them with `dg.materialize`, which bypasses the run launcher."""
+    # Use a folder without code as the code root. Otherwise, every run would hash the whole tests folder.
     govern_options: dict[str, Any] = {"wait_max_s": 0.0, "code_root": node.home, **options}
     govern(dg.Definitions(assets=list(assets)), home=node.home, **govern_options)
     return dg.materialize(
@@ -49,14 +51,14 @@ def materialize(
 
 
 async def materialize_in_thread(assets: Sequence[Any], **options: Any) -> dg.ExecuteInProcessResult:
-    """Materialize assets in a thread, while the nodes of the test go on in the event loop."""
+    """Materialize assets in a thread, so that the test's nodes keep running in the event loop."""
     return await trio.to_thread.run_sync(
         functools.partial(dg.materialize, assets, **{"raise_on_error": False, **options})
     )
 
 
 def get_step_failure(result: dg.ExecuteInProcessResult, step: str) -> tuple[str, dict[str, Any]]:
-    """Description and metadata values with which a step failed."""
+    """Return the description and metadata values of a step's failure."""
     for event in result.all_events:
         if event.is_step_failure and event.step_key == step:
             failure_data = event.step_failure_data.user_failure_data
@@ -68,7 +70,7 @@ def get_step_failure(result: dg.ExecuteInProcessResult, step: str) -> tuple[str,
 
 
 def get_materialization_metadata(result: dg.ExecuteInProcessResult) -> dict[str, dict[str, Any]]:
-    """Metadata values of every materialization, by asset and partition."""
+    """Return the metadata values of every materialization in a run, keyed by asset and partition."""
     metadata_by_asset: dict[str, dict[str, Any]] = {}
     for event in result.all_events:
         if event.event_type_value == "ASSET_MATERIALIZATION":
@@ -81,21 +83,21 @@ def get_materialization_metadata(result: dg.ExecuteInProcessResult) -> dict[str,
 
 
 def normalize_event_log(result: dg.ExecuteInProcessResult) -> list[str]:
-    """The event log as Dagster writes it, without what differs between any two runs.
+    """Serialize a run's Dagster events without the values that differ between runs, so that logs can be compared.
 
-    Frames of the gate in the trace of an exception are left out: whoever reads a trace sees who was called.
+    Comity's own frames are removed from stack traces, because a trace inevitably shows that Comity was called.
     """
     return [_normalize_event(json.loads(dg.serialize_value(event))) for event in result.all_events]
 
 
 _VOLATILE_PATTERNS: Final = (
     (re.compile(r"[0-9a-f]{8}-(?:[0-9a-f]{4}-){3}[0-9a-f]{12}"), "<id>"),
-    # The code version of an asset without one is the run's id, and its data version is made from that.
+    # An asset without a code version uses the run ID instead, and its data version is derived from that ID.
     (re.compile(r"\b[0-9a-f]{40,64}\b"), "<digest>"),
     (re.compile(r"\b\d+(?:\.\d+)?m?s\b"), "<time>"),
     (re.compile(r"\b0x[0-9a-f]+\b"), "<address>"),
     (re.compile(r"/dagster-[a-z0-9_]+|/tmp[a-z0-9_]+|pid: \d+"), "<place>"),
-    # A trace has the folders of the clone and of the environment, which may have any name.
+    # Stack traces contain the paths of the checkout and the virtual environment, which can be anywhere.
     (re.compile(r'File \\"[^"]*/'), 'File \\"'),
 )
 _VOLATILE_KEYS: Final = frozenset({"timestamp", "duration_ms", "pid", "batch_id", "log_key"})

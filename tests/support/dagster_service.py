@@ -1,4 +1,4 @@
-"""Dagster's own webserver and daemon, as processes, over an instance in a folder and one server of its code."""
+"""Runs Dagster's real webserver, daemon, and code server as processes, for end-to-end tests of launching runs."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from comity.node.launching.dagster_webserver import Launch, OrchestratorError, R
 from ports import find_free_ports
 
 DEADLINE_S = 120.0
-"""Two programs that import Dagster and load a code location, on a busy machine."""
+"""Long enough for two programs to import Dagster and load a code location on a busy machine."""
 POLL_INTERVAL_S = 0.5
-"""A run takes seconds, and each look costs the webserver a query."""
+"""Polling is infrequent because a run takes seconds, and each poll costs the webserver a query."""
 
 
 @dataclass
 class DagsterDeployment:
-    """A webserver and a daemon that run. Either may be ended and begun again.
+    """A running Dagster webserver and daemon, each of which can be stopped and restarted.
 
-    Both ask one server of the code location, as in most deployments. Otherwise each starts a server of its own, which
-    imports everything again.
+    Both use the same code server, as in most deployments. Otherwise, each would start its own server and import
+    everything again.
     """
 
     place: Path
@@ -69,7 +69,7 @@ class DagsterDeployment:
         process.wait(30)
 
     def wait_until(self, condition: Callable[[], Any], what: str) -> Any:
-        """Ask until something is so."""
+        """Poll `condition` until it returns a true value, and return that value. Fail on timeout or if a process exits."""
         deadline = time.monotonic() + DEADLINE_S
         while True:
             try:
@@ -90,7 +90,7 @@ class DagsterDeployment:
         return self.web.launch(Launch(self.web.find(job), assets, **wanted))
 
     def wait_for_run(self, run: str, *statuses: str, **tags: str) -> RunState:
-        """Wait until a run is so, by its status and its tags."""
+        """Wait until a run has one of `statuses` and the given `comity/` tags, and return its state."""
 
         def get_matching_state() -> RunState | None:
             state = self.web.get_run_state(run)
@@ -101,7 +101,7 @@ class DagsterDeployment:
         return result
 
     def list_bridge_events(self, run: str) -> list[dict[str, Any]]:
-        """What the run page shows of the bridge's events: message, and the labels of the metadata."""
+        """Return the message and metadata labels of each Comity event that Dagster's UI shows for a run."""
         logs = self.web.ask(_EVENTS_QUERY, {"run": run})["logsForRun"]
         return [
             {"message": event["message"], "metadata": [entry["label"] for entry in event["metadataEntries"]]}
@@ -118,7 +118,7 @@ _EVENTS_QUERY = """query($run: ID!) { logsForRun(runId: $run) { ... on EventConn
 def run_dagster_deployment(
     place: Path, definitions: Path, home: Path, **settings: Any
 ) -> Generator[DagsterDeployment]:
-    """Webserver and daemon of an instance with the governed launcher and queue, unless `settings` name others."""
+    """Run a Dagster deployment that uses Comity's run launcher and coordinator, unless `settings` overrides them."""
     place.mkdir(exist_ok=True)
     config = {
         "telemetry": {"enabled": False},
@@ -133,9 +133,9 @@ def run_dagster_deployment(
             "config": {"dequeue_interval_seconds": 1},
         },
     } | settings
-    # Every JSON is YAML.
+    # JSON is valid YAML.
     (place / "dagster.yaml").write_text(json.dumps(config))
-    # Programs that make the tables of one new instance at a time would be in each other's way.
+    # Create the instance's tables first, because the processes would conflict if they did so concurrently.
     with dg.DagsterInstance.from_ref(InstanceRef.from_dir(str(place))) as instance:
         instance.get_runs(limit=1)
     port, code_port = find_free_ports(2)
@@ -152,5 +152,5 @@ def run_dagster_deployment(
         yield deployment
     finally:
         for name in list(deployment.processes):
-            # Each takes ten seconds to end by itself.
+            # Kill the processes, because each takes ten seconds to shut down gracefully.
             deployment.stop_process(name, kill=True)

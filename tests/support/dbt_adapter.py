@@ -1,4 +1,4 @@
-"""Models of dbt on a real database, without a run of dbt."""
+"""A minimal fake dbt adapter, for testing dbt models against a real database without running dbt."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class FakeModelConfig(dict[str, Any]):
 
 
 class FakeDbtAdapter:
-    """A real database, with as much of dbt's adapter as a model needs before it is built."""
+    """A real database cursor, wrapped in the parts of dbt's adapter that a model needs before it is built."""
 
     def __init__(self, kind: str, cursor: Any) -> None:
         self.kind, self.cursor = kind, cursor

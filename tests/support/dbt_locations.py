@@ -1,4 +1,4 @@
-"""dbt projects that tests write, and run through `dagster-dbt`."""
+"""Writes dbt projects and builds Dagster code locations for them, for tests that use `dagster-dbt`."""
 
 import subprocess
 from collections.abc import Iterator
@@ -15,28 +15,30 @@ from dbt_common.tests import enable_test_caching
 from dbt_processes import DBT, DbtProcess, run_dbt
 
 UNREACHABLE_PROXY = "http://127.0.0.1:9"
-"""For `HTTPS_PROXY`: nobody listens there. When Dagster asks dbt for its version, dbt looks online for newer ones."""
+"""A value for `HTTPS_PROXY` at which nothing listens. It keeps dbt from checking online for updates when Dagster
+queries dbt's version.
+"""
 
 
 def stub_dbt_version() -> None:
-    """Keep ungoverned steps from starting dbt to ask for its version, as governed steps do."""
+    """Stub the dbt version lookup, so that ungoverned steps, like governed steps, don't start dbt to query it."""
     version = resource.version.parse(metadata.version("dbt-core"))
     DbtCliResource._cli_version = property(lambda _: version)
 
 
 def use_forked_dbt(monkeypatch: Any) -> None:
-    """Let steps of this process run dbt offline, and without importing it each time."""
+    """Make steps in this process run dbt offline, in forked processes that don't have to import dbt again."""
     monkeypatch.setenv("HTTPS_PROXY", UNREACHABLE_PROXY)
-    # dagster-dbt parses dbt's macros in this process, too. dbt then remembers each one by its text.
+    # dagster-dbt also parses dbt's macros in this process. This makes dbt cache each parsed macro by its text.
     enable_test_caching()
     fake_subprocess = SimpleNamespace(Popen=DbtProcess, PIPE=subprocess.PIPE, STDOUT=subprocess.STDOUT)
     monkeypatch.setattr(dbt_cli_invocation, "subprocess", fake_subprocess)
-    # A governed step does not start dbt to ask for its version.
+    # A governed step must not start dbt to query its version.
     monkeypatch.delattr(resource, "check_output")
 
 
 def write_project(folder: Path, files: dict[str, str], target: str = "") -> Path:
-    """Write a project with these files, parse it, and return the path of its manifest."""
+    """Write a dbt project that contains `files`, parse it, and return the path of its manifest."""
     target = target or f"type: duckdb\n      path: {folder / 'study.duckdb'}\n      threads: 2"
     all_files = {
         "dbt_project.yml": "name: study\nprofile: study\nversion: '1.0'\nflags: {send_anonymous_usage_stats: false}\n",
@@ -52,7 +54,7 @@ def write_project(folder: Path, files: dict[str, str], target: str = "") -> Path
 
 
 def build_dbt_definitions(manifest: Path, *command: str, selects: bool = True) -> dg.Definitions:
-    """A code location as people write it, with one step for the whole project."""
+    """Build typical Dagster definitions for a dbt project, with one step for the whole project."""
 
     @dbt_assets(manifest=manifest)
     def study(context: dg.AssetExecutionContext, dbt: DbtCliResource) -> Iterator[Any]:

@@ -1,6 +1,8 @@
-"""A governed run of dbt-spark in a session that has some tables already. It prints all tables afterwards.
+"""A script that runs dbt-spark under a Comity plan, in a Spark session that already contains some tables.
 
-python dbt_on_spark.py PLAN STATEMENT...
+Usage: `python dbt_on_spark.py PLAN STATEMENT...`
+
+The SQL statements run first. After the dbt run, the script writes the contents of all tables to `found.json`.
 """
 
 import json

@@ -1,4 +1,7 @@
-"""dbt in processes that import nothing anew: see forking_dbt.py."""
+"""Runs dbt commands in forked processes, so that tests don't import dbt for every command.
+
+The processes are forked by `tests/support/forking_dbt.py`.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,11 @@ from comity_process import DEVNULL, ComityProcess
 
 DBT = str(Path(sys.executable).with_name("dbt"))
 GOVERNED_DBT_COMMAND = [sys.executable, "-P", "-m", "comity.steps.dbt"]
-"""dbt under a plan, which comes next."""
+"""The command that runs dbt under a Comity plan. The path of the plan must be the next argument."""
 
 
 class DbtProcess(ComityProcess):
-    """A command of dbt, with what `dagster-dbt` uses of `subprocess.Popen`. Errors are in the output."""
+    """A forked dbt command, with the parts of `subprocess.Popen` that `dagster-dbt` uses. Stderr goes to stdout."""
 
     def __init__(self, args: Sequence[str], *, env: Mapping[str, str], cwd: str | Path, **_: Any) -> None:
         self.args = list(args)
@@ -36,7 +39,7 @@ class DbtProcess(ComityProcess):
 
 
 def run_dbt(args: Sequence[str], folder: Path, **variables: str) -> subprocess.CompletedProcess[bytes]:
-    """Run a command of dbt to its end."""
+    """Run a dbt command in `folder`, and wait for it to finish."""
     with DbtProcess(args, env=os.environ | variables, cwd=folder) as process:
         output = process.stdout.read()
         return subprocess.CompletedProcess(args, process.wait(), output)

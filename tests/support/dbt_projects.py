@@ -1,4 +1,4 @@
-"""Small projects of dbt that tests write, and a governed run of them."""
+"""Writes small dbt projects and runs them under a Comity plan, without Dagster or a node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ seeds: {shop: {quote_columns: false}}
 
 
 def write_project(folder: Path, target: Mapping[str, Any], files: Mapping[str, str]) -> Path:
-    """Write a project with one target, such as `{"type": "duckdb", "path": ...}`."""
+    """Write a dbt project with one target, such as `{"type": "duckdb", "path": ...}`."""
     profiles = {"shop": {"target": "test", "outputs": {"test": target}}}
     all_files = {"dbt_project.yml": PROJECT, "profiles.yml": msgspec.json.encode(profiles).decode(), **files}
     for name, text in all_files.items():
@@ -33,7 +33,7 @@ def write_project(folder: Path, target: Mapping[str, Any], files: Mapping[str, s
 
 
 class GovernedRun:
-    """A finished run of dbt under a plan: its exit status, its events, and the lines about what was built."""
+    """A completed dbt run under a Comity plan, with its exit status, its log, and the models that it built."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class GovernedRun:
         self.results = self._parse_node_results()
 
     def _parse_node_results(self) -> dict[str, tuple[str, str]]:
-        """The status and the message of each node, by its name."""
+        """Return the status and message of each dbt node in the run's log, keyed by the node's unique ID."""
         node_results: dict[str, tuple[str, str]] = {}
         for line in self.output.splitlines():
             event = msgspec.json.decode(line) if line.startswith("{") else {"info": {"name": ""}}

@@ -1,4 +1,4 @@
-"""Many intents of one organization that wait for an approval, and what its requester does when a record arrives."""
+"""Sets up many intents that await approval, for tests of how a requester reacts when a new record arrives."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LATER = START + 3600
 
 
 class DeferredIntents:
-    """Intents of the institute that wait for an approval, made from released data of two clinics."""
+    """A set of the institute's intents that await approval, and whose inputs were released by two clinics."""
 
     def __init__(self, count: int, without: str = "") -> None:
         self.world = MemoryCoalition(publishers=(BOARD,))
@@ -43,7 +43,10 @@ class DeferredIntents:
         self.deliver_records()
 
     def share_lineage(self, without: str) -> list[SignedRecord]:
-        """The institute holds the lineage of its inputs, but for records of a kind."""
+        """Give the institute the lineage of its inputs, except for records of the kind `without`.
+
+        Returns the omitted records.
+        """
         if not without:
             for name in (NORTH, SOUTH):
                 copy_execution_records(self.world, name, INSTITUTE)
@@ -53,7 +56,7 @@ class DeferredIntents:
         return [r for r in records if r.header.kind == without]
 
     def iter_delivery_effects(self, *records: SignedRecord) -> Iterator[tuple[Effect, ...]]:
-        """Tell the institute of records. Yields the effects of each event, until the requester has looked at all."""
+        """Deliver records to the institute, and yield its requester's effects for each event until it is idle."""
         self.world.distribute_records(*records, only=(INSTITUTE,))
         effects = self.institute.requester.handle(LATER, UpdatesArrived())
         yield effects
@@ -62,7 +65,7 @@ class DeferredIntents:
             yield effects
 
     def deliver_records(self, *records: SignedRecord) -> list[bytes]:
-        """Tell the institute of records. Returns the intents that it asks for again."""
+        """Deliver records to the institute, and return the IDs of the intents for which it requests a new vote."""
         effects = (effect for event in self.iter_delivery_effects(*records) for effect in event)
         return [effect.ask.header.subject[0] for effect in effects if isinstance(effect, SendVoteRequest)]
 

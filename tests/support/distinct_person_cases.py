@@ -1,4 +1,4 @@
-"""Visits of patients under rules that count persons: the cases that every engine and every store has to agree on."""
+"""Test cases for minimum group sizes that count distinct people, which every engine and store must pass."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ def build_min_persons_obligation(column: str = "ward", rows: int = 2) -> CodedRe
 
 
 def build_ward_permit(columns: str, *more: CodedReason) -> PermittedOutput:
-    """A permit for some columns, under which each ward has two patients."""
+    """Build a permit for the space-separated `columns` that requires at least two distinct patients per ward."""
     return build_permitted_output(
         "north/made", columns.split(), [build_min_persons_obligation(), *more], _VALUES
     )
 
 
 def build_visit_columns(**wards: list[Any]) -> Columns:
-    """A row for each patient of each ward."""
+    """Build `ward` and `patient` columns, with one row for each patient ID that is listed for a ward."""
     rows = [(ward, each) for ward, patients in wards.items() for each in patients]
     return {"ward": [ward for ward, _ in rows], "patient": [each for _, each in rows]}
 
@@ -93,4 +93,5 @@ DISTINCT_PERSON_CASES: dict[str, tuple[Columns, PermittedOutput, Columns | str]]
     ),
     "persons are missing": ({"ward": ["a", "a"]}, build_ward_permit("ward"), "obligation_column_missing"),
 }
-"""A table, its permit, and the table that may be stored or the code of the refusal."""
+"""Each case has an input table, its permit, and either the table that may be stored or the cause code of the refusal.
+"""

@@ -1,4 +1,4 @@
-"""The step "add this rule, and publish the policy" of the manual's pages."""
+"""Performs the manual's recurring instruction "add this rule, and publish the policy" for documentation tests."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def publish_rule(typed: Callable[[str], object], project: Path, rule: str) -> None:
-    """Add a rule to those that `comity init` has written, and bring it into force."""
+    """Append a Cedar rule to the rules that `comity init` generated, and publish the policy."""
     with (project / "comity/policy.cedar").open("a") as rules:
         rules.write(rule)
     typed("comity policy publish")

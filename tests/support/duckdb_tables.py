@@ -1,4 +1,4 @@
-"""A DuckDB database of governed tables, for tests: what its owner sees in it, and what a step writes and reads."""
+"""Helpers for testing governed DuckDB tables: write and read them through steps, or query the database directly."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ EVERY_TYPE = pa.table(
         'a name; with "quotes" -- and more': pa.array([1, 2, 3], pa.int8()),
     }
 )
-"""A column of each type that a version in a database has."""
+"""A table with one column of each type that a version stored in a database can contain."""
 
 
 class StudyDatabase:
-    """The organization's database, and one where its work writes by itself."""
+    """An organization's governed DuckDB database, plus a scratch database that its assets write to directly."""
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / "own" / "study.duckdb"
@@ -54,12 +54,12 @@ class StudyDatabase:
         return DuckDBStorage(self.path, versions, **options)
 
     def query(self, sql: str) -> list[tuple[Any, ...]]:
-        """What a user of DuckDB alone sees."""
+        """Run a read-only query with plain DuckDB, bypassing Comity, and return the rows."""
         with duckdb.connect(str(self.path), read_only=True) as connection:
             return connection.execute(sql).fetchall()
 
     def execute(self, sql: str) -> None:
-        """What somebody does who has the file."""
+        """Run a statement directly on the database, as anyone with access to the file could."""
         with duckdb.connect(str(self.path)) as connection:
             connection.execute(sql)
 
@@ -86,7 +86,7 @@ def define_returning_asset(
 def define_self_writing_asset(
     own: StudyDatabase, table: pd.DataFrame, name: str = "t"
 ) -> dg.AssetsDefinition:
-    """An asset whose function writes its table by itself, by SQL."""
+    """Define the asset `released` with a function that writes `table` to the scratch database using SQL."""
 
     @dg.asset(name="released")
     def made() -> Any:
@@ -101,7 +101,7 @@ def define_self_writing_asset(
 def read_released_asset(
     node: FakeNode, own: StudyDatabase, annotation: Any = pd.DataFrame, **options: Any
 ) -> Any:
-    """What whoever comes next reads of `released`, verified."""
+    """Run a downstream asset, and return the verified value that it reads from `released`."""
     received: list[Any] = []
 
     @dg.asset(name="released")
@@ -133,7 +133,7 @@ class ReadFailedError(Exception):
 
 
 def materialize_versions(node: FakeNode, own: StudyDatabase, *values: int, **options: Any) -> list[str]:
-    """Versions of these values. Answers with their digests."""
+    """Materialize one version of `released` for each of `values`, and return the digests of the versions."""
     for value in values:
         assert materialize(
             node, define_returning_asset(build_frame(n=[value] * 3)), resources=own.build_resources(**options)

@@ -1,4 +1,4 @@
-"""Records for tests of what keeps or carries them: signed, well-formed, and of no meaning."""
+"""Builds signed, well-formed records with meaningless content, for tests of record storage and transport."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def build_dummy_record(
     key: SigningKey = KEY,
     **header: Any,
 ) -> SignedRecord:
-    """A record whose body is just `text`: equal arguments give equal bytes."""
+    """Build a signed record whose body is just `text`. The same arguments always produce the same bytes."""
     body = text.encode() or b"-"
     fields: dict[str, Any] = {"member": MEMBER, "at": 1_000, "realm": "production", **header}
     return sign_record(
@@ -44,7 +44,7 @@ def build_dummy_record(
 
 
 def build_epoch_body(members: Iterable[tuple[str, SigningKey]], *, previous: bytes | None = None) -> Epoch:
-    """An epoch of members with one key each."""
+    """Build the body of an epoch in which each member has one key."""
     return Epoch(
         salt=b"\x05" * 32,
         coalition_name="lung",
@@ -69,7 +69,7 @@ def build_epoch_record(
     previous: bytes | None = None,
     coalition: bytes | None = None,
 ) -> SignedRecord:
-    """An epoch record, signed by the first of its members alone."""
+    """Build an epoch record that is signed only by the member whose name sorts first."""
     name, key = min(members.items())
     body = encode(build_epoch_body(members.items(), previous=previous))
     header = Header(

@@ -1,4 +1,7 @@
-"""The engines that restrict, for the tests that hold all of them to one contract. A new engine adds one line."""
+"""The SQL engines that enforce permits, for the contract tests that run against every engine.
+
+To include a new engine, add an entry to `ENGINES`.
+"""
 
 from __future__ import annotations
 
@@ -14,16 +17,16 @@ from warehouses import Warehouse, parametrize_engines
 
 @dataclass(frozen=True)
 class EngineDialect:
-    """The SQL in which the tests differ by engine.
+    """The SQL snippets and test settings that differ between engines.
 
     Attributes:
-        any_case: a text under a collation that ignores letter case.
-        temporaries: a query with one row for each temporary object of the connection.
-        examples: the random tables that it gets in an ordinary run. With only one, it gets few other tests too.
-        nested: values with named fields, one of each kind.
-        prepare: a statement that the others need.
-        chance: a random number from 0 to 1.
-        hard_name: the hardest name that a table can have.
+        any_case: An expression that applies a case-insensitive collation to a string.
+        temporaries: A query that returns one row for each of the connection's temporary objects.
+        examples: The number of random tables tested in an ordinary run. If it is 1, many other tests are skipped too.
+        nested: One value of each type that has named fields.
+        prepare: A setup statement that the other snippets depend on.
+        chance: An expression for a random number from 0 to 1.
+        hard_name: The most awkward table name that the engine accepts.
     """
 
     any_case: str
@@ -78,11 +81,14 @@ _THOROUGH = os.environ.get("COMITY_THOROUGH") == "1"
 FAST_ENGINES = list(
     parametrize_engines(*(name for name, each in ENGINES.items() if _THOROUGH or each.examples > 1))
 )
-"""A thorough run has every engine here."""
+"""The engines that are fast enough for most tests. With `COMITY_THOROUGH=1`, this includes every engine."""
 in_every_engine = pytest.mark.parametrize("warehouse", EVERY_ENGINE, indirect=True)
 
 
 def publish_test_query(warehouse: Warehouse, table, sql: str, permit, parts=None) -> PublishResult:
-    """Publish a query, without a node. `table` is a `comity.Table`, or a name in the schema."""
+    """Publish a query's result under a permit, without a node.
+
+    `table` is either a `comity.Table` or the name of a table in the test schema.
+    """
     with open_table(warehouse.table(table) if isinstance(table, str) else table, "asset") as target:
         return publish_query(target, warehouse.query(sql), permit, parts or {"": {}})

@@ -1,4 +1,4 @@
-"""The manual's example project, as docs/quickstart.md shows it. The tests of other pages begin with it."""
+"""The example project from docs/quickstart.md, which the tests of other manual pages use as a starting point."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ GOVERN_SNIPPET = "from comity.dagster_bridge import govern\n\ndefs = govern(defs
 
 
 def add_column_allowlist(page: str, policy: Path) -> None:
-    """Add the line `keep` that a page names to the entry of the export."""
+    """Find the `keep` line in the text of a manual page, and add it to the policy entry for `partner_export`."""
     (line,) = re.findall(r"add `(keep = .*?)` to the entry", page)
     entry = 'pattern = "*/partner_export"\n'
     policy.write_text(policy.read_text().replace(entry, f"{entry}{line}\n"))
 
 
 def read_example_definitions(*, governed: bool = True) -> str:
-    """The text of `definitions.py`, with the line that governs it or without."""
+    """Return the source of the quickstart's `definitions.py`, with the `govern` call if `governed` is true."""
     steps = iter_page_steps(QUICKSTART.read_text(encoding="utf-8"))
     text = next(
         step.text for step in steps if isinstance(step, DocumentedFile) and step.name == "definitions.py"

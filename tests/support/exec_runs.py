@@ -1,4 +1,4 @@
-"""`comity exec` as a process of its own, on a folder with an intent file and programs that write what tests want."""
+"""Runs `comity exec` as a separate process, in a folder with an intent file and a script that tests can edit."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ PATIENTS = "time,sex\n1,1\n2,1\n3,2\n"
 
 @dataclass
 class ExecResult:
-    """How a run ended, and what it said."""
+    """The exit status and output of a `comity exec` run."""
 
     status: int
     output: str
@@ -51,7 +51,7 @@ class ExecResult:
 
 
 class ExecWorkspace:
-    """A folder with an intent file and a program, and the home of a node."""
+    """A folder with an intent file, a script, and input data, plus the node directory that `comity exec` uses."""
 
     def __init__(self, folder: Path, home: Path) -> None:
         self.folder = folder
@@ -83,13 +83,13 @@ class ExecWorkspace:
         return wait_for_result(self.start(*options, command=command))
 
     def list_staged_files(self) -> list[Path]:
-        """What lies in staging."""
+        """List the entries that remain in the staging folder."""
         folder = self.own / STAGING_FOLDER
         return sorted(folder.iterdir()) if folder.is_dir() else []
 
 
 def register_file_version(node: FakeNode, file: Path, asset: str) -> None:
-    """Have a file be what the node has recorded."""
+    """Register `file` with the fake node as the recorded version of `asset`, and write its sidecar."""
     digest = hashlib.sha256(file.read_bytes()).hexdigest()
     record_id = "ac" * 32
     node.ledger[f"{MEMBER}/{asset}", ""] = (digest, record_id)

@@ -1,7 +1,7 @@
-"""A node's local API with scripted decisions: HTTP over a Unix socket, as a node serves it, without any crypto.
+"""A fake node with scripted decisions, for testing steps without a real node or any cryptography.
 
-It keeps every call, and it keeps a ledger of what was made, so that a read is admitted only for the very
-bytes that an actuation named.
+The fake serves the local API as HTTP over a Unix socket, as a real node does. It records every call. It also keeps a
+ledger of materialized versions, so that it admits a read only if the digest matches the recorded one.
 """
 
 from __future__ import annotations
@@ -63,8 +63,8 @@ F = TypeVar("F")
 DecisionFunction = Callable[[StepRequest], StepResponse]
 
 
-class ScriptedApiError(Exception):  # noqa: N818  # an answer of the API, not an error of the fake
-    """Answer with a status and a problem."""
+class ScriptedApiError(Exception):  # noqa: N818  # an API response, not a failure of the fake
+    """An exception that makes the fake node respond with an HTTP error status and a problem body."""
 
     def __init__(self, status: int, code: str, message: str = "scripted", hint: str = "") -> None:
         super().__init__(code)
@@ -77,7 +77,7 @@ def decide_ungoverned(form: StepRequest) -> StepResponse:
 
 
 def decide_execute(form: StepRequest) -> StepResponse:
-    """Everything that the step asked for."""
+    """Return a decision that permits everything that the step requested."""
     return StepResponse(
         intent=compute_fake_intent_id(form),
         outcome="execute",
@@ -98,7 +98,7 @@ def decide_execute(form: StepRequest) -> StepResponse:
 
 
 def make_restrict_decider(columns: list[str], *obligations: CodedReason) -> DecisionFunction:
-    """Only these columns, under these obligations."""
+    """Return a decision function that restricts every output to `columns` and imposes `obligations`."""
 
     def decide(form: StepRequest) -> StepResponse:
         response = decide_execute(form)
@@ -132,15 +132,16 @@ def decide_defer(form: StepRequest) -> StepResponse:
 
 
 def compute_fake_intent_id(form: StepRequest) -> str:
-    """The fake's intent ids are the step's name in hex, so that a failing test can be read."""
+    """Return a fake intent ID, which is the step's name in hex so that test failures are easy to trace."""
     return form.step.encode().hex().ljust(64, "0")[:64]
 
 
 @dataclass
 class FakeNode:
-    """A node in a home of its own, which answers while the context lasts.
+    """A fake node with its own node directory, which responds to requests inside the `serve` context.
 
-    `decisions` holds the answers for a step, by its name: one for ever, or a list used up to its last.
+    `decisions` maps a step's name to a decision function that is used every time, or to a list of functions that are
+    used in order, with the last one repeating.
     """
 
     home: Path
@@ -151,22 +152,22 @@ class FakeNode:
     calls: list[tuple[str, Any]] = field(default_factory=list)
     ledger: dict[tuple[str, str], tuple[str, str]] = field(default_factory=dict)
     on_read: Callable[[ReadRequest], None] | None = None
-    """Called while a read is verified."""
+    """A hook that is called while the node verifies a read."""
     on_check: Callable[[CheckRequest], None] | None = None
-    """Called while the result of a check is recorded."""
+    """A hook that is called while the node records the result of a check."""
     releases: Callable[[ReleaseRequest], ReleaseResponse] = lambda _: ReleaseResponse(allowed=True)
-    """Whether partners may get a copy."""
+    """Decides whether partners may receive a copy."""
     raw: bytes | None = None
-    """An answer to everything, instead of a right one."""
+    """If set, the body that is returned for every request instead of a valid response."""
     status: int = 200
     runs: dict[str, dict[str, StepRequest]] = field(default_factory=dict)
-    """The steps of every run that was asked for before its launch."""
+    """The steps of each run that was submitted for a decision before launch, by run ID and step name."""
     remembered: list[str] = field(default_factory=list)
-    """What it answers when it is asked which runs it remembers as held."""
+    """The run IDs that the node reports as held."""
     held_already: str = ""
-    """The run that it says waits for the same as a recurring one."""
+    """The ID of the run that the node reports as already held for the same work as a recurring run."""
     stands: dict[str, Any] = field(default_factory=dict)
-    """Where a run stands, in place of what its steps say."""
+    """Run statuses, by run ID, that override the status derived from the run's steps."""
     _forms: dict[str, StepRequest] = field(default_factory=dict)
 
     @property
@@ -174,7 +175,7 @@ class FakeNode:
         return self.home / "node.sock"
 
     def list_requests(self, path: str, form: type[F]) -> list[F]:
-        """The forms that were sent to a path."""
+        """List the request bodies of type `form` that were sent to `path`."""
         return [each for where, each in self.calls if where == path and isinstance(each, form)]
 
     @property
@@ -187,7 +188,7 @@ class FakeNode:
 
     @property
     def ended_runs(self) -> list[str]:
-        """The runs of which it was told that they will not go on."""
+        """The IDs of the runs that were reported to the node as ended."""
         return [form.run for form in self.list_requests("/v1/launches/ended", AbandonRunRequest)]
 
     @property
@@ -207,17 +208,17 @@ class FakeNode:
         return self.list_requests("/v1/reads", ReadRequest)
 
     def set_governed_patterns(self, *patterns: str) -> None:
-        """Write down what signed policy governs, as a node does when it starts."""
+        """Write the file that lists the asset patterns governed by signed policy, as a real node does at startup."""
         path = self.home / "governed.json"
         path.write_text(json.dumps({"member": MEMBER, "patterns": list(patterns)}), encoding="utf-8")
 
     def set_audit_mode_patterns(self, *patterns: str) -> None:
-        """Put assets under observation, as `comity audit-mode` does."""
+        """Put the assets that match `patterns` in audit mode, as `comity audit-mode` does."""
         (self.home / "observed.json").write_text(json.dumps(patterns), encoding="utf-8")
 
     @contextmanager
     def serve(self) -> Generator[FakeNode]:
-        """Answer on the socket."""
+        """Serve the local API on the node's Unix socket until the context exits."""
         server = _Server(str(self.socket), _Handler)
         server.node = self
         thread = threading.Thread(target=server.serve_forever, daemon=True)
@@ -225,7 +226,7 @@ class FakeNode:
         try:
             yield self
         finally:
-            # This wakes the server, which otherwise looks for its end twice a second.
+            # Wake the server, which otherwise checks for shutdown only twice a second.
             server.socket.shutdown(socket.SHUT_RDWR)
             server.shutdown()
             thread.join()
@@ -336,7 +337,7 @@ class FakeNode:
         )
         digest, record_id = self.ledger.get((asset, form.partition), ("", ""))
         if not form.sidecar and asset != form.asset and digest == form.digest:
-            # An own asset is known without a sidecar; the answer brings one to lay beside it.
+            # The node knows its own assets without a sidecar, and returns a sidecar to store next to the file.
             sidecar = json.dumps({"asset": asset, "digest": digest, "actuation": record_id})
             encoded = base64.b64encode(sidecar.encode()).decode()
             return ReadResponse(admitted=True, actuation=record_id, sidecar=encoded)
@@ -366,7 +367,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         return "unix"
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002
-        """Say nothing."""
+        """Suppress request logging."""
 
     def do_GET(self) -> None:
         self._serve("GET")
@@ -399,7 +400,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
 @contextmanager
 def create_fake_node_directory() -> Generator[Path]:
-    """A node's home with tokens, at a path that is short enough for a socket."""
+    """Yield a temporary node directory with API tokens, at a path that is short enough for a Unix socket."""
     with tempfile.TemporaryDirectory(prefix="node-") as folder:
         home = Path(folder)
         (home / "tokens").mkdir()

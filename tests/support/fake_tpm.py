@@ -1,6 +1,7 @@
-"""A TPM in Python that passes as hardware under a test root, and the certificates of TPMs. It imports no pytest.
+"""A pure-Python TPM that verifies as hardware under a test root, and builders for TPM certificates.
 
-Equal arguments give equal bytes. The keys follow from their names, so they protect nothing.
+The same arguments always produce the same bytes. Keys are derived from their names, so they provide no security. This
+module doesn't import pytest.
 """
 
 from __future__ import annotations
@@ -54,7 +55,10 @@ def _encode_spki(key) -> bytes:
 
 @dataclass(frozen=True)
 class ManufacturerRoot:
-    """A maker's root. `certificate` is an endorsement, and `digest` is the name for `VerifierContext.roots`."""
+    """The test root CA of a TPM manufacturer.
+
+    Use `certificate` as an endorsement, and `digest` to identify the root in `VerifierContext.roots`.
+    """
 
     name: str = "Test root of TPMs"
 
@@ -72,7 +76,7 @@ class ManufacturerRoot:
     def issue_endorsement_certificate(
         self, key, maker: str = "IFX", model: str = "SLB9670", until: datetime = END
     ) -> bytes:
-        """Return an endorsement certificate. `maker` is TCG's vendor id, such as IFX for Infineon."""
+        """Return a TPM endorsement certificate for `key`. `maker` is the TCG vendor ID, such as IFX for Infineon."""
         values = ("id:" + maker.encode().ljust(4, b"\0").hex().upper(), model, "id:00070055")
         oids = (x509.ObjectIdentifier(f"2.23.133.2.{number}") for number in (1, 2, 3))
         tpm = x509.Name([x509.NameAttribute(oid, value) for oid, value in zip(oids, values, strict=True)])
@@ -81,7 +85,7 @@ class ManufacturerRoot:
         )
 
     def build_revocation_list(self, *certificates: bytes) -> bytes:
-        """Return a revocation list."""
+        """Return a DER revocation list that revokes `certificates`."""
         serials = [x509.load_der_x509_certificate(der).serial_number for der in certificates]
         revoked = [x509.RevokedCertificateBuilder(serial, START, []).build() for serial in serials]
         builder = x509.CertificateRevocationListBuilder(_build_x509_name(self.name), START, END, [], revoked)
@@ -100,7 +104,7 @@ class ManufacturerRoot:
         return self._sign_deterministically(signed_certificate.tbs_certificate_bytes)
 
     def _sign_deterministically(self, content: bytes) -> bytes:
-        """Sign again, because the builders' signatures are random."""
+        """Sign DER content deterministically, because the signatures from the `cryptography` builders are random."""
         bits = b"\0" + derive_private_key(self.name).sign(content, ECDSA)
         body = content + bytes.fromhex("300a06082a8648ce3d040302") + bytes([3, len(bits)]) + bits
         return b"\x30" + (
@@ -113,7 +117,10 @@ ROOT = ManufacturerRoot()
 
 @dataclass
 class FakeTpm:
-    """A `Device`. TPMs of different names have different keys, and the same registers until one is extended."""
+    """A software TPM that implements the attestation device interface.
+
+    TPMs with different names have different keys. They have the same PCR values until a register is extended.
+    """
 
     name: str = "tpm"
     maker: str = "IFX"

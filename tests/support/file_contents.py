@@ -1,4 +1,4 @@
-"""All that a file tells somebody who has its bytes, without Comity and without the library of a table format."""
+"""Searches raw files for leaked values, as someone could without Comity or a Delta or Iceberg library."""
 
 from __future__ import annotations
 
@@ -12,14 +12,15 @@ import pyarrow.parquet as pq
 
 
 def extract_searchable_text(file: Path) -> str:
-    """The path, the bytes, and the compressed parts of Parquet and Avro."""
+    """Return a string with a file's path, its raw bytes, and any decompressed Parquet or Avro content."""
     data = file.read_bytes()
     parts = [unquote(str(file)), data]
     if data.startswith(b"PAR1"):
-        # A node keeps a shared file with its salt at the end.
+        # A node stores a shared file with the salt appended.
         table = data[:-32] if data[:-32].endswith(b"PAR1") else data
         parts.append(pq.ParquetFile(io.BytesIO(table)).read().to_pylist())
-    # The last bytes of Avro end each block, and two numbers of some bytes begin it.
+    # An Avro file's last 16 bytes are the sync marker that ends each block. Each block starts with two variable-length
+    # integers.
     for block in data.split(data[-16:])[1:] if data.startswith(b"Obj\x01") else ():
         for start in range(2, 8):
             with suppress(zlib.error):
@@ -28,7 +29,7 @@ def extract_searchable_text(file: Path) -> str:
 
 
 def find_paths_containing(folder: Path, marker: str) -> list[str]:
-    """The files and folders below a folder that have a marker."""
+    """List the files and folders under `folder` whose path or content contains `marker`."""
     texts = {
         path: extract_searchable_text(path) if path.is_file() else unquote(path.name)
         for path in folder.rglob("*")

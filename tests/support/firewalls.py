@@ -1,4 +1,7 @@
-"""Hosts in network namespaces of their own, on one bridge, each with its firewall. Nothing leads out of them."""
+"""An isolated virtual network for connectivity tests, in which each host has its own namespace and firewall.
+
+The hosts are connected by one bridge, and no route leads outside.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ table inet firewall {{
 
 @dataclass(frozen=True)
 class Host:
-    """A namespace, which lives as long as the process `pid` or any other in it."""
+    """A network namespace, which exists as long as the process `pid` or any other process runs in it."""
 
     pid: int
     address: str
@@ -35,18 +38,18 @@ class Host:
 
     @property
     def bridge_port(self) -> str:
-        """Its port of the bridge."""
+        """The name of the bridge interface that this host is connected to."""
         return f"cable{self.address.rpartition('.')[2]}"
 
     def count_received_bytes(self) -> int:
-        """The bytes that have arrived from the bridge."""
+        """Return the number of bytes that this host has received from the bridge."""
         return int(Path(f"/proc/{self.pid}/net/dev").read_text().partition("eth0:")[2].split()[0])
 
     def wrap_command(self, *words: str) -> list[str]:
         return [require_tool("nsenter", "util-linux"), f"--net={self.network}", *words]
 
     def enable_firewall(self, *, port: int | None = None, only_to: Host | None = None) -> None:
-        """Drop all new inbound connections except to one port, and perhaps all outbound ones except to one host."""
+        """Drop new inbound connections except to `port`. If `only_to` is set, also drop outbound ones to other hosts."""
         inbound = f"tcp dport {port} accept;" if port else ""
         outbound = f"ip daddr {only_to.address} accept;" if only_to else "accept;"
         run_tool(
@@ -57,7 +60,7 @@ class Host:
 
 
 class IsolatedNetwork(ExitStack):
-    """Ends its namespaces, and the programs that `start` has begun."""
+    """A context manager for a bridged network. On exit, it stops its programs and removes its namespaces."""
 
     def __enter__(self) -> Self:
         unshare = require_tool("unshare", "util-linux")
@@ -82,7 +85,7 @@ class IsolatedNetwork(ExitStack):
 
     @contextmanager
     def throttle_after(self, host: Host, count: int) -> Generator[None]:
-        """A host gets so many bytes at full speed, and then 50 kB a second."""
+        """Let `host` receive `count` bytes at full speed, and then limit it to 50 kB per second."""
         command = self.bridge.wrap_command(require_tool("tc", "iproute2"), "qdisc")
         run_tool(
             *command,
@@ -98,7 +101,7 @@ class IsolatedNetwork(ExitStack):
 
     @contextmanager
     def disconnect(self, host: Host) -> Generator[None]:
-        """All packets of a host are lost, and nobody is told."""
+        """Silently drop all packets to and from `host` until the context exits."""
         _run_ip_commands(self.bridge, f"link set dev {host.bridge_port} nomaster")
         try:
             yield
@@ -106,7 +109,7 @@ class IsolatedNetwork(ExitStack):
             _run_ip_commands(self.bridge, f"link set dev {host.bridge_port} master switch")
 
     def start(self, words: Sequence[str], ready: str) -> subprocess.Popen[str]:
-        """Start a program, and wait for a line of its output."""
+        """Start a program, and wait until a line of its output contains `ready`."""
         process = self.enter_context(
             subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         )
@@ -115,7 +118,7 @@ class IsolatedNetwork(ExitStack):
         return process
 
     def _create_namespace(self) -> Host:
-        # `cat` ends with the tests, also if they are killed.
+        # `cat` exits when the test process does, even if the test process is killed.
         holder = self.start(["unshare", "--net", "sh", "-c", "echo made; exec cat"], "made")
         self._count += 1
         return Host(holder.pid, f"192.0.2.{self._count}")

@@ -1,4 +1,4 @@
-"""Floods of a test's own node on the loopback: by strangers, and by a holder of an invitation's code."""
+"""Floods a test's own node over loopback, as unknown peers or as the holder of an invitation code."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ CONCURRENCY = 64
 SINGLE_SOURCE = ("127.1.0.1",)
 MANY_SOURCES = tuple(f"127.2.0.{number}" for number in range(1, 251))
 _GARBAGE = b"\x13/multistream/1.0.0\n" + b"\x03/x\n" * 4_000
-"""Proposals of an unknown protocol. The node answers each, so they cost it more than random bytes."""
+"""Proposals for an unknown protocol. The node replies to each, so they cost it more than random bytes would."""
 
 
 async def connect_from(source: str, port: int) -> trio.SocketStream:
     sock = trio.socket.socket()
     try:
-        # Without this, the ports of closed connections would run out.
+        # Reset connections on close. Otherwise, closed connections would use up the available ports.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
         await sock.bind((source, 0))
         await sock.connect(("127.0.0.1", port))
@@ -39,11 +39,12 @@ async def connect_from(source: str, port: int) -> trio.SocketStream:
 
 @dataclass
 class Flood:
-    """One kind of flood against the node with this key and port. `seed` is that of its guest.
+    """One kind of flood against the node that has the given key and port.
 
     Attributes:
-        tried: connections or requests so far.
-        served: those of them that the node has answered.
+        seed: The seed of the invitee's key.
+        tried: The number of connections or requests attempted so far.
+        served: The number of attempts that the node has responded to.
     """
 
     kind: str
@@ -55,7 +56,7 @@ class Flood:
     served: int = 0
 
     async def run(self) -> None:
-        """Flood until cancelled."""
+        """Flood the node until the task is canceled."""
         sources, upgrader = itertools.cycle(self.sources), build_upgrader(create_new_key_pair(), "noise")
 
         async def connect_as_stranger() -> None:

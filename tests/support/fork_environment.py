@@ -1,4 +1,4 @@
-"""Programs that import everything once and fork for each thing that dies."""
+"""Environment variables for helper programs that import everything once and then fork disposable processes."""
 
 from __future__ import annotations
 
@@ -8,4 +8,5 @@ SINGLE_THREADED_ENV = os.environ | {
     "JE_ARROW_MALLOC_CONF": "background_thread:false",
     "OPENBLAS_NUM_THREADS": "1",
 }
-"""The environment of such a program: a fork is safe without threads alone."""
+"""An environment that keeps libraries from starting threads, because forking is safe only in a single-threaded process.
+"""

@@ -1,10 +1,11 @@
-"""A program that imports all that `comity` may need, once, and forks for each command that is started.
+"""A fork server that imports Comity once and forks a process for each `comity` command that a test starts.
 
     python forking_comity.py SOCKET [tests]
 
-That takes 20 ms of CPU in place of 2 to 5 s. What is started is as real as `python -m comity.node.cli`: it has its own
-process id, is given its standard streams, environment and folder, and can be killed. How it ends is told by a pipe of
-its own. A `comity` that it starts itself, as `comity dev` does, is forked from it in the same way.
+Starting a command this way takes 20 ms of CPU time instead of 2 to 5 s. The command behaves like
+`python -m comity.node.cli`: it has its own process ID, standard streams, environment, and working directory, and it can
+be killed. Its exit status is reported through a dedicated pipe. If the command starts another `comity` process, as
+`comity dev` does, that process is forked in the same way.
 """
 
 from __future__ import annotations
@@ -46,12 +47,12 @@ _PRELOADED_MODULES: Final = (
 
 
 def _serve_fork_requests(asked: socket.socket) -> list[str]:
-    """Fork for each command. Returns in the process of a command, with its words."""
+    """Fork a child for each request on the socket. Return only in a child, with the command's arguments."""
     running: dict[int, int] = {}
     woken, wakes = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(wakes, warn_on_full_buffer=False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
-    # Who interrupts the tests ends this program by closing its socket.
+    # Ignore Ctrl-C. When the tests are interrupted, they stop this server by closing its socket.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     watched_fds = (asked.fileno(), woken)
     while True:
@@ -93,7 +94,7 @@ def _report_exited_children(running: dict[int, int]) -> None:
 
 
 def _configure_child_process(request: Any, streams: Sequence[int]) -> None:
-    """Take the place that a process of its own would have."""
+    """Apply a request's streams, session, working directory, umask, network, user, and environment to this process."""
     for number, handle in enumerate(streams):
         os.dup2(handle, number)
         os.close(handle)
@@ -115,20 +116,20 @@ def _configure_child_process(request: Any, streams: Sequence[int]) -> None:
 def _replace_environment(environment: Mapping[str, str]) -> None:
     os.environ.clear()
     os.environ.update(environment)
-    # It remembers what TMPDIR was.
+    # `tempfile` caches the previous value of TMPDIR.
     tempfile.tempdir = None
 
 
 def _reset_signal_handlers() -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    # Whoever runs the tests may ignore them, as workers do.
+    # The process that runs the tests may ignore these signals, as test workers do.
     for number in (signal.SIGHUP, signal.SIGQUIT, signal.SIGTERM):
         signal.signal(number, signal.SIG_DFL)
 
 
 class _ForkingPopen(subprocess.Popen[Any]):
-    """Starts processes as ever, except that a `comity` goes on in the fork, where others begin a new program."""
+    """A `Popen` that runs `comity` commands directly in the forked child, and executes other programs as usual."""
 
     def __init__(self, args: Any, **options: Any) -> None:
         if isinstance(args, list) and args[: len(_COMITY)] == _COMITY:
@@ -139,12 +140,13 @@ class _ForkingPopen(subprocess.Popen[Any]):
 
 
 def _run_command_and_exit(words: Sequence[str], environment: Mapping[str, str]) -> None:
-    """Be a `comity` that was started, and end. As in a new program, nothing is open but the standard streams."""
+    """Run a `comity` command in a forked child, and exit. As in a new program, only the standard streams are open."""
     status = 1
     try:
         os.closerange(_STREAMS, os.sysconf("SC_OPEN_MAX"))
         _reset_signal_handlers()
-        # A new Python ignores these, and `subprocess` has just undone that. A write to a closed connection would kill.
+        # A new Python process ignores these signals, but `subprocess` has just restored their defaults. A write to a
+        # closed connection would then kill the process.
         for number in (signal.SIGPIPE, signal.SIGXFSZ):
             signal.signal(number, signal.SIG_IGN)
         _replace_environment(environment)
@@ -154,7 +156,7 @@ def _run_command_and_exit(words: Sequence[str], environment: Mapping[str, str]) 
 
 
 def _precompute_engine_ids() -> None:
-    """Compute the ids of the engines, which every node needs. The thread has ended before anything is forked."""
+    """Compute the evaluation engine IDs that every node needs, in a thread that finishes before any fork."""
     from comity.attestation.bundles.engine_ids import ENGINES
     from comity.attestation.policy.nesting_guard import STACK_BYTES, mark_thread_as_deep_stack
 
@@ -170,8 +172,11 @@ def _precompute_engine_ids() -> None:
 
 
 def _prepare_for_tests() -> None:
-    """Tests run hundreds of steps. The demo, which also uses this program, measures each step in full."""
-    sys.path.append(os.path.dirname(__file__))  # noqa: PTH120  # the path has strings
+    """Enable the shortcuts that skip repeated work, because tests run hundreds of steps.
+
+    The demo also uses this fork server, but it measures each step in full.
+    """
+    sys.path.append(os.path.dirname(__file__))  # noqa: PTH120  # sys.path contains strings
     shortcuts = importlib.import_module("shortcuts")
     sys.path.pop()
     shortcuts.take_shortcuts()
@@ -180,7 +185,7 @@ def _prepare_for_tests() -> None:
 
 @functools.cache
 def _get_root_command() -> Any:
-    """All commands. Reading their options takes longer than most of them."""
+    """Return the CLI's command tree, which is cached because building it takes longer than most commands."""
     from typer.main import get_command
 
     from comity.node.cli.app import app
@@ -189,7 +194,7 @@ def _get_root_command() -> Any:
 
 
 def _run_command(words: Sequence[str]) -> int:
-    """Run a command, and answer with its exit status."""
+    """Run a `comity` command, and return its exit status."""
     sys.argv = ["comity", *words]
     try:
         _get_root_command()()
@@ -207,9 +212,9 @@ if __name__ == "__main__":
     for needed in _PRELOADED_MODULES:
         importlib.import_module(needed)
     with contextlib.redirect_stdout(io.StringIO()):
-        # What is imported by whatever command runs first.
+        # Trigger the imports that the first command would otherwise perform.
         _run_command(["--version"])
-    # Typer checks options with it, and the first use looks for plugins in all packages.
+    # Typer validates options with pydantic, whose first use scans all packages for plugins.
     importlib.import_module("pydantic").TypeAdapter(int)
     _precompute_engine_ids()
     if for_tests:
@@ -219,5 +224,5 @@ if __name__ == "__main__":
     with socket.socket(fileno=number) as told:
         given = _serve_fork_requests(told)
     subprocess.Popen = _ForkingPopen
-    # Without the interpreter's own end, which would touch every object, and so copy what is shared.
+    # Skip interpreter shutdown, which would touch every object and so copy the memory shared with the parent.
     os._exit(_run_command(given))

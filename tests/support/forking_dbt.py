@@ -1,8 +1,9 @@
-"""The same as forking_comity.py, for dbt: a program that imports dbt once, and forks for each command.
+"""A fork server that imports dbt once and forks a process for each dbt command that a test starts.
 
     python forking_dbt.py SOCKET
 
-The first word of a command is `dbt`, or `held` for `comity.steps.dbt`, which holds dbt to a plan.
+It works like `tests/support/forking_comity.py`. The first argument of a command is either `dbt`, or `held` to run
+`comity.steps.dbt`, which runs dbt under a Comity plan.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from forking_comity import _serve_fork_requests
 
 WARM_UP_PROJECT = {
     "dbt_project.yml": "{name: any, profile: any, flags: {send_anonymous_usage_stats: false}}",
-    # For DuckDB, dbt would start threads.
+    # Use a PostgreSQL profile, because dbt would start threads for DuckDB.
     "profiles.yml": "{any: {target: dev, outputs: {dev: "
     "{type: postgres, host: none, port: 1, user: any, password: any, dbname: any, schema: any}}}}",
     "models/one.sql": "select 1 as id",
@@ -41,20 +42,20 @@ WARM_UP_PROJECT = {
 
 
 def _warm_up_dbt() -> None:
-    """Let dbt compute what is the same for every project, such as the schemas of its files and its own macros."""
+    """Parse a dummy project, so that dbt caches what all projects share, such as file schemas and built-in macros."""
     with TemporaryDirectory() as folder:
         for name, text in WARM_UP_PROJECT.items():
             path = Path(folder, name)
             path.parent.mkdir(exist_ok=True)
             path.write_text(text)
-        # The static parser starts threads, too.
+        # The static parser also starts threads.
         flags = ("--quiet", "--log-level-file", "none", "--no-static-parser")
         result = dbtRunner().invoke([*flags, "parse", "--project-dir", folder, "--profiles-dir", folder])
         assert result.success, result.exception
 
 
 def _cache_compiled_templates(folder: Path) -> None:
-    """Let all commands share their compiled Jinja templates. Each would compile the same hundred macros."""
+    """Cache compiled Jinja templates in `folder`, so that each command doesn't compile the same hundred macros."""
     original_compile = jinja2.Environment.compile
 
     def compile_with_cache(environment: jinja2.Environment, source: Any, *more: Any, **options: Any) -> Any:
@@ -62,7 +63,7 @@ def _cache_compiled_templates(folder: Path) -> None:
             return original_compile(environment, source, *more, **options)
         file = folder / hashlib.sha256(ascii((type(environment), source)).encode()).hexdigest()
         with contextlib.suppress(FileNotFoundError):
-            return marshal.loads(file.read_bytes())  # noqa: S302  this program wrote it
+            return marshal.loads(file.read_bytes())  # noqa: S302  this program wrote the file
         code, temp_file = original_compile(environment, source), folder / uuid.uuid4().hex
         temp_file.write_bytes(marshal.dumps(code))
         temp_file.replace(file)
@@ -75,7 +76,7 @@ if __name__ == "__main__":
     number, templates = int(sys.argv[1]), Path(mkdtemp(prefix="templates-"))
     _cache_compiled_templates(templates)
     FACTORY.load_plugin("duckdb")
-    # dbt then remembers each macro that it has parsed, by its text.
+    # This makes dbt cache each parsed macro by its text.
     enable_test_caching()
     _warm_up_dbt()
     threads = Path("/proc/self/task")

@@ -1,4 +1,4 @@
-"""The data frames that everyday pandas code produces."""
+"""Sample data frames of the kinds that everyday pandas code produces, such as pivots and grouped results."""
 
 from decimal import Decimal
 from uuid import UUID
@@ -67,7 +67,7 @@ UNNAMED_INDEX_FRAMES = {
     "transposed": STAYS[["days", "year"]].T,
     "quantiles": STAYS[["days"]].quantile([0.1, 0.9]),
 }
-"""Frames whose unnamed index has data that no policy can classify."""
+"""Frames with data in an unnamed index, which no policy can classify."""
 
 
 def assert_frames_identical(actual, expected):

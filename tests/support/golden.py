@@ -1,7 +1,7 @@
-"""Golden vectors: the specimens, and a bundle, as files that any other implementation can read.
+"""Generates and checks the golden vectors: sample records and a bundle that other implementations can read.
 
-There is one JSON file for each kind, and one for the bundle. tests/vectors/README.md has the formats. `scripts/vectors`
-compares the files with the output of the present code, and `--write` rewrites them.
+There is one JSON file for each record kind, and one for the bundle. tests/vectors/README.md describes the formats.
+`scripts/vectors` compares the files with the output of the current code, and rewrites them if you pass `--write`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _KEY_NAMES_BY_ID = {derive_sample_key(name).key_id: name for name in KEYS}
 
 
 def to_json_value(value: Any) -> Any:
-    """A value of the model as JSON. Bytes become `{"$hex": ...}`; nothing else is a map with that one key."""
+    """Convert a decoded protocol value to JSON. Bytes become `{"$hex": ...}`, a shape that no other value has."""
     if isinstance(value, bytes):
         return {"$hex": value.hex()}
     if isinstance(value, dict):
@@ -34,7 +34,7 @@ def to_json_value(value: Any) -> Any:
 
 
 def build_record_vector(record: SignedRecord) -> dict[str, Any]:
-    """Everything that a reader needs to make the record again, and to check what it made."""
+    """Return everything that another implementation needs to recreate `record` and check its own result."""
     body = record.body_bytes or b""
     return {
         "kind": record.header.kind,
@@ -63,13 +63,13 @@ def _describe_signature(signer: bytes, suite: str, value: bytes) -> dict[str, st
 
 
 def build_ballot_vector() -> dict[str, Any]:
-    """A bundle whose epochs were chosen in ballots, with the roots that it verifies by."""
+    """Return a vector with a bundle whose epochs were chosen by ballot, and the roots that verify the bundle."""
     bundle, roots = build_bundle_after_two_ballots()
     return {"roots": format_roots(roots), "bundle": bundle.to_bytes().hex()}
 
 
 def generate_files() -> dict[str, str]:
-    """Every golden file by its name, as the code writes it now."""
+    """Return the content that the current code generates for each golden file, keyed by relative path."""
     vectors = {
         f"{RECORDS}/{kind}.json": build_record_vector(record)
         for kind, record in sorted(build_sample_records().items())
@@ -79,13 +79,13 @@ def generate_files() -> dict[str, str]:
 
 
 def _find_existing_files(folder: Path) -> dict[str, Path]:
-    """The files in a folder that may be golden, by their names. `report_vectors` writes the reports."""
+    """Return the golden files in `folder` by relative path, except the reports that `report_vectors` writes."""
     paths = (path for path in folder.glob("*/*") if not path.parent.name.startswith("reports"))
     return {path.relative_to(folder).as_posix(): path for path in paths}
 
 
 def find_differences(folder: Path = FOLDER) -> list[str]:
-    """How the files in a folder differ from what the code writes: one sentence each."""
+    """Return one message for each golden file in `folder` that is missing, unexpected, or out of date."""
     expected = generate_files()
     existing = {name: path.read_text(encoding="utf-8") for name, path in _find_existing_files(folder).items()}
     problems = [f"{name}: the file is missing" for name in sorted(expected.keys() - existing.keys())]
@@ -102,7 +102,7 @@ def find_differences(folder: Path = FOLDER) -> list[str]:
 
 
 def write_files(folder: Path = FOLDER) -> None:
-    """Make the folder hold exactly what the code writes."""
+    """Write the golden files to `folder`, and delete those that the code no longer generates."""
     expected = generate_files()
     for name, path in _find_existing_files(folder).items():
         if name not in expected:

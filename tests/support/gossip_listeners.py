@@ -1,4 +1,4 @@
-"""Nodes that gossip, and what they hear."""
+"""Helpers for gossip tests: record the messages that a node receives, and wait for their delivery."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from transport_harness import TransportNode
 
 TOPIC = "/comity/heads/1.0.0/test"
 DELIVERY_TIMEOUT_S = 12.0
-"""A mesh forms with the first heartbeats."""
+"""Long enough for the gossip mesh to form, which takes the first few heartbeats."""
 
 
 async def echo_payload(_peer: str, payload: bytes) -> bytes:
@@ -23,7 +23,7 @@ def get_gossip(site: TransportNode) -> Any:
 
 
 class GossipRecorder:
-    """What a node has heard."""
+    """A recorder of the gossip messages that one node receives."""
 
     def __init__(self, site: TransportNode, nursery: trio.Nursery) -> None:
         self.heard: list[GossipMessage] = []
@@ -46,7 +46,10 @@ class GossipRecorder:
 
 
 async def publish_until_received(speaker: TransportNode, ear: GossipRecorder, prefix: bytes) -> bytes:
-    """Say something until it is heard: a mesh takes a moment to form, and what is said before is lost."""
+    """Publish numbered messages until `ear` receives one, and return that message's payload.
+
+    The gossip mesh takes a moment to form, and messages that are published before then are lost.
+    """
     with trio.fail_after(DELIVERY_TIMEOUT_S):
         for number in range(1_000):
             payload = prefix + b" %d" % number

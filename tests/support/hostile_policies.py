@@ -1,6 +1,7 @@
-"""A program: hands the nastiest policy texts to the compiler, and prints `survived`.
+"""A script that feeds deeply nested Cedar policies to the compiler and prints `survived` if it doesn't crash.
 
-It is a process of its own because each of these texts ends a process that hands it to the engine unguarded.
+It runs as a separate process, because each of these policies crashes a process that passes it to the Cedar engine
+without the nesting guard.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.encoding import encode
 
 SMALL_STACK_BYTES: Final = 2 * 1_024 * 1_024
-"""Enough for every text within the bounds, and a thirty-second of what is used."""
+"""Enough stack for every policy within the limits, and 1/32 of the size that Comity uses."""
 TOO_SMALL_STACK_BYTES: Final = 512 * 1_024
-"""What macOS gives a thread: not enough, but the engine notices."""
+"""The stack size that macOS gives a thread. It is too small, but the engine detects that."""
 
 REQUEST: Final = PolicyRequest(
     subject="spiffe://a.example/operator/7f3a",
@@ -68,11 +69,11 @@ NESTING_SHAPES: Final[tuple[Callable[[int], str], ...]] = (
     lambda n: "true } when { " * n + "true",
     lambda n: "[" * n + "1" + "]" * n + " == " + "[" * n + "1" + "]" * n,
 )
-"""Each nests in a way of its own, as deep as it is told."""
+"""Functions that each build a differently nested condition of a given depth."""
 
 
 def build_deepest_allowed_rule(shape: Callable[[int], str], name: str) -> str:
-    """The deepest text of a shape that the guard lets through."""
+    """Return the most deeply nested rule of the given shape that the nesting guard accepts."""
     depth = 1
     while not split_rule_statements(build_rule(shape(depth + 1), name)).problems:
         depth += 1
@@ -80,7 +81,10 @@ def build_deepest_allowed_rule(shape: Callable[[int], str], name: str) -> str:
 
 
 def evaluate_deepest_rules(stack: str) -> list[bytes | str]:
-    """What this thread finds of the deepest texts. A name of its own for each makes it parse for itself."""
+    """Evaluate the deepest allowed rule of each shape in this thread, and return the outcomes or fault codes.
+
+    Each rule gets a unique name, based on `stack`, so that this thread has to parse the rule itself.
+    """
     results: list[bytes | str] = []
     for number, shape in enumerate(NESTING_SHAPES):
         outcome = evaluate_rules(
@@ -112,7 +116,7 @@ def main() -> None:
         except DecodeError:
             continue
         raise SystemExit(f"accepted: {text[:200]}")
-    # The smallest first: the system keeps the stack of a thread that has ended, and gives it to the next.
+    # Try the smallest stack first, because the system reuses a finished thread's stack for the next thread.
     shallow, small = (
         evaluate_with_stack_size(TOO_SMALL_STACK_BYTES),
         evaluate_with_stack_size(SMALL_STACK_BYTES),
@@ -120,10 +124,10 @@ def main() -> None:
     deep = evaluate_deepest_rules("deep")
     if deep != small or not all(isinstance(each, bytes) for each in deep):
         raise SystemExit(f"stacks disagree: {deep} {small}")
-    # Where the stack is too small there is no verdict; there is never another one.
+    # A stack that is too small may produce no outcome, but it must never produce a different outcome.
     if not set(shallow) <= {*deep, "policy_stack"} or "policy_stack" not in shallow:
         raise SystemExit(f"a shallow stack decides: {shallow}")
-    # A fork has no thread with the deep stack; the child makes its own.
+    # A forked child doesn't inherit the deep-stack thread, so it must create its own.
     child = os.fork()
     if child == 0:
         os._exit(run_on_deep_stack(lambda: 7))

@@ -1,4 +1,4 @@
-"""An HTTP server on the loopback that takes what a node posts: notifications, or events of OpenLineage."""
+"""A mock HTTP server on loopback that collects the notifications or OpenLineage events that a node posts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from in_process_nodes import DEADLINE_S
 
 @dataclass
 class Receiver:
-    """A program that is told things, and answers with what it is set to: a status, or what a function says."""
+    """A mock HTTP endpoint that responds with each of `statuses` in turn, and then with 200.
+
+    Only the requests that get a 200 response are queued for the test to read.
+    """
 
     url: str
     told: queue.Queue[tuple[dict[str, str], bytes]] = field(
@@ -29,7 +32,7 @@ class Receiver:
     asked: int = 0
 
     async def receive_json(self) -> Any:
-        """What it is told next."""
+        """Wait for the next accepted request, and return its parsed JSON body."""
         return (await self.receive_with_headers())[1]
 
     async def receive_with_headers(self) -> tuple[dict[str, str], Any]:
@@ -50,7 +53,7 @@ def run_receiver(
                 while status == 100:
                     self.wfile.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             if status == 200:
-                # This comes before the answer, so that the next request cannot overtake it.
+                # Queue the request before responding, so that the next request can't overtake it.
                 state.told.put((dict(self.headers.items()), body))
             self.send_response(status)
             if status == 302:

@@ -1,4 +1,7 @@
-"""A witness on the loopback, written from C2SP tlog-witness and RFC 9162. It uses no code of `attestation.logs`."""
+"""An independent transparency log witness on loopback, for testing external witnesses.
+
+It is written from C2SP tlog-witness and RFC 9162, and uses no code from `attestation.logs`.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from proxies import serve_in_thread
 WitnessResponse = tuple[int, bytes]
 PREFIX = "/s3cret"
 ENDLESS_RESPONSE: WitnessResponse = (0, b"")
-"""An answer whose body never ends."""
+"""A sentinel for a response whose body never ends."""
 
 
 def _hash_children(left: bytes, right: bytes) -> bytes:
@@ -29,7 +32,7 @@ def _hash_children(left: bytes, right: bytes) -> bytes:
 
 
 def _is_consistent(old: int, new: int, old_root: bytes, new_root: bytes, proof: list[bytes]) -> bool:
-    """RFC 9162, section 2.1.4.2."""
+    """Verify a Merkle consistency proof as specified in RFC 9162, section 2.1.4.2."""
     if old in (0, new):
         return not proof and (not old or old_root == new_root)
     if not proof:
@@ -53,13 +56,14 @@ def _is_consistent(old: int, new: int, old_root: bytes, new_root: bytes, proof: 
 
 @dataclass
 class HttpWitness:
-    """A witness, and all that it was sent.
+    """The state of a test witness, including every request that it has received.
 
     Attributes:
-        keys: by origin, the verifier key of each log that is registered.
-        notes: by origin, the newest note that it has cosigned.
-        lie, shown: take the place of the honest answers to `add-checkpoint` and to a monitor.
-        drips: gets `begun` and `ended` for each answer that never ends.
+        keys: The verifier key of each registered log, by origin.
+        notes: The latest checkpoint note that the witness has cosigned, by origin.
+        lie: If set, produces the response to `add-checkpoint` instead of the correct response.
+        shown: If set, replaces the correct response to a monitor's request for a checkpoint.
+        drips: Receives `begun` and `ended` for each endless response.
     """
 
     name: str = "witness.example/w1"
@@ -157,7 +161,7 @@ def run_http_witness(prepare: Callable[[ThreadingHTTPServer], object] = id) -> G
                 witness.drips.put("ended")
 
         def log_message(self, format: str, *args: object) -> None:  # noqa: A002
-            """Say nothing."""
+            """Suppress request logging."""
 
     server, lock, stopped = (
         ThreadingHTTPServer(("127.0.0.1", 0), Handler),

@@ -1,7 +1,7 @@
-"""An operator's first day with the container image: set up a node, add a partner, pool a table, back up, and restore.
+"""A script that tests an operator's first day with the container image.
 
-tests/deploy/test_image.py runs this script as the image's user, with only the image's packages. Most commands run in
-this process to save startup time.
+It sets up a node, adds a partner, pools a table, and backs up and restores the node. tests/deploy/test_image.py runs
+this script as the image's user, with only the image's packages. Most commands run in this process to save startup time.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ key renew
 
 
 def import_node_dependencies() -> None:
-    """Import everything that the node and its commands import, including lazily, to cover the commands not run here."""
+    """Import every module that the node and its commands use, even lazily, to cover commands that aren't run here."""
     modules = set[str]()
     for file in (Path(__file__).parents[2] / "node").rglob("*.py"):
         for statement in ast.walk(ast.parse(file.read_bytes())) if file.stem != AGENT_ONLY else ():

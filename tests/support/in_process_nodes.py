@@ -1,8 +1,8 @@
-"""Whole nodes as people have them: homes with real files, run by the product's composition root.
+"""Creates real node directories and runs full nodes in the test process, connected by an in-memory network.
 
-Only the road is another one: nodes of one test meet in an in-memory network. The local API is the real server
-on a real Unix socket, and the clock is the machine's, with a start that lies a minute back, so that the first
-vote need not wait.
+The nodes start through the same code as in production, and only the transport is replaced. The local API is the real
+server on a real Unix socket. The clock is the system clock, except that it reports a start time one minute in the past,
+so that the first vote doesn't have to wait.
 """
 
 from __future__ import annotations
@@ -45,11 +45,13 @@ T = TypeVar("T")
 DEADLINE_S = 20.0
 TEMP_PATH_CHARS_MAX = 16
 DRAFTED = int(time.time()) - 120
-"""When tests draft: before the present that a test module took when it was read, however long the tests run."""
+"""The timestamp of the coalition drafts in tests. It precedes any current time that a test module captured at import,
+however long the tests run.
+"""
 
 
 class BackdatedStartClock(SystemClock):
-    """The machine's clock, of a process that began a minute ago."""
+    """The system clock, except that it reports that the process started one minute earlier than it did."""
 
     @property
     def started(self) -> int:
@@ -58,9 +60,9 @@ class BackdatedStartClock(SystemClock):
 
 @contextmanager
 def create_short_temp_dir() -> Generator[Path]:
-    """A folder with a short name: the path of a Unix socket has little room, and pytest's are long."""
+    """Yield a temporary folder with a short path, because pytest's paths can be too long for a Unix socket."""
     default_dir = tempfile.gettempdir()
-    short = default_dir if len(default_dir) <= TEMP_PATH_CHARS_MAX else "/tmp"  # noqa: S108  # `mkdtemp` makes a private folder there
+    short = default_dir if len(default_dir) <= TEMP_PATH_CHARS_MAX else "/tmp"  # noqa: S108  # `mkdtemp` creates a private folder there
     place = Path(tempfile.mkdtemp(prefix="cy", dir=short))
     try:
         yield place
@@ -73,7 +75,7 @@ def fail_on_passphrase_prompt(key: Path) -> bytes:
 
 
 def create_member(place: Path, member: str, **changes: Any) -> NodeDirectory:
-    """A home that belongs to no coalition yet."""
+    """Create a node directory for a member that doesn't belong to a coalition yet."""
     home = NodeDirectory(place / member.partition(".")[0])
     defaults = NodeDirectoryOptions(member=member, node="n1", listen="127.0.0.1:0", purpose="care")
     create_node_directory(
@@ -100,7 +102,7 @@ def draft_test_coalition(
     taxonomy: Taxonomy | None = None,
     **options: Any,
 ) -> CoalitionFile:
-    """A genesis, signed by its first member alone."""
+    """Draft the first epoch of a coalition, signed only by the first member."""
     identity = create_signing_context(homes[0]).load_organization_identity(None, None)
     return draft_genesis(
         "test coalition",
@@ -127,7 +129,7 @@ def join_coalition(file: CoalitionFile, home: NodeDirectory) -> None:
 def create_coalition(
     place: Path, members: Sequence[str] = FOUR_MEMBERS, **options: Any
 ) -> dict[str, NodeDirectory]:
-    """The homes of a founded coalition."""
+    """Create a coalition that all `members` have signed and joined, and return their node directories by name."""
     homes = {member: create_member(place, member) for member in members}
     file = draft_test_coalition(list(homes.values()), **options)
     for home in homes.values():
@@ -138,7 +140,7 @@ def create_coalition(
 
 
 class LocalTransport(MemoryTransport):
-    """A node's end of the in-memory network, which listens nowhere."""
+    """A node's transport on the in-memory network, with no listening addresses."""
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -147,7 +149,7 @@ class LocalTransport(MemoryTransport):
 
 @dataclass
 class InProcessNode:
-    """One node that runs."""
+    """A handle to a full node that is running in the test process."""
 
     home: NodeDirectory
     ready: NodeReadyInfo
@@ -158,19 +160,22 @@ class InProcessNode:
         return NodeClient.from_directory(self.home.path, role)
 
     async def call_api(self, call: Callable[[NodeClient], T], role: Any = "bridge") -> T:
-        """Call the node's API as a program does, beside this thread."""
+        """Call `call` with an API client for `role` in a separate thread, so that the event loop keeps running."""
         client = self.create_client(role)
         return await trio.to_thread.run_sync(lambda: call(client))
 
     async def wait_for_status(self, condition: Callable[[Any], bool], role: Any = "reader") -> Any:
-        """Ask how the node is until that is as expected."""
+        """Poll the node's status until it satisfies `condition`, and return that status."""
         wait = PollTimer(DEADLINE_S)
         while not condition(status := await self.call_api(lambda client: client.get_status(), role)):
             await wait.pause_async(status)
         return status
 
     async def wait_for_members(self, members: int) -> Any:
-        """Wait until the node reaches so many members, and votes if it can. It reads their records first."""
+        """Wait until the node reaches `members` members and, if it is able to vote, has started voting.
+
+        A node reads the other members' records before it starts voting.
+        """
 
         def is_ready(status: Any) -> bool:
             cannot_vote = members < status["quorum"] or status.get("log", {}).get("set_back")
@@ -185,13 +190,13 @@ class InProcessNode:
 
 @dataclass
 class NodeGroup:
-    """Where houses run."""
+    """A trio nursery and an in-memory network in which test nodes run."""
 
     nursery: trio.Nursery
     network: MemoryNetwork = field(default_factory=lambda: MemoryNetwork(Random(1)))
 
     async def start(self, home: NodeDirectory, **options: Any) -> InProcessNode:
-        """Run a node until it is stopped, or the street is left."""
+        """Start a node, which runs until it is stopped or the group's context exits."""
         house = read_node_directory(home)
         stop, ended = trio.Event(), trio.Event()
 
@@ -216,7 +221,7 @@ class NodeGroup:
 
 @asynccontextmanager
 async def open_node_group() -> AsyncGenerator[NodeGroup]:
-    """Houses run inside of it, and are stopped at its end."""
+    """Yield a group in which to start nodes, and stop all its nodes on exit."""
     async with trio.open_nursery() as nursery:
         yield NodeGroup(nursery)
         nursery.cancel_scope.cancel()
@@ -226,7 +231,7 @@ async def open_node_group() -> AsyncGenerator[NodeGroup]:
 async def run_connected_nodes(
     homes: dict[str, NodeDirectory], *members: str
 ) -> AsyncGenerator[dict[str, InProcessNode]]:
-    """The nodes of some members, or of all, connected with each other and ready to vote."""
+    """Run the nodes of `members`, or of all members by default, and wait until they are connected and can vote."""
     async with open_node_group() as group:
         names = members or tuple(homes)
         nodes = {member: await group.start(homes[member]) for member in names}
@@ -236,12 +241,12 @@ async def run_connected_nodes(
 
 
 def disable_gossip(home: NodeDirectory) -> None:
-    """Set a node not to gossip, before it runs."""
+    """Turn off gossip in a node's settings. Call this before the node starts."""
     config = read_config(home.config)
     write_config(home.config, replace(config, gossip=False), replace=True)
 
 
 def build_clean_environment(**more: str) -> dict[str, str]:
-    """The environment of a program that a test starts: nothing of the own settings."""
+    """Return the environment for a subprocess, without inherited `COMITY_` variables and with `more` added."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
     return inherited | more

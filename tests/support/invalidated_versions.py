@@ -1,4 +1,4 @@
-"""What is said of versions that whole nodes have made, and what follows of it."""
+"""Invalidates asset versions on running nodes and inspects the effects, for tests of invalidation and taint."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def list_taint_marks(node: VirtualTimeNode, version: bytes) -> list[Any]:
 
 
 def has_received_invalidation(node: VirtualTimeNode, version: bytes) -> bool:
-    """Whether a node has heard that a version was taken back."""
+    """Check whether a node has received a materialization record that retracts `version`."""
     materializations = node.core.record_set.state.list_by_kind("actuation")
     return any(version in record.header.subject for record in materializations)
 
@@ -50,7 +50,11 @@ A, B, C = f"{NORTH}/plain/a", f"{INSTITUTE}/plain/b", f"{SOUTH}/plain/c"
 async def materialize_chain(
     nodes: dict[str, VirtualTimeNode], world: MemoryCoalition
 ) -> tuple[bytes, bytes, bytes, bytes]:
-    """North's a, twice; the institute's b from the second, and Clinic South's c from that."""
+    """Materialize a chain of assets across three members, and return the IDs of the four versions.
+
+    The north clinic writes `a` twice, the institute derives `b` from the second version of `a`, and the south clinic
+    derives `c` from `b`.
+    """
     first = await materialize_version(nodes[NORTH], world, "plain/a")
     second = await materialize_version(nodes[NORTH], world, "plain/a", run="2")
     b = await materialize_version(nodes[INSTITUTE], world, "plain/b", A)

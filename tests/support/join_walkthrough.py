@@ -1,4 +1,4 @@
-"""Types docs/join.md: `registry.example` joins a coalition that runs."""
+"""Runs the commands in docs/join.md, so that a test can add `registry.example` to a running coalition."""
 
 from __future__ import annotations
 
@@ -22,18 +22,20 @@ TIMEOUT_S = 60.0
 _ADDRESS = re.compile(r"[a-z0-9.]+:4001")
 _EXCHANGED_FILE = re.compile(r"\b(registry|next|signed|coalition)\.toml")
 _POLLED_COMMANDS = ("comity coalition proposals", "comity coalition show --coalition")
-"""The answers of these commands depend on the other nodes, so they may take a moment."""
+"""Commands whose output depends on the other nodes, so the expected output may take a moment to appear."""
 
 
 @dataclass
 class JoinWalkthrough:
-    """The people of the page. Every address of the page is replaced by one on the loopback.
+    """A run of docs/join.md, with a terminal for each person in the guide.
+
+    Every network address in the guide is replaced by a loopback address.
 
     Attributes:
-        home: the newcomer's node directory. It exists if the newcomer has a node already.
-        members: the members that have to sign, without the contact.
-        mail: a folder for the files that they send each other.
-        names: words of the page, each with the word that this coalition has in its place.
+        home: The invitee's node directory. It exists if the invitee already has a node.
+        members: The terminals of the members that must sign, excluding the invitee's contact.
+        mail: A folder for the files that the participants send each other.
+        names: Maps names in the guide to the names that this coalition uses instead.
     """
 
     you: Terminal
@@ -46,7 +48,7 @@ class JoinWalkthrough:
     _fingerprint: str = ""
 
     def run_guide(self, *, first_step: bool = True) -> None:
-        """Do all that the page says, or all before its first step."""
+        """Run the whole guide, or stop before its section "Run your first step" if `first_step` is false."""
         page = GUIDE_PATH.read_text()
         for step in iter_page_steps(page if first_step else page[: page.index("## 6. Run your first step")]):
             if not isinstance(step, DocumentedCommand):
@@ -87,14 +89,14 @@ class JoinWalkthrough:
 
     def _substitute_placeholders(self, text: str) -> str:
         text = _ADDRESS.sub(self._address, text).replace("FINGERPRINT", self._fingerprint)
-        assert "0.0.0.0" not in text  # noqa: S104  it is what must not be used
+        assert "0.0.0.0" not in text  # noqa: S104  asserts that this address is not used
         for word, replacement in self.names.items():
             text = re.sub(rf"\b{word}\b", replacement, text)
         return _EXCHANGED_FILE.sub(rf"{self.mail}/\g<0>", text).replace("~/.comity", str(self.home))
 
 
 def retry_until_output_matches(step: DocumentedCommand, terminal: Terminal) -> str:
-    """Repeat a command that only looks, until its output has the lines of the page."""
+    """Repeat a read-only command until its output contains the lines that the guide shows, and return the output."""
     wait = PollTimer(TIMEOUT_S)
     while True:
         output = terminal.type(step.command)

@@ -1,4 +1,4 @@
-"""A clinic with its tables in Delta and Iceberg: the rules of a real node, and each library's own way to its tables."""
+"""A clinic with a real node and tables in Delta Lake and Iceberg, plus direct access to those tables."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ OBLIGATIONS_BY_FOLDER = {
         " min_group_rows(column=ward, rows=2)"
     ),
 }
-"""By the folder below `own`: the obligations of its assets."""
+"""The obligations that apply to the assets in each folder under `own`."""
 LAKE_RULES = RULES + "".join(
     build_asset_rule(f"own/{folder}/*", f'@mode("restrict") @reason("personal") @obliges("{terms}")')
     for folder, terms in OBLIGATIONS_BY_FOLDER.items()
@@ -61,13 +61,13 @@ def run_lake_clinic(folder: Path) -> Generator[StudyMember]:
 
 
 def write_withdrawal_list(node: StudyMember, folder: Path, *ids: int) -> None:
-    """Make the list of people that the assets in `own/hidden` go without."""
+    """Write the filter list of people whose rows are removed from the assets in `own/hidden`."""
     with open_step(node, outputs=[comity.Asset("own/withdrawals", store=folder, subject="email")]) as block:
         block.write("own/withdrawals", build_visits_table(*ids))
 
 
 def make_unique_asset_name(folder: str) -> str:
-    """The name of an asset that no other test has."""
+    """Return an asset name in `folder` that no other test uses."""
     return f"{folder}/t{next(_NUMBERS)}"
 
 
@@ -86,7 +86,7 @@ def build_visits_table(*ids: int, ward: str = "A", flagged: int = 0) -> pa.Table
 
 @dataclass
 class LakeTable:
-    """The table of an asset, without Comity."""
+    """Direct access to an asset's Delta or Iceberg table, bypassing Comity."""
 
     format: str
     folder: Path
@@ -130,7 +130,7 @@ class LakeTable:
         return sorted(self.read_table()[name].to_pylist(), key=str)
 
     def list_data_files(self) -> list[Path]:
-        """All data files, the oldest first."""
+        """List all the table's data files, oldest first."""
         return sorted(self.path.rglob("*.parquet"), key=lambda file: file.stat().st_mtime_ns)
 
     def compact(self) -> None:
@@ -140,12 +140,12 @@ class LakeTable:
             self.load().optimize.compact()
 
     def create(self, table: pa.Table, feature: str) -> None:
-        """The first write. A Delta table gets a feature that Iceberg always has."""
+        """Create the table with its first rows. For Delta, enable `feature`, which Iceberg always has."""
         values = {"columnMapping.mode": "name"}
         self.write(table, configuration={f"delta.{feature}": values.get(feature, "true")})
 
     def read_last_delta_action(self, kind: str) -> Any:
-        """The newest action of a kind in Delta's log."""
+        """Return the most recent action of the given kind in the Delta log."""
         lines = (
             line
             for log in sorted(self.path.glob("_delta_log/*.json"))
@@ -154,12 +154,12 @@ class LakeTable:
         return [action[kind] for action in map(json.loads, lines) if kind in action][-1]
 
     def commit_delta_actions(self, *actions: Any) -> None:
-        """A commit to a Delta table that only Spark would make."""
+        """Write `actions` directly to the Delta log, to imitate a commit that only Spark would make."""
         log = self.path / f"_delta_log/{self.load().version() + 1:020}.json"
         log.write_text("\n".join(map(json.dumps, actions)))
 
     def alter_column(self, column: str, to: str = "", *, anew: bool = False) -> None:
-        """Rename or drop a column, and perhaps add it anew. No file changes."""
+        """Rename a column to `to` or drop it, without changing data files. With `anew`, add it back as a new column."""
         if self.format == "iceberg":
             with self.load().update_schema() as change:
                 change.rename_column(column, to) if to else change.delete_column(column)
@@ -182,7 +182,10 @@ class LakeTable:
         self.commit_delta_actions({"metaData": metadata | {"schemaString": json.dumps(schema)}})
 
     def soft_delete_first_row(self, email: str = "") -> None:
-        """Delete a row of the newest file without a rewrite. Iceberg's delete file can repeat an address."""
+        """Delete the first row of the newest data file without rewriting the file.
+
+        For Iceberg, the delete file also contains `email` as the deleted row's value.
+        """
         if self.format == "delta":
             added = self.read_last_delta_action("add")
             self.commit_delta_actions(
@@ -220,12 +223,15 @@ class LakeTable:
             change.update_snapshot().fast_append().append_data_file(deletes).commit()
 
     def run_suggested_statement(self, statement: str) -> None:
-        """Run a statement that Comity has advised."""
+        """Execute a Python statement that Comity suggested in a message, with `table` bound to this table."""
         exec(statement, {"table": self.load(), "pyarrow": pa, "write_deltalake": deltalake.write_deltalake})  # noqa: S102
 
 
 def build_deletion_vector(row):
-    """A deletion vector of one row inside the log: a roaring bitmap in Z85. `deltalake` writes none."""
+    """Build an inline Delta deletion vector for one row, as a Z85-encoded roaring bitmap.
+
+    The `deltalake` package doesn't write deletion vectors.
+    """
     data = struct.pack("<IQIIIHHIH", 1681511377, 1, 0, 12346, 1, 0, 0, 16, row)
     digits = string.digits + string.ascii_letters + ".-:+=^!/*?&<>()[]{}@%$#"
     words = struct.unpack(">9I", data.ljust(36, b"\0"))

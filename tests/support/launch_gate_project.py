@@ -1,4 +1,4 @@
-"""A code location to launch runs of, with a scripted node."""
+"""A sample Dagster code location that is governed by a fake node, for tests of the launch gate."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""OpenLineage events as an endpoint gets them, checked by the official client's types and by the facet's schema."""
+"""Receives OpenLineage events and validates them against the official client and Comity's facet schema."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def configure_openlineage(home: NodeDirectory, url: str, token: str = "") -> Non
 
 
 def validate_event(event: Any) -> Any:
-    """The same event, if the official client builds it from its parts."""
+    """Assert that the official OpenLineage client can rebuild `event` and its facets, and return `event`."""
     built = official.RunEvent(
         eventType=official.RunState(event["eventType"]),
         eventTime=event["eventTime"],
@@ -59,7 +59,8 @@ def validate_event(event: Any) -> Any:
             assert _strip_schema_version(official_facet._schemaURL) == _strip_schema_version(
                 facet["_schemaURL"]
             )
-    # DataHub fails without these, and Marquez on other namespaces.
+    # DataHub fails without this facet and the field types, and Marquez fails on namespaces that don't match this
+    # pattern.
     assert "processing_engine" in event["run"]["facets"]
     for entity in (event["job"], *event["inputs"], *event["outputs"]):
         assert re.fullmatch(r"[a-zA-Z:;=/0-9_.-]{1,1024}", entity["namespace"])
@@ -68,7 +69,7 @@ def validate_event(event: Any) -> Any:
 
 
 def _strip_schema_version(url: str) -> list[str]:
-    """A later client may name a later version of a schema."""
+    """Return the parts of a schema URL without the version, because a newer client may use a newer schema."""
     return [part for part in url.split("/") if not part[:1].isdigit()]
 
 

@@ -1,4 +1,4 @@
-"""Longer stories in the world, told once and used by several tests."""
+"""Reusable multi-step scenarios in an in-memory coalition, for tests that need permits, lineage, or bundles."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def obtain_permit(world: MemoryCoalition, intent: SignedRecord, *offered: Signed
 
 
 def copy_execution_records(world: MemoryCoalition, source: str, target: str) -> None:
-    """What a consumer pulls: all execution records that the source holds."""
+    """Copy all execution records from the member `source` to the member `target`, as a consumer would pull them."""
     source_records, holdings = world[source].holdings, world[target].holdings
     records = [source_records.get(i) for i in tuple(source_records._execution)]
     holdings.admit([r.record for r in records if r is not None])
 
 
 def materialize_released_asset(world: MemoryCoalition, name: str, run: str = "run-1") -> SignedRecord:
-    """A promoted actuation of `released`, made by a clinic from its patients."""
+    """Have a clinic materialize `patients` and then `released`, and return the committed record for `released`."""
     clinic = world[name]
     patients = clinic.record_materialization(obtain_permit(world, clinic.intent("patients", run=run)))
     intent = clinic.intent(
@@ -41,13 +41,13 @@ def materialize_released_asset(world: MemoryCoalition, name: str, run: str = "ru
 
 
 def build_genesis_roots(world: MemoryCoalition) -> Roots:
-    """Roots that pin the genesis."""
+    """Return coalition roots that pin the coalition's first epoch."""
     return Roots(coalition=world.genesis.id, epoch_number=0, epoch=world.genesis.id, name="test", made=START)
 
 
 @dataclass
 class PooledScenario:
-    """Two clinics release, the institute pools: the story of most bundles."""
+    """The scenario for most bundle tests: two clinics release their data, and the institute combines it."""
 
     world: MemoryCoalition
     target: SignedRecord
@@ -80,6 +80,6 @@ class PooledScenario:
 def build_crossing_input(
     *owners: str, asset: str | None = None, marked: bool = False, **state: Any
 ) -> Crossing:
-    """Data of some owners, as they cross from another coalition."""
+    """Build an intent's description of an input from another coalition that contains the data of `owners`."""
     fields = {"tier": 0, "realm": "production", "purpose": "care", "weight": 0, **state}
     return Crossing(bytes(32), GovernanceState(owners=tuple(sorted(owners)), **fields), asset, marked)

@@ -1,4 +1,7 @@
-"""Coalitions that recognise each other, in the world of `world`: the product's machines, and no network."""
+"""In-memory coalitions that recognize each other, for tests of vouchers and cross-coalition inputs.
+
+The coalitions are `MemoryCoalition` instances, which use Comity's real state machines but no network.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ def build_recognition(region: MemoryCoalition, name: str = "region", **changes: 
 def create_upper_coalition(
     members: Sequence[str], *recognised: Recognition, rules: str = VOUCHED_RULE, **more: Any
 ) -> MemoryCoalition:
-    """A coalition in which `*/shared/**` is made only from what these coalitions vouch for."""
+    """Create a coalition in which `*/shared/**` assets require inputs that a recognized coalition vouches for."""
     assets = (AssetRule("*/shared/**", "shared"), *build_policy_body().assets)
     policy = build_policy_body(RULES + rules, assets=assets, recognises=recognised, critical=("recognises",))
     return MemoryCoalition(members, policy, edition=Edition.FOURTH, **more)
@@ -60,7 +63,7 @@ def create_upper_coalition(
 def respond_to_voucher_request(
     member: MemoryOrganization, request: VoucherRequestFrame, now: int
 ) -> PeerResponse:
-    """What a member's node answers a carrier."""
+    """Return the response that a member's node sends to a carrier that requests its signature for a voucher."""
     member.holdings.admit(map(decode_record, request.records))
     count = sum(len(crossing.versions) for crossing in request.crossings)
     reply = find_reason_to_decline(
@@ -75,7 +78,7 @@ def respond_to_voucher_request(
 
 @dataclass
 class CarrierMember:
-    """A member of two coalitions."""
+    """A member of two coalitions that transfers data from the `lower` coalition to the `upper` one."""
 
     lower: MemoryCoalition
     upper: MemoryCoalition
@@ -89,7 +92,11 @@ class CarrierMember:
     def build_crossing(
         self, *versions: SignedRecord, asset: str = "shared/regional"
     ) -> tuple[Crossing, VoucherCandidate]:
-        """Versions that are alike, as they cross into an asset of the carrier."""
+        """Describe `versions` as one cross-coalition input to the carrier's asset `asset`.
+
+        The versions must share the same governance state. Returns the input as an intent lists it, and the description
+        that the carrier needs to request a voucher.
+        """
         holdings, upper_record_set = self.lower[self.name].holdings, self.upper[self.name].holdings
         for version in versions:
             holdings.admit(
@@ -124,7 +131,7 @@ class CarrierMember:
     def consent_to_transfer(
         self, *owners: str, to: MemoryCoalition | None = None, asset: str = "*/shared/**"
     ) -> list[SignedRecord]:
-        """Owners let their data cross: into the upper coalition, or into another."""
+        """Publish transitions in which `owners` allow their data into the upper coalition, or into `to` if given."""
         target = (to or self.upper).genesis.id
         transitions = [self.lower[each].transition(asset, "cross", to=target) for each in owners]
         self.lower.distribute_records(*transitions)
@@ -144,7 +151,10 @@ class CarrierMember:
     def run_carrier_round(
         self, *crossings: VoucherCandidate, now: int = START, down: Iterable[str] = ()
     ) -> list[SignedRecord]:
-        """One round of the carrier. Every member above gets what it publishes. Returns the new vouchers."""
+        """Run one round of voucher collection, and return the new vouchers.
+
+        Every member of the upper coalition receives the records that the carrier publishes.
+        """
         carrier, vouchers = self.carrier, []
         inspected = carrier.check_crossings(crossings, now)
         self.upper.distribute_records(

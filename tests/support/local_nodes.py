@@ -1,4 +1,4 @@
-"""Local nodes that a test has started. They outlive the programs that start them."""
+"""Finds the local node processes that a test has started, which outlive the programs that start them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def find_local_node_pids(place: Path) -> list[int]:
-    """The processes of local nodes whose state is in a folder."""
+    """Return the process IDs of the local nodes whose state is stored under the folder `place`."""
     ps_output = subprocess.run(
         ["ps", "-eww", "-o", "pid=,args="], capture_output=True, text=True, check=True
     ).stdout

@@ -1,4 +1,4 @@
-"""Proofs of two histories, made with the keys of real homes."""
+"""Builds proofs that a member signed two conflicting log histories, using keys from real node directories."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from comity.protocol.serialization.body_decoding import decode_body
 
 
 def _load_node_identity(home, member):
-    """The node's key as an author, and its certificate."""
+    """Return a signing identity for the member's node key, and the node's certificate."""
     file = read_coalition_file(home.coalition)
     (certificate,) = (
         each for each in file.get_records_by_kind("node_certificate") if each.header.member == member
@@ -39,7 +39,7 @@ def build_split_log_proof(home, member):
 
 
 def sign_and_store_proof(home, member, proof, *subject):
-    """Sign a proof with the key of a stopped node, and put it into its store. Returns its id."""
+    """Sign a misbehavior proof with a stopped node's key, save it in the node's store, and return the record ID."""
     record = _load_node_identity(home, member)[0].create_record(
         "misbehaviour", proof, int(time.time()), subject=subject
     )

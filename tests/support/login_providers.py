@@ -1,4 +1,4 @@
-"""OpenID Connect providers on loopback: the real oidc-provider, and a small one that can send bad tokens."""
+"""OpenID Connect providers on loopback for login tests: the real oidc-provider, and a fake for bad tokens."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SECRET = "a client's secret: 100% + more"
 
 @contextmanager
 def run_real_provider(back: str) -> Generator[str]:
-    """Run oidc-provider, and yield its issuer."""
+    """Run oidc-provider, and yield its issuer URL."""
     folder = ROOT / ".venv-oidc-provider/node_modules/oidc-provider"
     if not folder.exists():
         skip_or_fail_in_ci("oidc-provider is not here: scripts/test --all fetches it with npm")
@@ -51,7 +51,11 @@ def generate_key() -> ECKey:
 
 @dataclass
 class FakeOidcProvider:
-    """Takes the nonce as its code. `claims`, `tokens` and `metadata` change its answers; None leaves a key out."""
+    """A minimal OpenID Connect provider that uses the authorization code as the ID token's nonce.
+
+    `claims`, `tokens`, and `metadata` override fields of its responses. In `claims` and `tokens`, a value of `None`
+    omits the field.
+    """
 
     issuer: str
     port: int
@@ -100,11 +104,11 @@ def _drop_none_values(values: dict[str, Any]) -> dict[str, Any]:
 
 @contextmanager
 def run_fake_provider(host: str = "", place: Path = Path()) -> Generator[FakeOidcProvider]:
-    """With a host, it speaks TLS under that name."""
+    """Run a fake OpenID Connect provider on loopback. If `host` is given, serve TLS under that host name."""
 
     class Handler(BaseHTTPRequestHandler):
         def log_message(self, format: str, *args: object) -> None:  # noqa: A002
-            """Say nothing."""
+            """Suppress request logging."""
 
         def do_GET(self) -> None:
             form = dict(parse_qsl(self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()))

@@ -1,12 +1,14 @@
-"""A program that kills a node during decisions, discards its unsynced writes, and starts it at another address.
+"""A script that tests machine failure: it kills a node, drops unsynced writes, and restarts at a new address.
 
     unshare --mount python machine_failure_trial.py FOLDER SEED DEATHS
 
-The node directory lies on ext4, in an image on a loop device. A copy of the image has only what the file system has
-written to the device, like the replica of a volume. The next process gets that copy. All mounts end with the program.
+The node directory is on an ext4 image that is mounted through a loop device. Like the replica of a volume, a copy of
+the image contains only what the file system has written to the device. The next process starts from that copy. All
+mounts disappear when the script exits.
 
-The node is a process with libp2p, forked from one that has imported everything. Three partners run in this process.
-The program fails if a promise is broken, and writes its counts to `FOLDER/counts.json`.
+The node is a libp2p process, forked from a process that has already imported everything, and it is killed while steps
+are being decided. Three partners run in this process. The script fails if a durability guarantee is violated, and
+writes its counts to `FOLDER/counts.json`.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ from typing import Any
 import trio
 
 import comity.gossip.libp2p_transport
-import comity.node.api.app  # noqa: F401  # each forked process would import these again
+import comity.node.api.app  # noqa: F401  # preloaded so that forked processes don't import them again
 from api_calls import build_step_request, publish_automation_credential
 from comity.node.client import MaterializationRequest, NodeError, StartRequest
 from comity.node.coalition.cards import write_card
@@ -64,12 +66,16 @@ from ports import find_free_ports
 from waiting import PollTimer
 
 IMAGE_BYTES = 256 << 20
-"""The image is sparse."""
+"""The size of the disk image, which is a sparse file."""
 TIMEOUT_S = 90.0
 KILL_DELAY_MAX_S = 0.12
-"""The kill comes so soon after the first step of a life: within one of the next few decisions."""
+"""The maximum time from the first step after a restart to the kill. The kill falls within one of the next few
+decisions.
+"""
 RERUN_INTERVAL = 20
-"""Lives after which the interrupted runs are repeated. That takes seconds, and intents expire after 50 starts."""
+"""The number of restarts between reruns of the interrupted steps. A rerun takes seconds, and intents expire after 50
+starts.
+"""
 NEW_MOUNTS, NEW_HOST_NAME, BIND = 0x20000, 0x4000000, 0x1000
 UNIQUE_FIELDS_BY_KIND = {
     "ask": ("intent", "t"),
@@ -77,11 +83,11 @@ UNIQUE_FIELDS_BY_KIND = {
     "start": ("permit", "asset", "attempt"),
     "actuation": ("asset", "generation"),
 }
-"""The fields for which a member may sign only one record of a kind."""
+"""For each record kind, the fields that identify a record. A member may sign only one record with the same values."""
 
 
 class Volume:
-    """A file system that loses its unsynced writes when it moves."""
+    """An ext4 file system that can simulate a move to another machine, losing its unsynced writes."""
 
     def __init__(self, place: Path) -> None:
         self.path, self._image, self._replica = place / "volume", place / "image", place / "replica"
@@ -92,23 +98,26 @@ class Volume:
         self._mount()
 
     def _mount(self) -> None:
-        # With these options, ext4 writes nothing early: neither on its timer, nor for a rename.
+        # These options keep ext4 from flushing early, either on its timer or for a rename.
         options = "loop,commit=3600,noauto_da_alloc,noinit_itable"
         subprocess.run(["mount", "-t", "ext4", "-o", options, self._image, self.path], check=True)
 
     def simulate_power_loss(self) -> None:
-        """Keep only what the device has now."""
+        """Copy the disk image as it is now, without the writes that haven't reached the device."""
         subprocess.run(["cp", "--sparse=always", self._image, self._replica], check=True)
 
     def mount_replica(self) -> None:
-        """Mount what the device had when it lost power."""
+        """Replace the volume with the copy that was taken at the simulated power loss, and mount it."""
         subprocess.run(["umount", "--lazy", self.path], check=True)
         self._replica.replace(self._image)
         self._mount()
 
 
 def check_sync_durability(volume: Volume, home: NodeDirectory) -> None:
-    """A write, a rename and a commit are lost without a sync. A revoked token and an agent's call are not lost."""
+    """Check that a power loss drops unsynced changes, but not a token revocation or an agent's recorded call.
+
+    The unsynced changes are a file write, a rename, and a SQLite commit.
+    """
     before, after, data = (volume.path / name for name in ("before", "after", "data"))
     data.write_text("synced")
     before.touch()
@@ -139,10 +148,10 @@ def check_sync_durability(volume: Volume, home: NodeDirectory) -> None:
 
 
 def run_node_on_new_machine(home: NodeDirectory, number: int, pipe: Connection) -> None:
-    """Run the node under another host name. Every second machine also has another boot id.
+    """Run the node under a new host name. The boot ID also changes for every second machine.
 
-    The clock says that the process began a minute ago. So the margin after a start protects nothing, as on a machine
-    whose clock is behind.
+    The node's clock reports that the process started a minute ago. The safety margin after startup therefore gives no
+    protection, as on a machine whose clock is behind.
     """
     libc, boot = ctypes.CDLL(None), home.path.parents[1] / "boot"
     assert libc.unshare(NEW_MOUNTS | NEW_HOST_NAME) == 0
@@ -155,7 +164,7 @@ def run_node_on_new_machine(home: NodeDirectory, number: int, pipe: Connection) 
 
 
 def serve_fork_requests(pipe: Connection) -> None:
-    """Fork a node for each request, and kill it at the next one."""
+    """Fork a node for each node directory received on `pipe`, and kill the node when the next message arrives."""
     for number in count():
         home = pipe.recv()
         if not (child := os.fork()):
@@ -172,18 +181,18 @@ def serve_fork_requests(pipe: Connection) -> None:
 
 
 def read_member_record_kinds(store: Path) -> dict[bytes, str]:
-    """The records of the dying member in a store, each with its kind."""
+    """Map the ID of each record that the crashing member wrote to the record's kind, for the database `store`."""
     with closing(sqlite3.connect(f"file:{store}?mode=ro", uri=True)) as reader:
         return dict(reader.execute("SELECT id, kind FROM records WHERE member = ?", (NORTH,)))
 
 
 @dataclass
 class FailureTrial:
-    """The lives of one node.
+    """A trial that repeatedly kills and restarts one node.
 
     Attributes:
-        told: the records that the node has named to a pipeline.
-        interrupted: the life and the number of each run that a kill has interrupted.
+        told: The IDs of the records that the node has returned to a pipeline.
+        interrupted: The restart number and run number of each run that a kill interrupted.
     """
 
     volume: Volume
@@ -195,7 +204,7 @@ class FailureTrial:
     interrupted: list[tuple[int, int]] = field(default_factory=list)
 
     async def start(self, number: int) -> InProcessNode:
-        """Start the node at an address that it has never had."""
+        """Start the node at an address that it has never used before."""
         address = f"/ip4/127.0.{1 + number // 250}.{1 + number % 250}/tcp/{find_free_ports(1)[0]}"
         write_config(self.home.config, replace(read_config(self.home.config), listen=address), replace=True)
         write_card(self.home.card, replace(read_node_card(self.home), addresses=(address,)))
@@ -211,7 +220,7 @@ class FailureTrial:
         self.volume.simulate_power_loss()
 
     def run_step(self, house: InProcessNode, life: int, run: int) -> None:
-        """Run a step as an orchestrator does. Every third one is refused."""
+        """Run a step as an orchestrator does. Every third step writes a forbidden asset and must be refused."""
         client, is_refused = house.create_client(), run % 3 == 2
         acknowledged = self.told if house.home == self.home else set()
         asset = f"{'forbidden' if is_refused else 'plain'}/a{life}"
@@ -228,7 +237,7 @@ class FailureTrial:
             acknowledged.add(bytes.fromhex(done.actuation))
 
     async def run_steps_until_killed(self, house: InProcessNode, life: int) -> None:
-        """The node and a partner run steps. So the node is killed as a requester and as a voter."""
+        """Run steps on both the node and a partner, then kill the node while it is both a requester and a voter."""
         killed, worked = trio.Event(), trio.Event()
 
         async def run_steps(at: InProcessNode) -> None:
@@ -256,7 +265,10 @@ class FailureTrial:
             await trio.to_thread.run_sync(self.run_step, house, life, run)
 
     def check_nothing_lost(self) -> dict[bytes, str]:
-        """Look at a copy of the store, before the node recovers it or partners bring records back."""
+        """Assert that the node's store still has every record that a partner or a pipeline received from the node.
+
+        This inspects a copy of the store, before the node recovers the store or partners send records back.
+        """
         copy = self.volume.path.with_name("copy")
         shutil.rmtree(copy, ignore_errors=True)
         copy.mkdir()
@@ -274,8 +286,8 @@ class FailureTrial:
         return sent
 
     async def check_final_state(self, house: InProcessNode) -> None:
-        """All partners find the node, nobody accuses it, and its log is whole."""
-        # The board has no address, so the node cannot dial it.
+        """Assert that all partners find the node, that no member reports misbehavior, and that its log is intact."""
+        # The board has no address, so the node can't dial it.
         await house.wait_for_members(4)
         wait = PollTimer(TIMEOUT_S)
         for node in self.partners.values():
@@ -286,7 +298,7 @@ class FailureTrial:
         report = self.volume.path.with_name("report")
         audit = partial(command, "audit", "--out", report, "--json", "--home", self.home.path, status=None)
         summary = (await trio.to_thread.run_sync(audit)).json
-        # The report also names the partner's intents from the times when the node was down.
+        # The report also lists the partner's intents from the periods when the node was down.
         offline = "may have been offline at the time."
         assert all(each.endswith(offline) for each in summary["missing"]), summary["missing"]
         assert not summary["log"]["exceptions"], summary["log"]

@@ -1,10 +1,10 @@
-"""A clock for tests."""
+"""A clock that a test advances explicitly, for passing to code that takes a node clock."""
 
 from __future__ import annotations
 
 
 class ManualClock:
-    """A clock that stands still until it is moved."""
+    """A clock that changes only when a test advances or sets it."""
 
     __slots__ = ("_elapsed", "_now", "_started")
 
@@ -27,15 +27,15 @@ class ManualClock:
         return self._elapsed
 
     def advance(self, seconds: float) -> None:
-        """Let time pass, for both clocks.
+        """Advance both the wall clock and the monotonic clock.
 
         Raises:
-            ValueError: `seconds` is negative. Only `set_now` turns a clock back, as an operator would.
+            ValueError: If `seconds` is negative. Use `set_now` to turn the clock back, as an operator would.
         """
         if seconds < 0:
             raise ValueError(f"time passes forwards, not by {seconds} s")
         self._elapsed += seconds
 
     def set_now(self, now: int) -> None:
-        """Set the time of day, forwards or back. The monotonic clock does not change."""
+        """Set the wall clock to an earlier or later time, without changing the monotonic clock."""
         self._now = now - int(self._elapsed)

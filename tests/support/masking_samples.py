@@ -1,4 +1,4 @@
-"""A table of patients, a policy that changes its values in every way, and the table that has to come out."""
+"""A patient table, a policy that applies every kind of masking and filtering to it, and the expected output."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ INPUT_COLUMNS: dict[str, list[Any]] = {
     "notes": ["has asthma", None, "", "withdrew", "lives alone", "nobody"],
     "refused": [False, None, True, False, False, False],
 }
-"""Patient 3 has opted out, 4 is in the list, and 5 is alone with the beginning of a postal code."""
+"""The input data. Patient 3 has opted out, patient 4 is on the filter list, and patient 5 is the only one with their
+postal code prefix.
+"""
 
 
 def build_masking_policy(key: str = "own") -> Any:
@@ -57,7 +59,7 @@ def compute_pseudonym(key: bytes, value: object) -> str:
 
 
 def build_expected_rows(key: bytes) -> list[tuple[str, ...]]:
-    """The rows as `texts` gives them."""
+    """Return the rows that the policy must produce, in the format of `normalize_rows`."""
     return [
         (compute_pseudonym(key, 1), "1984", "01", "100", ""),
         (compute_pseudonym(key, 2), "1990", "01", "-100", ""),
@@ -65,7 +67,7 @@ def build_expected_rows(key: bytes) -> list[tuple[str, ...]]:
 
 
 def normalize_rows(rows: Any) -> list[tuple[str, ...]]:
-    """Rows of any store in one form, by year. A missing value is the empty text."""
+    """Convert rows from any store to tuples of strings, sorted by birth year. Missing values become empty strings."""
 
     def format_value(value: Any) -> str:
         return "" if value is None or value != value else str(value).removesuffix(".0").replace("<NA>", "")  # noqa: PLR0124

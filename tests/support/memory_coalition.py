@@ -1,7 +1,7 @@
-"""A small world for tests: organizations with keys, a coalition, policies, credentials, and intents.
+"""A deterministic in-memory coalition with keys, policies, credentials, and intents, for tests without nodes.
 
-Everything follows from names, so the same world has the same bytes in every run. Nothing here judges: it
-writes records with the product's own `SigningIdentity` and hands them to the product.
+All keys and salts are derived from names, so the records have the same bytes in every run. This module evaluates
+nothing itself. It signs records with Comity's own `SigningIdentity` and passes them to Comity's state machines.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 
 START = 1_800_000_000
-"""The world's present, in whole seconds."""
+"""The current time in the test coalition, as a Unix timestamp in whole seconds."""
 YEAR = 365 * 24 * 3600
 ENGINE = sha256(b"engine of the tests")
 ENGINES = {ENGINE: Edition.SECOND}
@@ -168,7 +168,7 @@ CONTEXT = ContextMeasurement(
 
 @dataclass
 class MemoryOrganization:
-    """One member: its keys, its node, and what it holds."""
+    """One member of an in-memory coalition: its keys, records, voter, and requester, and builders for its records."""
 
     name: str
     coalition: bytes
@@ -191,7 +191,7 @@ class MemoryOrganization:
         self.reset()
 
     def reset(self, started: int = START - 3600) -> None:
-        """Begin again with empty holdings."""
+        """Replace this member's record set, voter, and requester with new ones that know only the epoch."""
         self.holdings = RecordSet({ENGINE: self.edition})
         self.holdings.adopt_epoch(self.epoch)
         self.voter = Voter(self.node, self.holdings, started)
@@ -228,9 +228,11 @@ class MemoryOrganization:
         held_by: str | None = None,
         **changes: Any,
     ) -> SignedRecord:
-        """Issue a credential to `who`, e.g. `operator/7f3a`, from the organization or from a holder's key.
+        """Issue a credential to `who`, such as `operator/7f3a`.
 
-        `held_by` names the key that holds it, e.g. `node/n1` for automation.
+        Args:
+            under: the credential holder that delegates the new credential. By default, the organization issues it.
+            held_by: the name of the key that holds the credential, such as `node/n1` for automation.
         """
         subject = f"spiffe://{self.name}/{who}"
         body = Credential(
@@ -260,7 +262,10 @@ class MemoryOrganization:
         return record
 
     def owner_policy(self, number: int = 1, rules: str = "", **consents: tuple[str, int]) -> SignedRecord:
-        """Consent by data class, e.g. `released=("standing", until)`; `any_` stands for `*`."""
+        """Sign an owner policy with a consent for each data class, such as `released=("standing", until)`.
+
+        The keyword `any_` stands for the data class `*`.
+        """
         entries = tuple(
             Consent(data_class="*" if name == "any_" else name, mode=mode, until=until)
             for name, (mode, until) in sorted(consents.items())
@@ -304,7 +309,11 @@ class MemoryOrganization:
         under: SignedRecord | None = None,
         **changes: Any,
     ) -> SignedRecord:
-        """An intent for assets of this organization (local names), or for given classes; under a launch ticket."""
+        """Sign an intent to materialize `assets`, or the partition groups in `groups` if those are given.
+
+        An asset name without a member prefix refers to this organization's asset. `under` is the launch ticket that the
+        intent runs under, if any.
+        """
         classes = groups or tuple(
             PartitionGroup(
                 asset=asset if "/" in asset and "." in asset.split("/")[0] else f"{self.name}/{asset}",
@@ -367,7 +376,7 @@ class MemoryOrganization:
         authors: Sequence[str] = (),
         not_after: int = START + 3_600,
     ) -> SignedRecord:
-        """A holder's statement that it has written or reviewed some code."""
+        """Sign a statement that the credential holder `who` has written or reviewed the code in `sources`."""
         body = Observation(
             NO_SALT, claim, not_after=not_after, parameters=build_review_parameters(assets, authors)
         )
@@ -388,7 +397,7 @@ class MemoryOrganization:
     def sign_check_result(
         self, subject: bytes, check: str, outcome: str = "passed", **changes: Any
     ) -> SignedRecord:
-        """What a check of an orchestrator found in a version, as a node says it."""
+        """Sign the node's report of the result of an orchestrator's asset check on the version `subject`."""
         body = Observation(salt=NO_SALT, claim=ASSET_CHECK, parameters={"check": check, "severity": "error"})
         body = msgspec.structs.replace(body, **changes)
         return self.node.create_record("observation", body, START, subject=(subject,), outcome=outcome)
@@ -405,9 +414,9 @@ class MemoryOrganization:
     def record_materialization(
         self, permit: SignedRecord, index: int = 0, *, last: str = "", **changes: Any
     ) -> SignedRecord:
-        """What this organization makes under a permit that it holds: a start and a promoted actuation.
+        """Record a start and a committed materialization under a permit that this organization has stored.
 
-        `last` is the last partition that the start covers, if it covers more than the first.
+        Returns the materialization record. If the start record covers several partitions, `last` is the last of them.
         """
         permit_record = self.holdings.get(permit.id)
         assert permit_record is not None
@@ -466,7 +475,7 @@ class MemoryOrganization:
 
 
 class MemoryCoalition:
-    """A coalition of some organizations, each holding all governance records."""
+    """An in-memory coalition of organizations, each of which has all of the governance records."""
 
     def __init__(
         self,
@@ -522,7 +531,7 @@ class MemoryCoalition:
         return self.members[name]
 
     def distribute_records(self, *records: SignedRecord, only: Iterable[str] | None = None) -> None:
-        """Give records to all members, or to some. They must verify."""
+        """Deliver records to all members, or to the members in `only`, and assert that none is rejected."""
         for name in only if only is not None else self.members:
             admission = self.members[name].holdings.admit(records)
             assert not admission.rejected, admission.rejected
@@ -536,12 +545,12 @@ class MemoryCoalition:
         down: Iterable[str] = (),
         by: str | None = None,
     ) -> Any:
-        """File an intent and carry all messages at once. Returns where it stands (a `TrackedIntent`)."""
+        """Submit an intent, deliver all resulting messages immediately, and return its `TrackedIntent`."""
         requester = self.members[by or intent.header.member].requester
         effects = requester.handle(now, IntentFiled(intent, tuple(offered)))
         self.dispatch_effects(requester, effects, now, frozenset(down))
         if down:
-            # The silent are waited for, and then counted as silent.
+            # Advance past the vote timeout, so that the requester counts the members that are down as unresponsive.
             later = now + VOTES_WAIT_S
             self.dispatch_effects(requester, requester.handle(later, TimePassed()), later, frozenset(down))
         return requester.get_tracked_intent(intent.id)
@@ -549,7 +558,10 @@ class MemoryCoalition:
     def dispatch_effects(
         self, requester: Requester, effects: tuple[Effect, ...], now: float, down: frozenset[str]
     ) -> list[WakeAt]:
-        """Carry out a requester's effects against the other members' voters. Returns when it wants to be woken."""
+        """Send a requester's vote requests to the members' voters, and pass their responses back to the requester.
+
+        Returns the wake-up timers that the requester has set.
+        """
         queue, wakes = list(effects), []
         while queue:
             effect = queue.pop(0)
@@ -577,5 +589,8 @@ def hash_body(body: msgspec.Struct) -> bytes:
 
 
 def sign_with_own_salt(author: SigningIdentity, kind: str, body: Any) -> SignedRecord:
-    """Write a record whose body keeps its own salt, as taxonomy and policies do (the epoch names their digest)."""
+    """Sign a record without replacing its body's salt.
+
+    Taxonomies and policies must keep their salt, because the epoch references them by digest.
+    """
     return author.create_presalted_record(kind, body, START - YEAR, name=kind)

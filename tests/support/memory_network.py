@@ -1,7 +1,8 @@
-"""A network in memory with the transport port: for tests of what stands above it.
+"""An in-memory network that implements the transport interface, for testing the layers above the transport.
 
-Delay and loss are drawn from the given generator in the order of the sends, partitions are set and healed by
-hand, and time is trio's. Nothing is encoded: the frames of the real road have tests of their own.
+Delays and losses are drawn from the given random generator in the order that messages are sent. Tests create and heal
+partitions explicitly, and time comes from trio's clock. Nothing is encoded, because the real transport's framing has
+its own tests.
 """
 
 from __future__ import annotations
@@ -39,12 +40,12 @@ _log = logging.getLogger(__name__)
 
 @dataclass
 class MemoryNetwork:
-    """Who runs, and what happens to what they send.
+    """A simulated network that tracks the running nodes and delays or drops their messages.
 
     Attributes:
-        rng: the only source of chance.
-        delay_s: the shortest and the longest time that a message takes one way, in seconds.
-        loss_ppm: messages lost one way, in parts per million.
+        rng: The only source of randomness.
+        delay_s: The minimum and maximum one-way delay of a message, in seconds.
+        loss_ppm: The one-way message loss rate, in parts per million.
     """
 
     rng: Random
@@ -55,12 +56,12 @@ class MemoryNetwork:
     _apart: set[frozenset[bytes]] = field(default_factory=set[frozenset[bytes]])
 
     def partition(self, *sides: Iterable[Peer]) -> None:
-        """Only nodes of one side reach each other. Nodes that are not named form one more side."""
+        """Split the network so that nodes reach only their own side. Unlisted nodes form one additional side."""
         self._side = {peer.transport_key: index for index, side in enumerate(sides, 1) for peer in side}
         self.update_connections()
 
     def disconnect_pair(self, left: Peer, right: Peer) -> None:
-        """These two reach each other no more; both may reach others."""
+        """Block the direct connection between two nodes, without affecting their other connections."""
         self._apart.add(frozenset((left.transport_key, right.transport_key)))
         self.update_connections()
 
@@ -69,7 +70,11 @@ class MemoryNetwork:
         self.partition()
 
     def start(self, transport: MemoryTransport) -> None:
-        """Raises: ConfigError: a node with this key runs already."""
+        """Add a transport to the network.
+
+        Raises:
+            `ConfigError`: If a node with the same key is already running.
+        """
         if transport.key in self._running:
             raise ConfigError("a node with this transport key runs already")
         self._running[transport.key] = transport
@@ -80,7 +85,7 @@ class MemoryNetwork:
         self.update_connections()
 
     def update_connections(self) -> None:
-        """Connect every two that run, name each other and share a side; disconnect all others."""
+        """Connect running nodes that list each other as peers and are not partitioned, and disconnect the rest."""
         for transport in self._running.values():
             transport.update_connections(self._running)
 
@@ -89,7 +94,7 @@ class MemoryNetwork:
         return same_side and frozenset((left, right)) not in self._apart
 
     def find_reachable_nodes(self, start: MemoryTransport) -> list[MemoryTransport]:
-        """Everyone whom gossip of a node reaches, over others where there is no connection; without itself."""
+        """List the other nodes that gossip from `start` reaches, either directly or through intermediate nodes."""
         reached = {start.key: start}
         waiting = [start]
         while waiting:
@@ -100,7 +105,7 @@ class MemoryNetwork:
         return [other for key, other in reached.items() if key != start.key]
 
     async def simulate_transit(self) -> bool:
-        """One way of one message: how long it takes, and whether it arrives."""
+        """Wait for a random one-way delay, and return whether the message arrives."""
         lost = self.rng.randrange(_MILLION) < self.loss_ppm
         with trio.move_on_after(self.rng.uniform(*self.delay_s)):
             await trio.sleep_forever()
@@ -109,7 +114,7 @@ class MemoryNetwork:
 
 @dataclass(eq=False)
 class _PendingRequest:
-    """A request whose answer is awaited; an empty outcome says that the connection ended."""
+    """A request that is awaiting its response. If it completes with an outcome of `None`, the connection closed."""
 
     is_for_files: bool = False
     outcome: bytes | RequestFailureReason | None = None
@@ -122,7 +127,7 @@ class _PendingRequest:
 
 
 class MemoryGossip:
-    """The gossip port on the network in memory."""
+    """The gossip interface of a node on the in-memory network."""
 
     def __init__(self, transport: MemoryTransport) -> None:
         self._transport = transport
@@ -140,7 +145,7 @@ class MemoryGossip:
 
 
 class MemoryTransport:
-    """A node's end of the network. It works while `run` runs."""
+    """A node's transport on the in-memory network. It works only while `run` is running."""
 
     def __init__(
         self,
@@ -155,7 +160,7 @@ class MemoryTransport:
         self._handler = handler
         self._files_handler: RequestHandler = reject_file_request
         self.unwilling: dict[PeerName, PeerName] = {}
-        """A test may name peers here that are behind a relay that does not carry files, each with that relay."""
+        """Maps peers to the relays that refuse to carry their files. Tests add entries to simulate such a relay."""
         self._bounds = bounds if bounds is not None else ConnectionLimits()
         self._peers: dict[PeerName, Peer] = {}
         self._links: dict[PeerName, MemoryTransport] = {}
@@ -168,10 +173,10 @@ class MemoryTransport:
         self.gossip = MemoryGossip(self)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Be part of the network until cancelled.
+        """Join the network, and stay connected until the task is canceled.
 
         Raises:
-            ConfigError: a node with this key runs already.
+            `ConfigError`: If a node with the same key is already running.
         """
         async with trio.open_nursery() as nursery:
             self._network.start(self)
@@ -188,7 +193,7 @@ class MemoryTransport:
         return list(self._links.values())
 
     def broadcast(self, payload: bytes) -> None:
-        """Bring a message to all who can be reached, each after a time of its own, or not at all."""
+        """Send a gossip message to every reachable node, with an independent delay and chance of loss for each."""
         if self._nursery is not None:
             for other in self._network.find_reachable_nodes(self):
                 self._nursery.start_soon(self._deliver_gossip, other, payload)
@@ -198,9 +203,9 @@ class MemoryTransport:
             other.receive_gossip(self.key, payload)
 
     def receive_gossip(self, author: bytes, payload: bytes) -> None:
-        """A message has arrived. That of somebody who is no peer is dropped, and what is beyond its author's pace.
+        """Accept an incoming gossip message, unless its author is not a peer or has exceeded the rate limit.
 
-        Nobody forwards here, and nobody can name another as the author: there is nothing else to count.
+        No other limit is needed, because nodes on this network don't forward messages and can't forge the author.
         """
         rate = compute_accepted_message_rate(1 + len(self._peers))
         for name, peer in self._peers.items():
@@ -215,7 +220,7 @@ class MemoryTransport:
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """No guest comes in memory: tests of invitations use libp2p."""
+        """Wait forever, because invitees never connect in memory. Tests of invitations use libp2p."""
         del invitee_key, handler, via
         task_status.started(True)
         await trio.sleep_forever()
@@ -286,14 +291,14 @@ class MemoryTransport:
         return call.outcome
 
     def accept_request(self, sender: MemoryTransport, call: _PendingRequest, payload: bytes) -> None:
-        """Take a request of another node of the network."""
+        """Start handling a request from another node, or fail it as closed if this transport isn't running."""
         if self._nursery is None:
             call.complete(None)
         else:
             self._nursery.start_soon(self._serve, sender, call, payload)
 
     def update_connections(self, running: dict[bytes, MemoryTransport]) -> None:
-        """Compare the connections with what they should be now. Called by the network."""
+        """Add and drop connections to match the `running` nodes and the current partitions. The network calls this."""
         links: dict[PeerName, MemoryTransport] = {}
         for name, peer in self._peers.items():
             remote = running.get(peer.transport_key)
@@ -342,7 +347,7 @@ class MemoryTransport:
     ) -> bytes | RequestFailureReason:
         try:
             response = await handler(name, payload)
-        except Exception:  # noqa: BLE001  as on the real road: a handler's fault ends one request and no more
+        except Exception:  # noqa: BLE001  as in libp2p, a handler error fails only one request
             _log.exception("handler_failed", extra={"peer": name})
             return RequestFailureReason.FAILED
         return response if len(response) <= self._bounds.frame_bytes else RequestFailureReason.TOO_LARGE

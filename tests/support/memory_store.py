@@ -1,6 +1,6 @@
-"""The store in memory, for tests and simulations.
+"""An in-memory implementation of the node's record store, for tests and simulations.
 
-It keeps what `S3Bucket` promises, except to outlive the process.
+It provides the same guarantees as the SQLite store, except that its contents don't outlive the process.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ _ABSENT: Final = object()
 
 
 class MemoryStore:
-    """A `S3Bucket` without a disk. `incarnation` may be given, so that a simulation can be repeated."""
+    """A node store that keeps everything in memory. Pass a fixed `incarnation` ID to make a simulation repeatable."""
 
     def __init__(self, incarnation: bytes | None = None) -> None:
         self._incarnation = incarnation or secrets.token_bytes(INCARNATION_BYTES)
@@ -66,7 +66,7 @@ class MemoryStore:
         self._places: dict[bytes, int] = {}
         self._ids: dict[int, bytes] = {}
         self._fetch_rows: dict[tuple[type, object], dict[TableRow, None]] = {}
-        """By their form and their first field, the last saved at the end."""
+        """Table rows, grouped by row type and first field. Within a group, the most recently saved row is last."""
         self._about: dict[bytes, dict[bytes, None]] = {}
         self._kinds: dict[str, dict[bytes, None]] = {}
         self._feeds: dict[tuple[bytes, int], bytes] = {}
@@ -119,7 +119,7 @@ class MemoryStore:
                     self._undo.clear()
 
     def sync(self) -> None:
-        """There is no disk."""
+        """Do nothing, because there is no disk to sync."""
 
     def _roll_back(self) -> None:
         for table, key, value in reversed(self._undo):
@@ -133,7 +133,7 @@ class MemoryStore:
             raise StoreError("the store in memory is closed")
 
     def _set_with_undo(self, table: dict[_K, _V], key: _K, value: _V) -> None:
-        """Write, so that the batch can be taken back."""
+        """Set `table[key]`, and log the previous value so that the batch can be rolled back."""
         self._undo.append((table, key, table.get(key, _ABSENT)))
         table[key] = value
 
@@ -371,7 +371,7 @@ class MemoryStore:
                 if row_number in self._ids
             ]
 
-    # The feeds of peers
+    # Positions in peers' feeds
 
     def get_cursor(self, peer: str, coalition: bytes) -> FeedCursor | None:
         with self._lock:
@@ -382,7 +382,7 @@ class MemoryStore:
         with self.open_batch():
             self._set_with_undo(self._cursors, (peer, coalition), cursor)
 
-    # What is said once
+    # Records that a node may sign only once
 
     def put_vote_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
         require_kind(record, "vote")
@@ -424,7 +424,7 @@ class MemoryStore:
                 self._set_with_undo(self._once_by_slot, slot, record.id)
             return record
 
-    # What this node knows for itself
+    # The node's local state
 
     def save(self, row: TableRow) -> None:
         with self.open_batch():

@@ -1,4 +1,4 @@
-"""Logs without a node: the recursive definitions of RFC 9162, section 2.1, and checkpoints under a test key."""
+"""A reference Merkle tree (RFC 9162, section 2.1) and signed checkpoints, for testing logs without a node."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def flip_bit(data: bytes, at: int = 0) -> bytes:
 
 
 def build_corrupted_proofs(proof: Sequence[bytes]) -> list[list[bytes]]:
-    """The proof with one hash changed, left out, repeated or added."""
+    """Return variants of `proof` in which one hash is changed, omitted, repeated, or added."""
     corrupted = [[*proof, bytes(32)], [bytes(32), *proof]]
     for at, digest in enumerate(proof):
         corrupted += (

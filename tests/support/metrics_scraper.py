@@ -1,4 +1,4 @@
-"""A node's metrics as a scraper gets them."""
+"""Fetches and parses a node's Prometheus metrics as a scraper would."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Series = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
 
 def parse_metrics(text: str) -> Series:
-    """Every sample by its name and its sorted labels."""
+    """Parse Prometheus text into sample values, keyed by metric name and sorted labels."""
     return {
         (sample.name, tuple(sorted(sample.labels.items()))): sample.value
         for family in text_string_to_metric_families(text)
@@ -22,7 +22,7 @@ def parse_metrics(text: str) -> Series:
 
 
 def send_raw_http_request(address: str | tuple[str, int], request: str) -> tuple[int, str]:
-    """One request over a Unix socket or a port: the status and the body."""
+    """Send one raw HTTP request to a Unix socket or a TCP address, and return the response's status and body."""
     family = socket.AF_UNIX if isinstance(address, str) else socket.AF_INET
     with socket.socket(family) as connection:
         connection.settimeout(10)
@@ -34,7 +34,7 @@ def send_raw_http_request(address: str | tuple[str, int], request: str) -> tuple
 
 
 async def scrape_metrics(home: NodeDirectory) -> Series:
-    """All series of a node that runs, read with the reader's token."""
+    """Fetch all metrics from a running node, using the reader token."""
     token = home.get_token_path("reader").read_text().strip()
     lines = ["GET /metrics HTTP/1.1", "Host: node", "Connection: close", f"Authorization: Bearer {token}"]
     status, text = await trio.to_thread.run_sync(

@@ -1,4 +1,4 @@
-"""Successors of a world's epoch, signed by all who have to, and the commits of a ballot."""
+"""Builds signed successor epochs and ballot commits for a `MemoryCoalition`, for tests of coalition changes."""
 
 from __future__ import annotations
 
@@ -34,10 +34,11 @@ EAST = "clinic-east.example"
 def build_next_epoch(
     world: MemoryCoalition, started: int, *, after: SignedRecord | None = None, **changes: Any
 ) -> SignedRecord:
-    """The epoch after the genesis, or after another, with changes of the genesis' body.
+    """Build a signed epoch that follows `after`, or follows the first epoch by default.
 
     Args:
-        changes: fields of the body; `without` names members that leave, `signers` those that sign if not all do.
+        changes: Fields to replace in the first epoch's body. There are two special keys: `without` lists the members
+            that leave, and `signers` lists the members that sign if not all of them do.
     """
     founder = next(iter(world.members))
     genesis = world[founder].holdings.epochs[world.genesis.id]
@@ -62,7 +63,7 @@ def build_next_epoch(
 def sign_ballot_commits(
     world: MemoryCoalition, epoch: SignedRecord, members: Iterable[str], ballot: int = 0
 ) -> list[SignedRecord]:
-    """The commits of these members' nodes for an epoch."""
+    """Return a ballot commit record for `epoch` from the node of each of `members`."""
     successor_body: Any = decode_body(epoch)
     body = Commit(salt=NO_SALT, previous=successor_body.previous, ballot=ballot, epoch=epoch.id)
     authors = [
@@ -73,7 +74,10 @@ def sign_ballot_commits(
 
 
 def build_world_after_ballot() -> MemoryCoalition:
-    """Three of four members have signed and committed an epoch. The board was down, and does not know it."""
+    """Build a coalition in which three of four members have signed and committed a new epoch.
+
+    The fourth member, the board, was down and doesn't know about the epoch.
+    """
     world, three = MemoryCoalition(ballots=True), (NORTH, SOUTH, INSTITUTE)
     epoch = build_next_epoch(world, START - 1, signers=three, certificate="ballot")
     for name, organization in world.members.items():
@@ -83,9 +87,10 @@ def build_world_after_ballot() -> MemoryCoalition:
 
 
 def build_bundle_after_two_ballots() -> tuple[Bundle, Roots]:
-    """A small bundle of a coalition that two ballots changed. Its target is a record of the newcomer.
+    """Return a small bundle and the roots of a coalition that two ballots have changed.
 
-    The first ballot dismisses the board and admits another clinic. The second names a new key for the south's ballots.
+    The first ballot removes the board and admits another clinic. The second replaces the south clinic's ballot key. The
+    bundle's target is a record of the new clinic.
     """
     world = MemoryCoalition(ballots=True)
     world.members[EAST] = MemoryOrganization(EAST, world.genesis.id, world.genesis)

@@ -1,4 +1,4 @@
-"""A real nginx of a test's own, on loopback: with one `server` block, and gone when the context ends."""
+"""Runs a private nginx instance on loopback with one `server` block, for reverse proxy tests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ TEMP_PATH_KINDS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 
 @contextmanager
 def run_nginx(server: str, place: Path) -> Generator[None]:
-    """Run nginx, with all its files in a folder. It listens when the context begins."""
+    """Run nginx with all its files in the folder `place`. It is listening on entry and is stopped on exit."""
     program = require_tool("nginx", "nginx")
     folders = "\n".join(f"{name}_temp_path {place}/{name};" for name in TEMP_PATH_KINDS)
     config = place / "nginx.conf"

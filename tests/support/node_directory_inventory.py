@@ -1,4 +1,4 @@
-"""The files and tables that a home has, to compare them with their declared fates."""
+"""Lists the files and tables in a node directory, to check that each has a backup, restore, and pruning rule."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from comity.node.retention_rules import TABLES, find_file_retention_rule
 TEST_CREATED_FILES = re.compile(
     r"(data|results|previews)/.+|[^/]+\.(pem|pub\.json|key|credential|env)|(next|old|webhook)\.[a-z]+"
 )
-"""Files that tests put into homes, as people do."""
+"""Matches the files that tests put into node directories, as users do."""
 
 
 def list_node_files(home: Path) -> dict[str, Path]:
@@ -22,7 +22,10 @@ def list_node_files(home: Path) -> dict[str, Path]:
 
 
 def iter_node_tables(home: Path) -> Iterator[tuple[str, str, sqlite3.Connection]]:
-    """Each database by its name, with each of its tables. A database that a test has damaged has none."""
+    """Yield the database name, table name, and connection for each SQLite table in a node directory.
+
+    A database that a test has corrupted is skipped.
+    """
     for path in sorted(home.glob("*.sqlite3")):
         with (
             suppress(sqlite3.DatabaseError),

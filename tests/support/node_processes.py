@@ -1,4 +1,7 @@
-"""Coalitions as in `studies`, but each node is a process with libp2p, perhaps in a network namespace."""
+"""Runs test coalitions in which each node is a separate libp2p process, optionally in a network namespace.
+
+The interface is the same as in `tests/support/study_coalitions.py`.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from study_coalitions import StudyHarness, StudyMember
 
 @dataclass
 class ProcessMember(StudyMember):
-    """A member whose `stop` kills its node."""
+    """A member whose node runs as a separate process, which `stop` kills."""
 
     network: str | None = None
     variables: dict[str, str] = field(default_factory=dict)
@@ -27,7 +30,7 @@ class ProcessStudyHarness(StudyHarness):
         self.place, self._stack = place, stack
 
     def member(self, name: str, *options: str, network: str | None = None, **variables: str) -> ProcessMember:
-        """Make a home with these options of `comity node init`. Without any, the node only dials out."""
+        """Create a member by running `comity node init` with `options`. With no options, the node only dials out."""
         member = ProcessMember(name, self.place / name.partition(".")[0], None, network, variables)
         options = options or ("--address", "none")
         run_comity("node", "init", "--member", name, "--purpose", "study", *options, member.home)

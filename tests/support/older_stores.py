@@ -1,4 +1,4 @@
-"""Stores as older releases left them."""
+"""Converts a node's store to the schema of an older release, for upgrade tests, and runs SQL on stores."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from comity.protocol.bodies.control_changes import compute_control_subject
 
 
 def downgrade_store(store: Path, schema: int) -> None:
-    """Remove the tables that an older schema lacks from a closed store, and the beginnings of its logs."""
+    """Downgrade a closed store to `schema` by dropping newer tables and the records that mark where its logs begin."""
     with closing(sqlite3.connect(store)) as connection, connection:
         begins = "FROM subjects WHERE subject = ?", (compute_control_subject("log_begins"),)
         for (row,) in connection.execute(f"SELECT row {begins[0]}", begins[1]).fetchall():
@@ -37,7 +37,7 @@ def execute_sql(store: Path, statement: str, *values: object) -> list[Any]:
 
 
 def find_non_feed_cursor_rows(store: Path) -> list[Any]:
-    """The rows of `cursors` that are not a position in the feed of a node."""
+    """Return the rows of the `cursors` table that don't represent a position in a node's feed."""
     return [
         (peer, incarnation)
         for peer, incarnation in execute_sql(store, "SELECT peer, incarnation FROM cursors")

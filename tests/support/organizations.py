@@ -1,4 +1,4 @@
-"""Organizations as they really are: a process each, over libp2p, founded and used by the commands."""
+"""Runs a realistic coalition for end-to-end tests: one libp2p process per organization, set up with the CLI."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ forbid(principal, action == Action::"materialize", resource is Asset) when { con
 
 @dataclass
 class OrganizationProcess:
-    """One member: its home and, while it runs, its node's process."""
+    """One member's node directory and, while the node is running, its process."""
 
     member: str
     home: Path
@@ -83,7 +83,7 @@ class OrganizationProcess:
         self.process = ComityProcess(arguments, build_clean_environment(), stdout=PIPE, alone=True)
 
     def wait_until_ready(self) -> Any:
-        """The line that a node prints when it answers."""
+        """Wait for the JSON line that the node prints when it is ready, and return the parsed line."""
         assert self.process is not None
         assert self.process.stdout is not None
         assert select.select([self.process.stdout], [], [], READY_TIMEOUT_S)[0], f"{self.member} says nothing"
@@ -141,7 +141,7 @@ def run_organizations(
     kind: type[OrganizationProcess] = OrganizationProcess,
     names: Sequence[str] = FOUR_MEMBERS,
 ) -> Generator[dict[str, OrganizationProcess]]:
-    """A coalition of these organizations, founded by the commands, with their nodes running."""
+    """Create a coalition of the organizations in `names` with the CLI, and run their nodes until the context exits."""
     with create_short_temp_dir() as place, contextlib.ExitStack() as stack:
         members = {member: kind(member, place / member.partition(".")[0]) for member in names}
         for organization, port in zip(members.values(), find_free_ports(len(names)), strict=True):

@@ -1,4 +1,4 @@
-"""Permits for tests that apply or check one without a node."""
+"""Builds permits for tests that apply or check a permit without a node."""
 
 from __future__ import annotations
 
@@ -11,6 +11,6 @@ from comity.node.client.permit_values import PermitValues
 def build_permitted_output(
     asset: str, columns: Iterable[str], obligations: Iterable[CodedReason], values: PermitValues | None = None
 ) -> PermittedOutput:
-    """A permit for some columns, or for all if none is named."""
+    """Build a permitted output with `obligations` that allows `columns`, or all columns if `columns` is empty."""
     names = list(columns)
     return PermittedOutput(asset, "", "restrict", names, not names, list(obligations), values=values)

@@ -1,6 +1,7 @@
-"""Requests and rules for the tests of the policy engine.
+"""Sample and random policy requests and Cedar rules, for tests of the policy engine.
 
-Run as a program it prints one digest of many outcomes, so that processes can be compared.
+When run as a script, this module prints one digest of many outcomes, so that a test can check that separate processes
+evaluate policies identically.
 """
 
 from __future__ import annotations
@@ -54,13 +55,13 @@ def build_request_with_context(**facts: Any) -> PolicyRequest:
 
 
 def evaluate_request(rules: str, request: PolicyRequest = REQUEST) -> Outcome:
-    """What a text says. A fault fails the test."""
+    """Compile Cedar rules and return their outcome for `request`. An evaluation fault fails the test."""
     result = evaluate_rules(compile_rules(rules), request)
     assert isinstance(result, Outcome), result
     return result
 
 
-# Conditions that fire on some requests and not on others, by the action that they are for.
+# Conditions that match some requests but not others. `_CONDITIONS` groups them by the action that they apply to.
 _COMMON_CONDITIONS: Final = (
     "context.tier < 2",
     "context.weight < 600000 || context.fresh",
@@ -120,7 +121,7 @@ def _sample_names(source: random.Random, names: tuple[str, ...]) -> tuple[str, .
 
 
 def generate_random_request(source: random.Random) -> PolicyRequest:
-    """A request with arbitrary facts; equal sources give equal requests."""
+    """Generate a policy request with random facts. The same generator state always yields the same request."""
 
     def flip_coin() -> bool:
         return source.random() < 0.5
@@ -172,7 +173,7 @@ def generate_random_request(source: random.Random) -> PolicyRequest:
 
 
 def hash_random_outcomes() -> str:
-    """One digest over the outcomes of many requests under several bundles."""
+    """Return one digest of the outcomes of many seeded random requests, evaluated under several policies."""
     source = random.Random(7)
     total = hashlib.sha256()
     bundles = [

@@ -1,4 +1,4 @@
-"""The terms of a table with every type of column, and answers to questions about it."""
+"""A pooled table definition with every column type, and builders for queries and site responses about it."""
 
 from comity.protocol.pooling.aggregates import AggregateRow, Count, SiteResponse
 from comity.protocol.pooling.terms import Column, TableTerms
@@ -28,7 +28,11 @@ def compile_visits_query(sql):
 
 
 def build_site_responses(question, *sites):
-    """The answers of the sites a, b, c. Each has its cells by one group's value; an integer is an exact count."""
+    """Build the responses of up to three sites, named `a`, `b`, and `c`, to a pooled query.
+
+    Each item of `sites` maps a value of the single grouping column to that group's cells. An integer cell is an exact
+    count.
+    """
 
     def build_row(group, cells):
         return AggregateRow(

@@ -1,4 +1,4 @@
-"""Sites that answer pooled queries without a node, and made-up patients for them."""
+"""Sites that respond to pooled queries without a node, and synthetic patient visits for them to query."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ VISITS = TableTerms(
 
 
 def generate_visits(seed: int, patients: int, rows: int) -> Any:
-    """Visits from 2020 to January 2025, with rare diagnoses and missing values."""
+    """Generate synthetic visits from 2020 to January 2025, including rare diagnoses and missing values."""
     random = np.random.default_rng(seed)
     patient = np.concatenate([np.arange(patients), random.integers(patients, size=rows - patients)])
 
@@ -68,7 +68,7 @@ def generate_visits(seed: int, patients: int, rows: int) -> Any:
 
 
 class Site:
-    """A memory, and the table that was offered last."""
+    """A pooled-query site without a node: its history of past responses and its most recently offered table."""
 
     table: SiteTable
 
@@ -113,7 +113,7 @@ class Site:
         return draft.response
 
     def query_cells(self, figures: str, where: str = "", by: str = "", **options: bool) -> list[str]:
-        """The cells of an answer as texts, row by row."""
+        """Run a pooled query that selects the aggregates in `figures`, and return its cells as strings, row by row."""
         clauses = f"{where and 'WHERE'} {where} {by and 'GROUP BY'} {by}"
         answer = self.respond_to_query(
             f"SELECT {by and f'{by},'} {figures} FROM {self.table.terms.name} {clauses}", **options

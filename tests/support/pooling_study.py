@@ -1,4 +1,4 @@
-"""An institute and two clinics that pool answers about their visits."""
+"""Sets up an institute and two clinics with running nodes, for end-to-end tests of pooled queries."""
 
 import itertools
 from pathlib import Path
@@ -31,12 +31,15 @@ _FILES = itertools.count()
 
 
 def build_pooling_policy(*tables: str, more: str = "") -> str:
-    """A policy with equal terms for some tables. `more` are further lines of each."""
+    """Return the text of a policy that defines each of `tables` identically for pooled queries.
+
+    `more` contains additional TOML lines to append to each table's definition.
+    """
     return build_policy_toml({}, more="".join(TERMS.format(table) + more for table in tables))
 
 
 def build_visits_table(**wards: int) -> pd.DataFrame:
-    """Two visits of each patient, with so many patients in each ward."""
+    """Build a table with two visits per patient. Each keyword argument sets the number of patients in a ward."""
     rows = [
         (
             f"zq-{ward}-{number}",
@@ -56,7 +59,10 @@ def build_visits_table(**wards: int) -> pd.DataFrame:
 def create_pooling_study(
     here: StudyHarness, text: str, at_home: str = HOME_POLICY, home_rules: str = ""
 ) -> list[StudyMember]:
-    """The institute, the north and the south. The south has no coalition of its own."""
+    """Create a study coalition and return its members: the institute, the north clinic, and the south clinic.
+
+    The institute and the north clinic also have single-member coalitions of their own. The south clinic does not.
+    """
     members = [here.member(name) for name in (INSTITUTE, NORTH, SOUTH)]
     here.create_coalition("home", members[:1], HOME_POLICY)
     here.create_coalition("home", members[1:2], at_home, home_rules)
@@ -67,7 +73,7 @@ def create_pooling_study(
 def offer_table(
     site: StudyMember, asker: StudyMember, table: str, source: pd.DataFrame | Path | str, *options: object
 ) -> Path:
-    """Offer a table, and wait until the asker knows of it."""
+    """Offer a table for pooled queries at `site`, and wait until the requester `asker` sees the offer."""
     if isinstance(source, pd.DataFrame):
         source.to_csv(source := site.home.parent / f"{next(_FILES)}.csv", index=False)
     record = site.comity("offer", source, "--as", table, *options)["entry"]["offer"]
@@ -78,7 +84,7 @@ def offer_table(
 def create_officer_options(
     site: StudyMember, role: str = "officer", action: str = "approve"
 ) -> tuple[object, ...]:
-    """The options with which a person of a site signs."""
+    """Issue a credential to a new person at `site`, and return the CLI options for signing as that person."""
     key = site.home.parent / f"officer-{next(_FILES)}"
     run_comity("key", "new", key)
     person = ("--subject", f"person/{key.name}", "--kind", "person", "--public", f"{key}.pub.json")
@@ -89,7 +95,7 @@ def create_officer_options(
 
 
 def get_latest_question(site: StudyMember, table: str) -> dict:
-    """The newest question about a table, as a site lists it."""
+    """Return the most recent pooled query on `table`, as listed by `comity offer` at `site`."""
     return next(question for question in site.comity("offer")["questions"] if question["table"] == table)
 
 

@@ -1,4 +1,7 @@
-"""A PostgreSQL server of a test's own: on a Unix socket in a temporary folder, gone when the context ends."""
+"""Runs a temporary PostgreSQL server on a Unix socket, for tests that need a real database.
+
+The server and its temporary directory are removed when the context exits.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ PG_CTL_TIMEOUT_S = 60.0
 
 
 def find_pg_ctl() -> str | None:
-    """The path of `pg_ctl`. Debian keeps the server's programs out of the path."""
+    """Return the path of `pg_ctl`, or `None` if it isn't installed.
+
+    Debian doesn't put the server's programs on `PATH`, so its installation directory is searched too.
+    """
     if configured := os.environ.get("COMITY_PG_CTL"):
         return configured
     debian = sorted(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"))
@@ -24,14 +30,14 @@ def find_pg_ctl() -> str | None:
 
 @contextmanager
 def run_postgresql(zone: str, settings: str = "") -> Generator[str]:
-    """A server in a time zone. Gives the URL of its database."""
+    """Run a temporary PostgreSQL server in the time zone `zone`, and yield the URL of its database."""
     control = find_pg_ctl()
     if control is None:
         from system_tools import skip_or_fail_in_ci
 
         skip_or_fail_in_ci("no pg_ctl is on this machine: apt-get install postgresql")
     with tempfile.TemporaryDirectory(prefix="pg-") as folder:
-        # The server does not run as root.
+        # PostgreSQL refuses to run as root.
         run_as: dict[str, Any] = {"user": "nobody", "extra_groups": []} if os.getuid() == 0 else {}
         if run_as:
             shutil.chown(folder, "nobody")

@@ -1,4 +1,7 @@
-"""A proxy on loopback, and a certificate for the servers behind it. Names and addresses beyond it are not contacted."""
+"""A mock HTTP proxy on loopback and TLS certificates for the servers behind it, for tests of proxy support.
+
+No host outside loopback is ever contacted.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ PROXY_VARIABLES = ("http_proxy", "https_proxy", "all_proxy", "no_proxy")
 
 @dataclass
 class Proxy:
-    """What a proxy was asked: the first line of each request, and who asked."""
+    """A running mock proxy's URL, and the request line and `Proxy-Authorization` header of each request to it."""
 
     url: str
     asked: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
@@ -35,15 +38,16 @@ class Proxy:
 
 @contextmanager
 def run_proxy(places: Mapping[str, int], refuses: int = 0) -> Generator[Proxy]:
-    """A proxy that knows some `host:port`, each by the port of a server on loopback.
+    """Run a mock HTTP proxy that forwards requests to servers on loopback.
 
     Args:
-        refuses: the status with which it refuses everybody.
+        places: maps each `host:port` that the proxy recognizes to the port of a server on loopback.
+        refuses: if nonzero, the HTTP status with which the proxy rejects every request.
     """
 
     class Handler(BaseHTTPRequestHandler):
         def log_message(self, format: str, *args: object) -> None:  # noqa: A002
-            """Say nothing."""
+            """Suppress request logging."""
 
         def _connect_upstream(self, place: str) -> socket.socket | None:
             proxy_state.asked.append((self.requestline, self.headers.get("Proxy-Authorization", "")))
@@ -77,7 +81,7 @@ def run_proxy(places: Mapping[str, int], refuses: int = 0) -> Generator[Proxy]:
 
 
 def relay_bytes(one: socket.socket, other: socket.socket) -> None:
-    """Pass bytes on in both directions until one side ends."""
+    """Relay bytes between two sockets in both directions until either side closes."""
     with other, contextlib.suppress(OSError):
         while True:
             for sender in select.select([one, other], [], [], 10)[0]:
@@ -101,7 +105,7 @@ def serve_in_thread(server: ThreadingHTTPServer) -> Iterator[None]:
 
 @contextmanager
 def use_proxy_environment(url: str = "", **more: str) -> Generator[None]:
-    """An environment that names one proxy for everything, in which no name is looked up but those of loopback."""
+    """Temporarily set the HTTP and HTTPS proxy variables to `url`, and fail on any non-loopback name lookup."""
     getaddrinfo = socket.getaddrinfo
 
     def resolve_loopback_only(host: Any, *args: Any, **options: Any) -> Any:
@@ -119,7 +123,10 @@ def use_proxy_environment(url: str = "", **more: str) -> Generator[None]:
 
 
 def enable_tls(server: ThreadingHTTPServer, place: Path, *names: str) -> Path:
-    """Let a server speak TLS, with a certificate for these names and addresses. Returns the file to trust."""
+    """Enable TLS on `server` with a self-signed certificate for `names`, and return the PEM file to trust.
+
+    `names` can contain host names and IPv6 addresses.
+    """
     file = write_self_signed_certificate(place, *names)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(file)
@@ -128,7 +135,10 @@ def enable_tls(server: ThreadingHTTPServer, place: Path, *names: str) -> Path:
 
 
 def write_self_signed_certificate(place: Path, *names: str, critical: bool = True) -> Path:
-    """A file with a key, and a certificate that it has signed for these names and addresses."""
+    """Write a PEM file with a new key and a self-signed certificate for `names`, and return its path.
+
+    `names` can contain host names and IPv6 addresses.
+    """
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "test")])
     alt_names: list[x509.GeneralName] = [

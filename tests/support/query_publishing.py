@@ -1,4 +1,4 @@
-"""Publishes queries in an engine under permits that are made by hand, without a node."""
+"""Writes query results to tables in a SQL engine under hand-built permits, for tests that need no node."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def build_pseudonym_permit(column: str) -> PermittedOutput:
 def publish_and_read(
     warehouse: Warehouse, sql: str, permit=UNRESTRICTED_PERMIT, *, name: Any = "t", parts=None
 ) -> PublishResult:
-    """Do what a step does before and after its work."""
+    """Write the result of `sql` to a table under `permit`, after the checks that a step runs beforehand."""
     table = warehouse.table(name) if isinstance(name, str) else comity.Table(name, warehouse.connection)
     with open_table(table, "out") as target:
         require_publishable(target, permit, parts or {"": {}})
@@ -40,7 +40,7 @@ def publish_and_read(
 def capture_publish_refusal(
     warehouse: Warehouse, sql: str, permit=UNRESTRICTED_PERMIT, **options: Any
 ) -> str:
-    """The code and the message with which a write is refused."""
+    """Assert that writing the result of `sql` is refused, and return the cause code and message as one string."""
     with pytest.raises(UnwritableError) as caught:
         publish_and_read(warehouse, sql, permit, **options)
     return f"{caught.value.cause.code}: {caught.value}"

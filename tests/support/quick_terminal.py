@@ -1,4 +1,7 @@
-"""A terminal whose `comity` commands are forked instead of importing everything again: see comity_process.py."""
+"""A faster test terminal that forks `comity` commands instead of importing Comity again for each one.
+
+See `tests/support/comity_process.py` for how the commands are forked.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,14 @@ from comity_process import PIPE, ComityProcess
 from terminal import COMMAND_TIMEOUT_S, Terminal, _build_terminal_environment
 
 _SIMPLE_COMITY_COMMAND = re.compile(r"""comity (?:[\w ./:=,@-]|'[^']*'|"[^"$`\\]*")*""")
-"""A command that means the same without a shell."""
+"""Matches a `comity` command that uses no shell features, and can therefore run without a shell."""
 
 
 class QuickTerminal(Terminal):
-    """For pages with many commands. Other programs run as in any terminal."""
+    """A terminal that forks `comity` commands, for testing manual pages that contain many of them.
+
+    Other programs run in a shell, as they do in `Terminal`.
+    """
 
     def _run(self, command: str) -> tuple[int, str]:
         if not _SIMPLE_COMITY_COMMAND.fullmatch(command):

@@ -1,4 +1,4 @@
-"""An inner launcher that starts nothing and keeps what it was given."""
+"""A fake Dagster run launcher that records calls and starts nothing, for tests of the launch gate."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from dagster._serdes import ConfigurableClass, ConfigurableClassData
 
 
 class RecordingLauncher(RunLauncher[Any], ConfigurableClass):
-    """Keeps the ids of the runs that were launched. `health` is what it says of a run's process."""
+    """A Dagster run launcher that only records the IDs of the runs that it launches, resumes, or terminates.
+
+    `health` is the status that the launcher reports for a run's worker process.
+    """
 
     launched: ClassVar[list[str]] = []
     resumed: ClassVar[list[str]] = []

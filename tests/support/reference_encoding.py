@@ -1,7 +1,8 @@
-"""A second writer of canonical MessagePack, from docs/spec/encoding.md alone.
+"""An independent canonical MessagePack encoder, for checking Comity's encoder against the specification.
 
-It shares no code with the product, so that both must be wrong in the same way for a test to pass. It can also
-misspell on purpose: every value has spellings that MessagePack reads alike and that Comity rejects.
+It is based only on docs/spec/encoding.md and shares no code with Comity, so a test can miss an error only if both
+encoders make the same mistake. It can also produce noncanonical encodings on purpose: alternative byte sequences that
+MessagePack decodes to the same value, but that Comity must reject.
 """
 
 from __future__ import annotations
@@ -15,12 +16,15 @@ Encoding = Callable[[], bytes]
 
 
 def encode_with_reference(value: Any) -> bytes:
-    """The one canonical spelling."""
+    """Return the canonical MessagePack encoding of `value`, without using Comity's encoder."""
     return b"".join(node[0]() for node in list_token_encodings(value))
 
 
 def list_token_encodings(value: Any) -> list[list[Encoding]]:
-    """The parts that a value is written as, in order; of each its spellings, the canonical one first."""
+    """Split `value` into its MessagePack tokens, in order, and return every valid encoding of each token.
+
+    A token is a scalar or the header of a map or array. The canonical encoding of each token comes first.
+    """
     if isinstance(value, dict):
         items = sorted(value.items(), key=lambda item: item[0].encode())
         parts = [_list_header_encodings(len(items), (0x80, 16), (0xDE, ">H"), (0xDF, ">I"))]
@@ -86,7 +90,7 @@ def _list_integer_encodings(value: int) -> list[Encoding]:
 
 
 def list_noncanonical_variants(value: Any) -> list[tuple[int, int]]:
-    """Where a value can be written in another way: part and spelling."""
+    """Return a `(token index, encoding index)` pair for each noncanonical way to encode one token of `value`."""
     return [(i, j) for i, part in enumerate(list_token_encodings(value)) for j in range(1, len(part))]
 
 

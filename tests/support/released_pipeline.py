@@ -1,4 +1,7 @@
-"""Programs that were written for a release: the pipelines in `tests/released`, calls of the API, and an agent."""
+"""Runs the pipelines in `tests/released`, raw API calls, and an MCP agent, for compatibility tests.
+
+These programs stand in for user code that was written for a particular release of Comity.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ import dagster as dg
 
 @contextmanager
 def override_environment(changes: Mapping[str, str]) -> Any:
-    """Variables of this process, until the end of the block."""
+    """Set environment variables in this process, and restore the previous environment when the block exits."""
     before = dict(os.environ)
     os.environ.update(changes)
     try:
@@ -30,7 +33,10 @@ def override_environment(changes: Mapping[str, str]) -> Any:
 
 
 class Pipeline:
-    """The definitions as they load for one home in a folder. `variables` are those of the environment."""
+    """Dagster definitions that are loaded from a file, for the node directory `home` inside `study`.
+
+    `variables` are additional environment variables to set while the definitions load and run.
+    """
 
     def __init__(self, definitions: Path, study: Path, home: str = "clinic", **variables: str) -> None:
         self.environment = {"STUDY": str(study), "COMITY_HOME": str(study / home), **variables}
@@ -40,7 +46,7 @@ class Pipeline:
     def run(
         self, *assets: str, partition: str | None = None, instance: dg.DagsterInstance | None = None
     ) -> dg.ExecuteInProcessResult:
-        """Materialize assets by their names, and do not raise if a step fails."""
+        """Materialize the named assets, without raising an exception if a step fails."""
         definitions: dg.Definitions = self.names["defs"]
         with override_environment(self.environment):
             return dg.materialize(
@@ -54,7 +60,7 @@ class Pipeline:
 
 
 def post_to_local_api(home: Path, route: str, form: Any) -> Any:
-    """Call the local API of a node with JSON, as a program in any language does."""
+    """POST JSON to a node's local API without Comity's client, as a program in any language could."""
     token = (home / "tokens" / "bridge").read_text().strip()
     connection = http.client.HTTPConnection("node", timeout=60)
     with socket.socket(socket.AF_UNIX) as connection.sock:
@@ -65,7 +71,7 @@ def post_to_local_api(home: Path, route: str, form: Any) -> Any:
 
 
 class Agent:
-    """A client of the Model Context Protocol, with `comity mcp` as its server."""
+    """A Model Context Protocol client that runs `comity mcp` as its server."""
 
     def __init__(self, home: Path, key: Path) -> None:
         command = [str(Path(sys.executable).with_name("comity")), "mcp", "--key", str(key)]

@@ -1,4 +1,7 @@
-"""Writes tests/vectors/reports-N for a new form of reports. The vectors of a released form are never written again."""
+"""Generates the test vectors in `tests/vectors/reports-N` when a new audit report format is added.
+
+The vectors of a released format are never regenerated.
+"""
 
 import json
 import shutil
@@ -43,7 +46,7 @@ def list_wording(form: int) -> list[str]:
 
 
 def verify_vector(folder, vector):
-    """The facts that every verifier has to find."""
+    """Run `comity verify` on a test vector's report, and return the results that every verifier must reproduce."""
     args = ["--after", folder / vector["after"]] if "after" in vector else []
     args += ["--witness", vector["witness"]] if "witness" in vector else []
     run = run_comity(

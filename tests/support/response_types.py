@@ -1,4 +1,4 @@
-"""Answers of a node compared with the types that its client promises."""
+"""Checks that a node's API responses match the return types that `NodeClient` declares."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ READ_METHODS = [
     & (_TYPES.keys() - {"Any"})
     and name not in ("submit_record", "page_link", "withheld", "propose", "withdraw_proposal", "invite")
 ]
-"""The methods by which readers ask."""
+"""The names of the `NodeClient` methods that read data from a node."""
 
 
 def find_type_mismatches(promised: str, value: Any) -> list[str]:
-    """The fields that an answer has or lacks against its type, and the values of another type.
+    """List the extra fields, missing fields, and wrongly typed values in a response.
 
     Args:
-        promised: a type in words, as in an annotation, or the name of a method of the client that returns it.
+        promised: The expected type, written as in an annotation, or the name of a client method that returns it.
     """
     method = getattr(NodeClient, promised, None)
     text = method.__annotations__["return"] if method is not None else promised
@@ -48,10 +48,10 @@ def find_type_mismatches(promised: str, value: Any) -> list[str]:
 
 @cache
 def _build_validator(text: str) -> Any:
-    types = [eval(each, dict(_TYPES)) for each in text.split(" | ")]  # noqa: S307  # an annotation of our own
+    types = [eval(each, dict(_TYPES)) for each in text.split(" | ")]  # noqa: S307  # evaluates only our own annotations
     schemas, components = msgspec.json.schema_components(types, ref_template="#/$defs/{name}")
     for component in components.values():
-        # Programs have to expect further fields. Here each has to be in the type.
+        # Clients must tolerate additional fields, but this check requires every field to be declared in the type.
         component["additionalProperties"] = False
     one_of = schemas[0] if len(schemas) == 1 else {"anyOf": list(schemas)}
     return jsonschema_rs.validator_for({**one_of, "$defs": components})

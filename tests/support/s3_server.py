@@ -1,4 +1,4 @@
-"""An S3 server on the loopback, and the options with which `fsspec` reaches it and nothing else."""
+"""Runs a mock S3 server (Moto) on loopback, and provides `fsspec` options that connect only to it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SECRET = "secret-of-nobody"
 
 @dataclass(frozen=True)
 class S3Bucket:
-    """A bucket of its own, and how it is reached."""
+    """The URL of a directory in a test's own S3 bucket, and the `fsspec` options for accessing it."""
 
     address: str
     options: dict[str, Any]
@@ -32,9 +32,10 @@ class S3Bucket:
 
 @contextmanager
 def run_s3_server(refusal: Callable[[dict[str, str]], int | None] | None = None) -> Generator[dict[str, Any]]:
-    """Run a server. Yields the options of `fsspec` for it: its address is given, and so are the keys.
+    """Run a mock S3 server in a thread, and yield `fsspec` options with its endpoint and credentials.
 
-    `refusal` gives the status with which it refuses a request with some query, as a store does that lacks a call.
+    `refusal` receives a request's query parameters and returns an HTTP status with which to reject the request, or
+    `None` to accept it. Use it to simulate an object store that doesn't support an operation.
     """
     server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
     server.start()
@@ -53,7 +54,7 @@ def run_s3_server(refusal: Callable[[dict[str, str]], int | None] | None = None)
     server._server.app = handle_request
     try:
         host, port = server.get_host_and_port()
-        # All servers of a process have the same buckets.
+        # All Moto servers in a process share their buckets, so reset them.
         connection = http.client.HTTPConnection(host, port, timeout=10)
         connection.request("POST", "/moto-api/reset")
         assert connection.getresponse().status == http.HTTPStatus.OK
@@ -65,7 +66,10 @@ def run_s3_server(refusal: Callable[[dict[str, str]], int | None] | None = None)
 
 @contextmanager
 def run_s3_subprocess(folder: Path) -> Generator[dict[str, Any]]:
-    """As `run_s3_server`, for clients that hold Python's lock while they wait, as `deltalake` does."""
+    """Run a mock S3 server in a subprocess, and yield the `fsspec` options for it.
+
+    Use this instead of `run_s3_server` for clients that hold the GIL while they wait, such as `deltalake`.
+    """
     (port,), log, wait = find_free_ports(1), folder / "moto.log", PollTimer(60)
     command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
     child = start_process("moto", command, log, build_child_env())
@@ -88,7 +92,7 @@ def _build_fsspec_options(port: int) -> dict[str, Any]:
 
 
 def create_bucket(options: dict[str, Any], name: str) -> S3Bucket:
-    """A new, empty bucket with a folder in it."""
+    """Create an empty bucket, and return the location of the directory `study` in it."""
     files: Any = fsspec.filesystem("s3", use_listings_cache=False, **options)
     files.mkdir(name)
     return S3Bucket(f"s3://{name}/study", options)
@@ -105,7 +109,7 @@ def set_versioning(options: dict[str, Any], name: str, status: str = "Enabled") 
 
 
 def read_all_object_versions(options: dict[str, Any], name: str) -> list[bytes]:
-    """The bytes of each object version in a bucket."""
+    """Return the contents of every object version in a bucket."""
     files = create_s3_client(options)
     versions = files.call_s3("list_object_versions", Bucket=name).get("Versions", ())
     return [

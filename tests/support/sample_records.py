@@ -1,7 +1,8 @@
-"""One record of every kind that has a schema, made from fixed seeds: the same bytes in every run.
+"""Deterministic sample records, one for each record kind that has a schema, for encoding and format tests.
 
-They hang together (the permit names the votes, the votes the ask), as far as their forms can say it. Nothing
-judges them. The keys are test keys: their seeds stand in the golden vectors.
+The records are built from fixed seeds, so their bytes are identical in every run. They reference each other as far as
+their schemas allow: for example, the permit lists the votes, and the votes reference the vote request. They are never
+evaluated. The keys are test keys, whose seeds are published in the golden vectors.
 """
 
 from __future__ import annotations
@@ -89,7 +90,7 @@ RULES = '@id("base")\npermit(principal, action, resource);\n'
 
 
 def derive_sample_digest(name: str) -> bytes:
-    """A digest that stands for something outside of the specimens."""
+    """Return a deterministic digest that stands in for something outside the sample records."""
     return sha256(f"comity specimen: {name}".encode())
 
 
@@ -104,7 +105,7 @@ def derive_sample_key(name: str) -> SigningKey:
 
 @dataclass(frozen=True)
 class SampleSigner:
-    """Who writes: a member, one of its keys, and what vouches for the key."""
+    """The signer of a sample record: a member, the name of one of its keys, and the record that authorizes the key."""
 
     member: str
     name: str
@@ -112,7 +113,7 @@ class SampleSigner:
     coalition: bytes | None = None
 
     def write(self, kind: str, body: CanonicalStruct, at: int = T0, **header: Any) -> SignedRecord:
-        """Sign a record. The body's salt follows from kind and author."""
+        """Sign a record, deriving the body's salt from the record kind and the signer's name."""
         salted = msgspec.structs.replace(body, salt=derive_sample_digest(f"salt {kind} {self.name}"))
         data = encode(salted)
         return sign_record(self.build_header(kind, data, at, **header), data, derive_sample_key(self.name))
@@ -134,7 +135,7 @@ class SampleSigner:
 
 
 SALT = bytes(32)
-"""What a body holds before it is written."""
+"""The placeholder salt in a record body, which is replaced when the record is signed."""
 
 STATE = GovernanceState(
     tier=1,
@@ -213,7 +214,7 @@ def build_genesis_body() -> Epoch:
 
 @functools.cache
 def build_sample_records() -> Mapping[str, SignedRecord]:
-    """One record of each kind, by the name of its kind."""
+    """Return one sample record of each kind, keyed by kind."""
     records: dict[str, SignedRecord] = {}
     founder = SampleSigner(NORTH, NORTH)
     genesis = add_signature(founder.write("epoch", build_genesis_body(), T0 - YEAR), derive_sample_key(SOUTH))
@@ -239,7 +240,7 @@ def build_sample_records() -> Mapping[str, SignedRecord]:
 
 
 def build_node_certificate(member: str, coalition: bytes) -> SignedRecord:
-    """The certificate of a member's one node."""
+    """Build the certificate of a member's only node."""
     body = NodeCertificate(
         salt=SALT,
         node=f"spiffe://{member}/node/n1",
@@ -488,7 +489,7 @@ def _add_execution_records(made: dict[str, SignedRecord], node: SampleSigner, ow
 
 
 def _add_uncommon_records(made: dict[str, SignedRecord], node: SampleSigner, owner: SampleSigner) -> None:
-    """Records of kinds that have little use yet."""
+    """Add samples of the rarely used record kinds to `made`."""
     ballot: dict[str, Any] = {
         "salt": SALT,
         "previous": made["epoch"].id,

@@ -1,4 +1,4 @@
-"""A clinic whose scripts use `comity.step`: a real node that many tests share, and rules for each case."""
+"""A clinic's real node, policy rules, and step helpers, shared by tests of scripts that use `comity.step`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from study_coalitions import (
 
 MANUAL_PAGE = (Path(__file__).parents[2] / "docs/python.md").read_text()
 _CODE = {"code_root": Path(__file__).parents[1] / "steps/python_api"}
-"""A small folder. Otherwise each step would measure all of the tests' support."""
+"""A small code root. Without it, each step would hash all of `tests/support`."""
 NAMES = ["Ada_zq", "Bo_zq", "Cy_zq"]
 EXECUTION_MODE_PURPOSES = (
     '[[purposes]]\nname = "dry_run"\nways = ["dry_run"]\n[[purposes]]\nname = "sampled"\nways = ["sampled"]\n'
@@ -69,7 +69,7 @@ class ScriptClinic:
 
 @contextmanager
 def run_script_clinic() -> Generator[ScriptClinic]:
-    """A coalition of one that also serves workers, and posts events of OpenLineage."""
+    """Run a single-member coalition whose node also accepts workers and posts OpenLineage events."""
     with run_receiver() as lineage, run_study_harness() as here:
         north = here.member(NORTH)
         file = NodeDirectory(north.home).config
@@ -80,7 +80,7 @@ def run_script_clinic() -> Generator[ScriptClinic]:
 
 @contextmanager
 def run_documented_clinic() -> Generator[StudyMember]:
-    """A node of the example's organization, under the rules that are proposed from the page's script."""
+    """Run a node for the example in `docs/python.md`, under the policy that is generated from its script."""
     with run_study_harness() as here:
         site = here.place / "script"
         site.mkdir()
@@ -100,14 +100,14 @@ def build_patients_table() -> pd.DataFrame:
 
 
 def run_source_step(asset, table=None, **options) -> comity.Step:
-    """A step without inputs. It writes the patients, if no table is given."""
+    """Run a step without inputs that writes `table` to `asset`. The default is the sample patients table."""
     with comity.step(outputs=[asset], **_CODE | options) as step:
         step.write(getattr(asset, "name", asset), build_patients_table() if table is None else table)
     return step
 
 
 def run_copy_step(source, asset, **options) -> comity.Step:
-    """A step that passes on all of its input."""
+    """Run a step that copies the asset `source` to `asset` unchanged."""
     with comity.step(inputs=[source], outputs=[asset], **_CODE | options) as step:
         step.write(getattr(asset, "name", asset), step.read(getattr(source, "name", source)))
     return step
@@ -118,5 +118,5 @@ def read_all_files(folder: Path | str = ".") -> dict[str, bytes]:
 
 
 def list_code_blocks(language: str) -> list[str]:
-    """The examples of the page."""
+    """Return the code blocks in `docs/python.md` that are written in `language`."""
     return re.findall(rf"^```{language}\n(.*?)^```", MANUAL_PAGE, re.MULTILINE | re.DOTALL)

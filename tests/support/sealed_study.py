@@ -1,4 +1,4 @@
-"""A clinic and an institute whose study seals the clinic's tables, with real nodes and a shared folder."""
+"""Sets up a clinic and an institute with real nodes and a shared directory, for tests of sealed assets."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def build_marked_table(number: int = 1) -> pd.DataFrame:
 
 
 def find_unencrypted_files(folder: Path) -> list[str]:
-    """The files below a folder that a stranger can read the marker in."""
+    """Return the files under `folder` in which `MARKER` can be read without a key, ignoring sidecars."""
     contents = {name: data for name, data in read_all_files(folder).items() if not name.endswith(".comity")}
     return sorted(
         name
@@ -54,12 +54,12 @@ class SealedStudy:
         return self.here.place / "north.backup"
 
     def build_step_options(self, member: StudyMember, **options: Any) -> dict[str, Any]:
-        """The options of a member's steps."""
+        """Return the `comity.step` keyword arguments that select a member's node and store."""
         store = {"exchange": self.shared, "publish": ["released"]} | options
         return {"home": member.home, "store": comity.Files(member.home / "data", **store)}
 
     def release(self, number: int = 1, **options: Any) -> str:
-        """Make the clinic's table and its copy. Returns the id of the version."""
+        """Write the clinic's `released` table, publish it to the exchange, and return the new version's ID."""
         return (
             run_source_step(
                 "released", build_marked_table(number), **self.build_step_options(self.north, **options)
@@ -69,7 +69,7 @@ class SealedStudy:
         )
 
     def read_as_institute(self, **options: Any) -> pd.DataFrame:
-        """The clinic's table, as a step of the institute reads it."""
+        """Copy the clinic's `released` table in a step at the institute, and return the copied rows."""
         run_copy_step(RELEASED, "pooled", **self.build_step_options(self.institute) | options)
         return pd.read_parquet(self.institute.home / "data/pooled.parquet")
 
@@ -90,7 +90,7 @@ def create_sealed_study(
 
 
 def fetch_decryption_keys(member: StudyMember, answer: StepResponse, asset: str = RELEASED) -> KeysByHeader:
-    """The keys that a program with the bridge's token gets under a permit."""
+    """Fetch and unwrap the keys for `asset` that a client with the bridge token can obtain under a permit."""
     unwrapper = KeyUnwrapper()
     response = member.bridge.fetch_keys(KeysRequest(Recipient(unwrapper.public), answer.intent, [asset]))
     assert not response.waits_for

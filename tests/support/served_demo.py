@@ -1,4 +1,4 @@
-"""The demo as somebody leaves it running: `scripts/demo --all --serve`, from its start to its last line."""
+"""Starts and stops `scripts/demo --all --serve`, for tests that use the demo's nodes while they are running."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from typing import Any
 
 SCRIPT = str(Path(__file__).parents[2] / "scripts/demo")
 SHUTDOWN_TIMEOUT_S = 60
-"""For the end of all processes, on a slow machine with other load."""
+"""How long to wait for all of the demo's processes to exit, allowing for a slow machine under load."""
 READY_MESSAGE = "Each organization's files are under"
-"""Said when everything is there and the nodes are left running."""
+"""The text that the demo prints when its setup is complete and it leaves the nodes running."""
 
 
 @dataclass
 class ServedDemo:
-    """The demo's process. `told` is what it has said so far."""
+    """A `scripts/demo` process. `told` contains the standard error output that has been read so far."""
 
     place: Path
     process: subprocess.Popen[str]
@@ -29,7 +29,10 @@ class ServedDemo:
 
     @classmethod
     def start(cls) -> ServedDemo:
-        """Start it, and wait until it serves. Its folder can be reached by other users, and its path is short."""
+        """Start the demo, and wait until its nodes are serving.
+
+        The demo's directory has a short path and is accessible to other users.
+        """
         folder = Path(tempfile.mkdtemp(prefix="demo-test-", dir="/tmp"))
         folder.chmod(0o755)
         demo_dir = folder / "kept"
@@ -55,7 +58,7 @@ class ServedDemo:
         return self.process.poll() is None
 
     def stop(self) -> int:
-        """Interrupt it, as Ctrl-C does, and return its exit status."""
+        """Interrupt the demo with SIGINT, as Ctrl-C does, and return its exit status."""
         if self.process.stdout is None or self.process.stdout.closed:
             return self.process.wait()
         if self.running:
@@ -65,7 +68,7 @@ class ServedDemo:
         return self.process.returncode
 
     def parse_result(self) -> Any:
-        """Its last line, for programs, once it has ended."""
+        """Parse the JSON that the demo prints as its last line. Call this after the demo has exited."""
         return json.loads(self.output or "{}")
 
     def remove(self) -> None:

@@ -1,4 +1,4 @@
-"""A clinic that shares its table with an institute. They have whole nodes, and no folder in common."""
+"""Sets up a clinic and an institute with real nodes but no common storage, for tests of `comity share`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _CODE = Path(__file__).parents[1] / "steps/python_api"
 
 
 def build_large_table(megabytes: float, seed: int = 1) -> pd.DataFrame:
-    """A table whose file has about this size."""
+    """Build a table of random integers whose file is about `megabytes` in size."""
     return pd.DataFrame({"days": np.random.default_rng(seed).integers(0, 2**62, int(megabytes * 125_000))})
 
 
@@ -30,11 +30,11 @@ class SharedStudy:
     institute: StudyMember
 
     def build_step_options(self, member: StudyMember, **options: Any) -> dict[str, Any]:
-        """The options of a member's steps."""
+        """Return the `comity.step` keyword arguments that select a member's node and store."""
         return {"home": member.home, "store": member.home / "data", "code_root": _CODE, **options}
 
     def release(self, value: Any = 1, asset: Any = "released", **options: Any) -> str:
-        """Make the clinic's table. Returns the id of the version."""
+        """Write a new version of the clinic's table, and return the version's ID."""
         rows = build_marked_table(value) if isinstance(value, int) else value
         return (
             run_source_step(asset, rows, **self.build_step_options(self.north, **options)).versions[0].record
@@ -45,19 +45,19 @@ class SharedStudy:
         return comity.step(inputs=list(inputs or [RELEASED]), outputs=["pooled"], **step_options)
 
     def read(self, member: StudyMember | None = None, **options: Any) -> pd.DataFrame:
-        """The clinic's table, as a partner's step reads it."""
+        """Read the clinic's shared table in a step at `member` (by default, the institute), and return its rows."""
         with self.open_reading_step(member=member, **options) as step:
             rows = step.read(RELEASED)
             step.write("pooled", rows.head(3))
         return rows
 
     def list_shared_generations(self) -> list[str]:
-        """The generations of the files that the clinic's node keeps."""
+        """Return the generation (version number) of each file that the clinic's node stores for sharing."""
         paths = (path for path in (self.north.home / "shared").rglob("*") if path.is_file())
         return sorted(path.name.partition("-")[0] for path in paths)
 
     def create_release_officer(self) -> Any:
-        """Runs `comity release` as a new officer of the clinic."""
+        """Create an officer at the clinic, and return a function that runs `comity release` as that officer."""
         rights = ("--class", "officer", "--action", "approve", "--asset", "*/**")
         holder = CredentialHolder.create(self.north, "person").issue_credential(*rights)
         return lambda *words: self.north.run_for_output(

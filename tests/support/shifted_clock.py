@@ -1,4 +1,4 @@
-"""Moves the wall clock of all nodes and commands in this process."""
+"""Shifts the wall clock for all nodes and commands in the test process, to simulate the passing of days."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Work that tests would repeat thousands of times with the same result. A process of the tests does it once.
+"""Speeds up the test process by caching work that tests would repeat thousands of times with the same result.
 
-A step looks at every module that its process has loaded, and a worker of the tests has loaded all tests and their
-packages. No test changes those files, or the environment that runs it. A test of changed code writes files of its own,
-and they are measured as in the product. Programs that start anew take no shortcut.
+To measure its code, a step inspects every module that its process has loaded, and a pytest worker has loaded all tests
+and their dependencies. No test changes those files or the Python environment, so the results can be cached. A test of
+changed code writes its own files, which are measured as in production. Freshly started programs don't use these
+shortcuts.
 """
 
 from __future__ import annotations
@@ -29,16 +30,16 @@ _SENTINEL_MODULE = "_before_the_tests"
 
 
 def install_shortcuts() -> None:
-    """Call it once, when everything is imported."""
+    """Patch Comity and its dependencies to cache repeated work. Call this once, after all imports."""
     _skip_preloaded_modules()
     _cache_package_record_digests()
     _cache_test_source_listings()
-    # A node remembers two coalition files, and a test has many nodes in one process.
+    # The production cache holds two coalition files, but a test runs many nodes in one process.
     coalition_file._parse_coalition_file_cached = functools.lru_cache(32)(
         coalition_file._parse_coalition_file_cached.__wrapped__
     )
     cedarpy.policies_to_json_str = functools.lru_cache(1_024)(cedarpy.policies_to_json_str)
-    # Ed25519 is deterministic, and all nodes of a test check the same records. A failed check is not remembered.
+    # Ed25519 is deterministic, and all nodes in a test verify the same records. Failed verifications are not cached.
     for name in ("crypto_sign", "crypto_sign_open"):
         setattr(nacl.bindings, name, functools.lru_cache(SIGNATURES_MAX)(getattr(nacl.bindings, name)))
 
@@ -47,7 +48,7 @@ def _skip_preloaded_modules() -> None:
     loaded, is_installed = measurement.get_loaded_module_files(), loaded_files.is_installed
     own = frozenset(itertools.filterfalse(is_installed, loaded))
     own_names = [each for each in caller._list_loaded_module_globals() if str(each.get("__file__")) in own]
-    # The table of modules keeps their order, so all that are loaded later follow this one.
+    # `sys.modules` preserves insertion order, so every module that is loaded later comes after this sentinel.
     last = sys.modules[_SENTINEL_MODULE] = ModuleType(_SENTINEL_MODULE)
     with_own, without = functools.lru_cache(1)(own.union), functools.lru_cache(1)(frozenset.difference)
 
@@ -62,7 +63,7 @@ def _skip_preloaded_modules() -> None:
         )
 
     def get_later_files() -> frozenset[str]:
-        with contextlib.suppress(RuntimeError, TypeError):  # another thread imports, or a module has no hash
+        with contextlib.suppress(RuntimeError, TypeError):  # concurrent import, or an unhashable module
             return collect_later_files(len(sys.modules), next(reversed(sys.modules.values())))
         return collect_later_files(0, object())
 
@@ -71,13 +72,16 @@ def _skip_preloaded_modules() -> None:
     )
     loaded_files.get_loaded_module_files = lambda: without(get_later_files(), loaded)
     caller._list_loaded_module_globals = lambda: own_names + list_later_namespaces()
-    # Earlier tests have left their modules in the process.
+    # Ignore the modules that earlier tests have left in the process.
     caller._list_running_files = lambda _: set()
     caller.is_installed = lambda path: path in loaded or is_installed(path)
 
 
 def _cache_test_source_listings() -> None:
-    """A step in a file of the tests has that file as its source, with all that the file imports."""
+    """Cache the source file listings for steps that are defined in test files.
+
+    The source of such a step is the test file and everything that the file imports.
+    """
 
     def cache_for_test_paths(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
         cached = functools.cache(read)

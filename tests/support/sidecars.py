@@ -1,4 +1,7 @@
-"""Sidecars that say which generation of an asset they vouch for. Nobody has signed what is in them."""
+"""Builds sidecars for a given generation of an asset, for storage tests that don't verify signatures.
+
+A sidecar is the file of records that is stored next to an asset's data. The signatures in these sidecars are not valid.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,11 @@ from sample_records import build_sample_records, derive_sample_digest
 
 
 def build_sidecar(generation: int, content: bytes | None = None, *, coalition: str = "") -> bytes:
-    """The sidecar of a generation of an asset, which is the same one each time.
+    """Build an encoded sidecar for one generation (version number) of a fixed sample asset.
 
     Args:
-        content: the bytes that it vouches for, if they matter.
-        coalition: the name of another one than that of the specimens.
+        content: the data whose digest and size the sidecar should record, if they matter to the test.
+        coalition: a name from which to derive a coalition ID that differs from that of the sample records.
     """
     sample = build_sample_records()["actuation"]
     body: Any = decode_body(sample)

@@ -1,4 +1,7 @@
-"""A key behind a command, by the real openssl. The command stands for a key service, and can fail on request."""
+"""A fake key service that signs with the real `openssl`, for tests of keys that are used through a command.
+
+The signing command can be set to fail after a given number of calls.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ _SIGN_COMMANDS = {
 
 @dataclass(frozen=True)
 class KeyService:
-    """A folder with a key, and a script that counts its calls."""
+    """A directory that contains a private key and a signing script that counts its calls."""
 
     place: Path
 
@@ -29,12 +32,15 @@ class KeyService:
         return len((self.place / "calls").read_text())
 
     def fail_after(self, signatures: int) -> None:
-        """Sign so many more times, and then fail."""
+        """Allow `signatures` more signatures, after which the signing command fails."""
         (self.place / "most").write_text(str(self.calls + signatures))
 
 
 def make_key_service(place: Path, suite: str = "p256", then: str = "") -> KeyService:
-    """Make a key. `then` is the rest of the shell's line that signs, such as `| base64`."""
+    """Generate a key and a signing script in the directory `place`.
+
+    `then` is appended to the shell command that signs, for example `| base64`.
+    """
     place.mkdir(parents=True)
     openssl, key = require_tool("openssl", "openssl"), place / "key.pem"
     run_tool(openssl, "genpkey", "-out", key, "-algorithm", *_KEYGEN_ARGS[suite])

@@ -1,6 +1,6 @@
-"""A program that runs `comity` with only the base packages, and without the parts of Python that Windows lacks.
+"""A script that runs `comity` with only the base packages, and without the parts of Python that Windows lacks.
 
-It also lists folders backwards. It does not imitate the paths of Windows.
+It also lists directories in reverse order. It doesn't imitate Windows paths.
 """
 
 import contextlib
@@ -58,13 +58,13 @@ def open_binary(path, flags, mode=0o777, *, real=os.open):
 
 
 def refuse_system_files(event, arguments):
-    # The tests keep their files there.
+    # Allow /dev/shm, where the tests store their files.
     if event == "open" and not str(arguments[0]).startswith("/dev/shm/"):  # noqa: S108
         assert not str(arguments[0]).startswith(("/proc/", "/sys/", "/dev/", "/etc/")), arguments[0]
 
 
 def main():
-    # These two choose their own code for each system.
+    # Import these two modules first, because they choose their implementation based on the real platform.
     importlib.import_module("subprocess")
     shutil = importlib.import_module("shutil")
     usage = shutil.disk_usage(".")

@@ -1,4 +1,4 @@
-"""A real PKCS#11 token in a folder, by SoftHSM, with a key that was made inside it."""
+"""Creates a real PKCS#11 token with SoftHSM and generates a key inside it, for tests of HSM-backed keys."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ _CURVES = {"p256": "EC:prime256v1", "ed25519": "EC:edwards25519"}
 
 
 def make_token(place: Path, suite: str = "p256", label: str = "comity") -> tuple[str, dict[str, str]]:
-    """Make a token with one key. Return the key's address, and the variables that commands need for it."""
+    """Create a SoftHSM token with one key, and return the key's URI and the environment variables to use it."""
     if not MODULE.exists():
         skip_or_fail_in_ci("SoftHSM is not on this machine: apt-get install softhsm2")
     (place / "tokens").mkdir(parents=True, exist_ok=True)
     settings = place / "softhsm2.conf"
     settings.write_text(f"directories.tokendir = {place / 'tokens'}\nlog.level = ERROR\n")
-    # The user's confirmations of addresses stay in the folder, too.
+    # `XDG_STATE_HOME` keeps the user's confirmations of key URIs inside the test directory too.
     variables = {"SOFTHSM2_CONF": str(settings), "COMITY_PIN": PIN, "XDG_STATE_HOME": str(place / "state")}
     init_args = f"--init-token --free --label {label} --pin {PIN} --so-pin officer"
     keygen_args = (

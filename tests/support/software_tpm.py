@@ -1,4 +1,4 @@
-"""A real swtpm on a Unix socket, with a certificate under a test root."""
+"""Runs the `swtpm` TPM emulator on a Unix socket, with a certificate from a test CA, for attestation tests."""
 
 from __future__ import annotations
 
@@ -26,7 +26,12 @@ MISSING_SWTPM_MESSAGE = "no swtpm is on this machine: apt-get install swtpm"
 
 @dataclass(frozen=True)
 class SoftwareTpm:
-    """`root.certificate` is the root in DER, and `root.digest` its name. `certificate` is empty if there is none."""
+    """A running TPM emulator.
+
+    Attributes:
+        root: the test CA. `root.certificate` is its certificate in DER format, and `root.digest` identifies it.
+        certificate: the TPM's endorsement key certificate, or empty bytes if it has none.
+    """
 
     path: Path
     root: ManufacturerRoot
@@ -34,7 +39,7 @@ class SoftwareTpm:
 
     @property
     def attester(self) -> str:
-        """The value for COMITY_ATTESTER."""
+        """The value of `COMITY_ATTESTER` that selects this TPM."""
         return f"tpm2:{self.path}"
 
     def extend(self, register: int, digest: bytes) -> None:
@@ -51,14 +56,14 @@ def run_software_tpm(
     persistent: bool = True,
     high: bool = False,
 ) -> Generator[SoftwareTpm]:
-    """Run a new TPM. Without swtpm, a test is skipped (it fails in CI).
+    """Run a new TPM emulator. If `swtpm` isn't installed, the test is skipped, or fails in CI.
 
     Args:
-        maker: TCG's vendor id in the certificate, such as IFX for Infineon. With None there is no certificate.
-        model: the model in the certificate.
-        elliptic: whether the endorsement key is on P-256. Otherwise it is RSA-2048.
-        persistent: whether the endorsement key is stored. Otherwise the client derives it from the template.
-        high: whether the certificate lies at one of TCG's high indexes, whose keys have other templates.
+        maker: the TCG vendor ID in the certificate, such as IFX for Infineon, or `None` for no certificate.
+        model: the TPM model in the certificate.
+        elliptic: whether the endorsement key uses P-256 instead of RSA-2048.
+        persistent: whether the TPM stores the endorsement key. If not, the client derives it from the template.
+        high: whether the certificate is stored at one of TCG's high indexes, whose keys use different templates.
     """
     if not shutil.which("swtpm"):
         skip_or_fail_in_ci(MISSING_SWTPM_MESSAGE)
@@ -103,7 +108,10 @@ def _wait_for_socket(path: Path, process: subprocess.Popen[bytes]) -> None:
 def _provision_endorsement_certificate(
     path: Path, maker: str, model: str, *, elliptic: bool, persistent: bool, high: bool
 ) -> bytes:
-    """Do what a maker does: derive the endorsement key, and write its certificate, padded as on some chips."""
+    """Derive the endorsement key and store its certificate in the TPM, as a manufacturer would.
+
+    The stored certificate is padded, as it is on some chips.
+    """
     index = ((0x1C00002, 0x1C0000A), (0x1C00012, 0x1C00014))[high][elliptic]
     stored, template, sizes = ENDORSEMENT_KEYS[index]
     with connect_to_tpm(path) as tpm:

@@ -1,8 +1,8 @@
-"""The notation of the examples in docs/spec: `{name: value, ...}`, with shortened digests and things left out.
+"""Parses the examples in docs/spec and compares them with real values, for tests of the specification.
 
-`...` and `<words>` stand for something that is not shown, and `[...3]` for three of it. A code with parameters is
-`code(name=value)`, and a cause stands without its rule; digests are the first digits; in brackets of a list `...`
-stands for the rest of it.
+An example is written as `{name: value, ...}`. `...` and `<words>` stand for an omitted value, and `[...3]` stands for
+three omitted values. At the end of a list, `...` stands for the remaining items. A code with parameters is written as
+`code(name=value)`, a cause is shown without its rule, and a digest is shortened to its first digits.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _TOKEN = re.compile(
 
 
 class Placeholder:
-    """Something that an example leaves out. It equals anything."""
+    """A value that an example in the specification omits. It matches any real value."""
 
     def __repr__(self) -> str:
         return "..."
@@ -36,13 +36,13 @@ OMITTED = Placeholder()
 
 
 def read_example_text(page: str) -> str:
-    """The text of a page's example, up to the first section of its rules."""
+    """Return the text of a specification page's "Example" section, up to the next heading."""
     text = (SPEC / f"{page}.md").read_text(encoding="utf-8")
     return re.split(r"^#{2,3} ", text.partition("# Example\n")[2], maxsplit=1, flags=re.MULTILINE)[0]
 
 
 def parse_example(text: str, label: str = "") -> Any:
-    """The first value in braces behind a label, as lists, maps, texts and integers."""
+    """Parse the first `{...}` value after `label` in `text` into lists, dictionaries, strings, and integers."""
     start = text.index("{", text.index(label))
     value, _ = _parse_value(text, start)
     return value
@@ -122,18 +122,21 @@ def _parse_coded_reason(code: str, text: str, at: int) -> tuple[dict[str, Any], 
             name, _, value = part.strip().partition("=")
             parameters[name] = int(value) if value.isdecimal() else value
         else:
-            # A list in one parameter, as causes write names of columns.
+            # This continues a comma-separated list within one parameter, which is how causes list column names.
             parameters[name] += f",{part.strip()}"
     return {"code": code, **({"parameters": parameters} if parameters else {})}, end + 1
 
 
 def find_difference(example: Any, real: Any, where: str = "") -> str | None:
-    """Where an example says something else than a plain value of the code, or None."""
+    """Describe the first mismatch between a parsed example and a real value, or return `None` if they match.
+
+    `real` must consist of built-in types.
+    """
     if example is OMITTED:
         return None
     if isinstance(real, bytes):
         real = real.hex()
-        # Digits alone are read as a number.
+        # A digest prefix that contains only decimal digits was parsed as a number, so convert it back to a string.
         return None if real.startswith(str(example)) else f"{where}: {example} for {real}"
     if isinstance(example, dict) and isinstance(real, dict):
         listed_fields = {name: item for name, item in example.items() if name != "..."}

@@ -1,7 +1,7 @@
-"""The sentences of the pages under docs/spec, each with the section that it stands in.
+"""Splits the pages in docs/spec into sentences with their sections, for tests of the specification's rules.
 
-Paragraphs, items of lists and rows of tables are read; blocks of examples and code are not. A row of a table is
-one sentence.
+Paragraphs, list items, and table rows are included, but example and code blocks are not. A table row counts as one
+sentence.
 """
 
 from __future__ import annotations
@@ -14,18 +14,24 @@ from pathlib import Path
 SPEC = Path(__file__).resolve().parents[2] / "docs" / "spec"
 
 _MUST_KEYWORD = re.compile(r"\bMUST\b")
-# What these words mean; a page that says so gives no rule.
+# A sentence that cites these standards defines the keyword MUST, and doesn't state a requirement.
 _KEYWORD_DEFINITION = re.compile(r"BCP 14|RFC 2119")
 _HEADING = re.compile(r"^#+ (?P<title>.+)$")
 _ITEM = re.compile(r"^ *(?:[0-9]+\.|[-*]) +(?=\S)")
 _ROW = re.compile(r"^ *\|")
-# A full stop ends a sentence where a capital, a code or the end of the block follows; `e.g.` and `i.e.` do not.
+# A period ends a sentence if it is followed by a capital letter, inline code, or the end of the block. The periods in
+# `e.g.` and `i.e.` don't.
 _SENTENCE_END = re.compile(r"(?<!e\.g\.)(?<!i\.e\.)(?<=[.!?])[)*]*\s+(?=[A-Z`*(\[])")
 
 
 @dataclass(frozen=True, slots=True)
 class Sentence:
-    """One sentence: the page without its ending, the number of the section (or its title), and the words."""
+    """One sentence of the specification.
+
+    Attributes:
+        page: the page's file name, without the extension.
+        section: the section's number, or its title if it has no number.
+    """
 
     page: str
     section: str
@@ -33,17 +39,17 @@ class Sentence:
 
     @property
     def is_normative(self) -> bool:
-        """Whether it says MUST or MUST NOT."""
+        """Whether the sentence states a requirement with MUST or MUST NOT."""
         return bool(_MUST_KEYWORD.search(self.text)) and not _KEYWORD_DEFINITION.search(self.text)
 
 
 def list_spec_pages() -> list[Path]:
-    """Every page of the specification, by name."""
+    """Return the path of every page in the specification, sorted by name."""
     return sorted(SPEC.glob("*.md"))
 
 
 def iter_page_sentences(page: str, text: str) -> Iterator[Sentence]:
-    """Return the sentences of one page, in their order, with line ends as spaces."""
+    """Yield the sentences of one specification page in order, with line breaks replaced by spaces."""
     section, block = "", list[str]()
     fenced = False
 
@@ -72,13 +78,16 @@ def iter_page_sentences(page: str, text: str) -> Iterator[Sentence]:
 
 
 def _parse_section_label(title: str) -> str:
-    """A heading's number, or its words; nothing for that of a form or an example, which stands within a section."""
+    """Return a heading's section number, or its title if it has no number.
+
+    Returns an empty string for the heading of a schema or an example, which belongs to the enclosing section.
+    """
     number = re.match(r"(?:Step )?[0-9]+(?:\.[0-9]+)*", title)
     return number[0] if number else "" if title.startswith(("`", "Example")) else title
 
 
 def list_spec_sentences() -> list[Sentence]:
-    """Return all sentences of all pages."""
+    """Return every sentence of every page in the specification."""
     return [
         s
         for path in list_spec_pages()

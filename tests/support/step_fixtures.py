@@ -1,4 +1,4 @@
-"""Fixtures of all tests of code beside the data: a node of one organization for each test."""
+"""Pytest fixtures for tests of code that runs in a step's process, including a fake node for each test."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from in_process_nodes import create_short_temp_dir
 
 @pytest.fixture(autouse=True)
 def quiet_dagster(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No telemetry, and no node but the test's own."""
+    """Disable Dagster telemetry, and unset the variables that could point a test at any node but its own."""
     monkeypatch.setenv("DAGSTER_DISABLE_TELEMETRY", "1")
     monkeypatch.delenv("COMITY_HOME", raising=False)
     monkeypatch.delenv("COMITY_TICKET", raising=False)
@@ -22,7 +22,7 @@ def quiet_dagster(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    """A folder whose path is short enough for the sockets in it."""
+    """Yield a temporary directory whose path is short enough for Unix sockets inside it."""
     with create_short_temp_dir() as folder:
         yield folder
 
@@ -41,7 +41,7 @@ def node(home: Path) -> Iterator[FakeNode]:
 
 @pytest.fixture
 def bench(node: FakeNode, tmp_path: Path) -> ExecWorkspace:
-    """A folder for `comity exec`, whose input is vouched for."""
+    """Return a working directory for `comity exec`, with an input file that matches the fake node's record."""
     (node.home / "node.toml").write_text("")
     node.otherwise = decide_execute
     bench = ExecWorkspace(tmp_path, node.home)

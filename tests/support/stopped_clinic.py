@@ -1,4 +1,4 @@
-"""A stopped node with a witnessed log, and edits that its operator can make."""
+"""A stopped node with a witnessed log, and SQL to tamper with its store, for tests of audit reports."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ EXTERNAL_WITNESS = Verifier("witness.example", COSIGNATURE_KEY_TYPE, EXTERNAL_WI
 
 @dataclass
 class StoppedClinic:
-    """A stopped node with a refusal between two versions, and the report that it made while it ran."""
+    """A stopped node whose log has a refusal between two versions, and an audit report from when it was running."""
 
     home: NodeDirectory
     first: Path
@@ -62,7 +62,7 @@ class StoppedClinic:
         return StoppedClinic(home, self.first, self.summary, self.refusal)
 
     def audit(self, *words: object, status: int = 0) -> tuple[Path, Any]:
-        """A new report. `verify` has to say the same of it."""
+        """Generate an audit report, assert that `comity verify` agrees with it, and return its path and summary."""
         out = self.home.path.with_name(f"report{time.monotonic_ns()}")
         summary = run_comity(
             "audit", "--home", self.home.path, "--out", out, "--json", *words, status=status
@@ -77,7 +77,7 @@ class StoppedClinic:
         return out, summary
 
     def run(self, **options: Any) -> None:
-        """Start the node without its partner, have it sign a checkpoint, and stop it."""
+        """Start the node without its partner, have it sign a checkpoint, and stop it again."""
 
         async def run_briefly() -> None:
             async with open_node_group() as network:
@@ -88,7 +88,7 @@ class StoppedClinic:
         trio.run(run_briefly)
 
     def add_cosignature(self, at: int, note: bytes | None = None) -> None:
-        """Add the cosignature of an outside witness, by default on the newest checkpoint."""
+        """Store an external witness's cosignature of the checkpoint `note`, which defaults to the latest one."""
         signed = parse_note(
             note or execute_sql(self.home.store, "SELECT note FROM checkpoints ORDER BY size")[-1][0]
         )
@@ -119,7 +119,8 @@ def create_stopped_clinic() -> Iterator[StoppedClinic]:
             async def is_later() -> bool:
                 return int(time.time()) > begun
 
-            # So that a period can end between the log's beginning and its last cosignature.
+            # Wait for the next second, so that a report period can end between the start of the log and its last
+            # cosignature.
             await poll_until(is_later)
             folder, summary = await m.generate_report()
             await m.north.shut_down()

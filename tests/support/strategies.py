@@ -1,4 +1,4 @@
-"""Hypothesis strategies for the value model and for every form of the protocol, read from its types."""
+"""Hypothesis strategies for encodable values and for every protocol struct, derived from the type annotations."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import PRINTABLE_PATTERN
 
 for module in pkgutil.walk_packages(protocol.__path__, "comity.protocol."):
-    # Whatever else was imported: a form is there once its module is.
+    # Import every protocol module, so that the list of structs doesn't depend on what else has been imported.
     importlib.import_module(module.name)
 
 LIST_SIZE_MAX = 3
-"""Elements of a generated list: laws of encoding show in few."""
+"""The maximum length of a generated list. A few elements are enough to test the properties of the encoding."""
 
 SORTED_ID_FIELDS = {("Ask", "relied"), ("Vote", "adverse"), ("Permit", "votes"), ("Refusal", "votes")}
-"""Fields that hold a set of ids."""
+"""The fields that contain a set of IDs, which must be sorted and unique."""
 
 integers = st.integers(INT_MIN, INT_MAX) | st.integers(-200, 300)
 scalars = st.booleans() | integers | st.text(max_size=40) | st.binary(max_size=40)
@@ -37,11 +37,11 @@ values = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=8), inner, max_size=4),
     max_leaves=12,
 )
-"""The value model. Maps come in any order: `encode` sorts them."""
+"""Any value that the canonical encoding supports. Map keys can be in any order, because `encode` sorts them."""
 
 
 def list_protocol_structs() -> list[type[CanonicalStruct]]:
-    """Every form of the protocol, by name."""
+    """Return every struct class in `comity.protocol`, sorted by name."""
     struct_types: set[type[CanonicalStruct]] = set()
     queue: list[type[CanonicalStruct]] = [CanonicalStruct]
     while queue:
@@ -54,7 +54,7 @@ def list_protocol_structs() -> list[type[CanonicalStruct]]:
 
 @functools.cache
 def build_struct_strategy(form: type[CanonicalStruct]) -> st.SearchStrategy[Any]:
-    """Well-formed values of a form. Optional fields are absent half of the time."""
+    """Return a strategy for well-formed instances of a protocol struct, omitting optional fields half the time."""
     if form is Extent:
         return st.builds(
             lambda items, columns: Extent(
@@ -97,7 +97,7 @@ _CUSTOM_BUILDERS: dict[type[CanonicalStruct], Callable[..., CanonicalStruct]] = 
     Column: _build_valid_column,
     TableTerms: _build_valid_terms,
 }
-"""Builders of forms whose fields depend on each other."""
+"""Builders for the structs whose fields depend on each other."""
 
 
 _indices = st.sets(st.integers(0, 40), max_size=8)

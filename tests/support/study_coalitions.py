@@ -1,6 +1,7 @@
-"""Organizations in several coalitions: founded by the commands, and run as whole nodes beside the test's thread.
+"""Runs complete nodes in a background thread, for tests of organizations that belong to several coalitions.
 
-Each coalition has a network in memory. `OrganizationProcess` in `organizations` has real processes and libp2p.
+Coalitions are created with the real CLI commands, and each coalition has its own in-memory network. For real processes
+and libp2p, use `tests/support/organizations.py` instead.
 """
 
 from __future__ import annotations
@@ -65,7 +66,10 @@ _RUNS = itertools.count(1)
 
 
 def build_policy_toml(assets: Mapping[str, str], purposes: Sequence[str] = ("study",), more: str = "") -> str:
-    """The text of a policy. `assets` maps patterns to a data class, which further lines of the entry may follow."""
+    """Return the contents of a `policy.toml` file.
+
+    `assets` maps each asset pattern to a data class, which can be followed by additional TOML lines for that entry.
+    """
     entries = [(pattern, *entry.partition("\n")[::2]) for pattern, entry in assets.items()]
     asset_blocks = "".join(
         f'[[assets]]\npattern = "{p}"\ndata_class = "{c}"\n{rest}\n' for p, c, rest in entries
@@ -75,7 +79,7 @@ def build_policy_toml(assets: Mapping[str, str], purposes: Sequence[str] = ("stu
 
 
 def wait_until_truthy(look: Callable[[], Any]) -> Any:
-    """Look until something true is seen."""
+    """Call `look` repeatedly until it returns a truthy value, and return that value. Fail the test on timeout."""
     wait = PollTimer(DEADLINE_S)
     while not (result := look()):
         wait.pause()
@@ -95,7 +99,7 @@ class _Transport(LocalTransport):
 
 @dataclass
 class StudyMember:
-    """One organization, with the client of its bridge."""
+    """One organization in a test, with helpers that run CLI commands and submit steps to its node."""
 
     name: str
     home: Path
@@ -136,7 +140,10 @@ class StudyMember:
         return submit_for_votes(self.bridge, self.build_step_request(outputs, *inputs, **changes))
 
     def record_outputs(self, answer: StepResponse, content: bytes = b"rows") -> dict[str, Any]:
-        """Begin and record all that is permitted, in the order of the answer. Returns the answers by asset."""
+        """Record a start and a materialization for each permitted output, in the order that `answer` lists them.
+
+        Returns the node's responses, keyed by asset name.
+        """
         assert answer.outcome in ("execute", "restrict"), answer
         responses = {}
         for output in answer.outputs:
@@ -160,11 +167,11 @@ class StudyMember:
         return self.bridge.verify_input(ReadRequest(intent, asset, sha256(content).hex(), len(content)))
 
     def get_latest_version(self, asset: str, coalition: str = "") -> Any:
-        """The newest version of an asset, as its lineage shows it."""
+        """Return the lineage entry for the latest version of an asset."""
         return self.reader(coalition).get_lineage(asset)["actuations"][0]
 
     def list_records(self, coalition: str, *kinds: str) -> list[Any]:
-        """The records in the store of one coalition."""
+        """Return this member's stored records for one coalition, limited to `kinds` if any are given."""
         (row,) = (each for each in self.comity("coalition", "list") if each["name"] == coalition)
         home = next(
             each for each in NodeDirectory(self.home).list_coalitions() if str(each.coalition) == row["file"]
@@ -180,7 +187,7 @@ class StudyMember:
 
 
 class StudyHarness:
-    """The organizations of a test, and their coalitions."""
+    """Creates the organizations and coalitions in a test, and starts and stops their nodes."""
 
     def __init__(self, place: Path, nursery: trio.Nursery, token: trio.lowlevel.TrioToken) -> None:
         self.place, self._nursery, self._token = place, nursery, token
@@ -211,7 +218,10 @@ class StudyHarness:
     def create_coalition(
         self, name: str, members: Sequence[StudyMember], text: str, rules: str = "", *more: str
     ) -> str:
-        """Found a coalition, start the nodes that do not run, and give each a credential. Returns the id."""
+        """Create a coalition, start any member nodes that aren't running, and return the coalition's ID.
+
+        Each member also gets an automation credential.
+        """
         site = self.write_policy_files(name, text, rules)
         cards = [word for each in members for word in ("--card", each.home / "card.toml")]
         files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml")
@@ -243,7 +253,7 @@ class StudyHarness:
     def change_policy(
         self, coalition: str, members: Sequence[StudyMember], text: str, rules: str = ""
     ) -> None:
-        """Bring another policy into force."""
+        """Publish a new policy for a coalition, and have all `members` sign and adopt it."""
         site = self.write_policy_files(coalition, text, rules)
         file = site / "next.toml"
         members[0].comity("policy", "publish", site / "policy.toml", "--out", file, "--coalition", coalition)
@@ -283,7 +293,11 @@ class StudyHarness:
 
 @contextmanager
 def run_study_harness(expected: Sequence[str] = ()) -> Generator[StudyHarness]:
-    """Nodes run inside of it. It fails if one has logged an unexpected defect, or keeps a thing without a fate."""
+    """Yield a `StudyHarness` whose nodes run in a background thread until the block exits.
+
+    The test fails if a node logs an error that isn't listed in `expected`, or if a node directory contains a file or
+    table that isn't declared in `node/retention_rules.py`.
+    """
     ready, handles, failures = threading.Event(), [], []
 
     async def serve(place: Path) -> None:
@@ -296,7 +310,7 @@ def run_study_harness(expected: Sequence[str] = ()) -> Generator[StudyHarness]:
     def run(place: Path) -> None:
         try:
             trio.run(serve, place)
-        except BaseException as exc:  # noqa: BLE001  it is raised in the test's thread
+        except BaseException as exc:  # noqa: BLE001  reported in the test's thread
             failures.append(exc)
 
     with create_short_temp_dir() as place, capture_logs() as lines:
@@ -323,7 +337,10 @@ def run_study_harness(expected: Sequence[str] = ()) -> Generator[StudyHarness]:
 
 @contextmanager
 def use_founding_edition(edition: Edition) -> Generator[None]:
-    """Coalitions that are founded inside of it begin in an earlier edition, as under an earlier release."""
+    """Make coalitions that are created in the block start with an earlier edition, as in an older release.
+
+    An edition is a version of the logic that evaluates intents.
+    """
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(epoch_signing, "compute_engine_id", lambda _: compute_engine_id(edition))
         patched.setattr(epoch_signing, "compute_vectors_digest", lambda _: compute_vectors_digest(edition))
@@ -337,7 +354,7 @@ def back_up_node(member: StudyMember) -> Path:
 
 
 def prune_decisions(here: StudyHarness, member: StudyMember) -> None:
-    """Remove all decisions that a node no longer needs, however young they are."""
+    """Prune all decisions that a member's node no longer needs, regardless of their age, and restart the node."""
     member.stop()
     removed = 0
     for coalition in NodeDirectory(member.home).list_coalitions():
@@ -350,7 +367,10 @@ def prune_decisions(here: StudyHarness, member: StudyMember) -> None:
 
 
 def restore_node(here: StudyHarness, member: StudyMember, file: Path) -> dict:
-    """Lose a home, and make it again. The organization's key is put back, so that commands find it."""
+    """Delete a member's node directory, restore it from the backup `file`, and restart the node.
+
+    The organization key is put back afterward, so that later commands can find it.
+    """
     member.stop()
     key = (member.home / "keys/organization.pem").replace(here.place / "organization.pem")
     shutil.rmtree(member.home)
@@ -362,7 +382,7 @@ def restore_node(here: StudyHarness, member: StudyMember, file: Path) -> dict:
     return result
 
 
-# A clinic with rules of its own, in a study with an institute
+# A clinic that has its own policy and is also in a study with an institute
 
 NORTH, SOUTH, INSTITUTE, EAST = (f"{name}.example" for name in ("north", "south", "institute", "east"))
 PATIENTS = ("secret_name", "secret_ward", "age", "sex", "days")
@@ -391,7 +411,7 @@ def create_clinic_and_institute(
 
 
 def build_asset_rule(asset: str, annotations: str, unless: str = "false") -> str:
-    """A rule about the assets whose name ends so."""
+    """Return a Cedar `forbid` rule, with the given annotations, for assets whose name ends in `/<asset>`."""
     return (
         f'@id("r{next(_RUNS)}") {annotations} forbid(principal, action == Action::"materialize", resource is Asset)'
         f' when {{ resource.name like "*/{asset}" }} unless {{ {unless} }};\n'
@@ -405,7 +425,7 @@ SMALL_GROUPS = '@mode("restrict") @reason("small_group") @obliges("min_group_row
 
 
 def create_approver(member: StudyMember, coalition: str) -> Callable[[str], None]:
-    """Make a person who approves intents of one coalition."""
+    """Issue an approver's credential in one coalition, and return a function that approves an intent with it."""
     key = member.home.parent / f"officer-{next(_RUNS)}"
     run_comity("key", "new", key)
     issue = (

@@ -1,11 +1,13 @@
-"""Decides whether a non-zero weighted sum of figures rests on fewer than k persons. It uses nothing of the product.
+"""Detects differencing attacks on pooled query results, as a test oracle that uses none of Comity's code.
 
-The search is complete. Split the persons into k parts: a sum on fewer than k persons is zero on at least one part.
-For each part, the search keeps the sums that are zero on it, and splits the persons that these sums still rest on.
-A branch ends when no sum is left, or when fewer than k persons are left.
+The oracle decides whether any nonzero weighted sum of released aggregates depends on fewer than k people.
 
-The search computes modulo a prime. That loses no sum, because the figures have the same rank in integers, which is
-asserted. Each hit is computed again in integers.
+The search is complete. If the people are split into k parts, a sum that depends on fewer than k people is zero on at
+least one part. For each part, the search keeps the sums that are zero on that part, and then splits the people on whom
+those sums still depend. A branch ends when no sum remains, or when fewer than k people remain.
+
+The search computes modulo a prime. This misses no sum, because an assertion checks that the aggregates have the same
+rank over the integers. Each hit is then recomputed with integers.
 """
 
 from __future__ import annotations
@@ -20,7 +22,10 @@ _PRIME = 2**31 - 1
 
 
 class Entry(NamedTuple):
-    """A coordinate of figures. A row without an id has no person, and a sum may rest on any number of such rows."""
+    """One row's contribution to an aggregate, which is one coordinate when aggregates are treated as vectors.
+
+    For a row without an ID, `person` is `None`. A sum may depend on any number of such rows.
+    """
 
     person: Hashable | None
     row: int = 0
@@ -28,7 +33,7 @@ class Entry(NamedTuple):
 
 
 class Span:
-    """All weighted sums of some figures. Each figure is the set of entries that it adds up."""
+    """The linear span (all weighted sums) of some aggregates, each given as the set of entries that it adds up."""
 
     def __init__(self, figures: Iterable[frozenset[Entry]]) -> None:
         distinct = list(dict.fromkeys(figures))
@@ -42,7 +47,11 @@ class Span:
         self.rank = len(self._basis)
 
     def find_leaks(self, least: int) -> Iterator[dict[Entry, int]]:
-        """Sums on fewer than `least` persons, as weights. The persons of each such sum are within those of a hit."""
+        """Yield weighted sums that depend on fewer than `least` people, each as a mapping from entry to weight.
+
+        For every such sum in the span, the people that it depends on are a subset of the people in one hit of the
+        search.
+        """
         basis, _ = _eliminate_columns((self._basis % _PRIME).astype(np.int64), range(len(self.entries)))
         assert len(basis) == self.rank, "the prime divides a determinant: take another prime"
         for persons in _find_small_supports(basis, self._owners, least, set(), random.Random(0)):
@@ -55,7 +64,11 @@ class Span:
 def _find_small_supports(
     sums: Any, owners: Any, least: int, searched: set[frozenset[int]], chance: random.Random
 ) -> Iterator[frozenset[int]]:
-    """`sums` span all sums that rest on the persons that are left, so these persons identify the branch."""
+    """Recursively yield the sets of fewer than `least` people on whom some sum in the span of `sums` depends.
+
+    `sums` spans every sum that depends only on the remaining people. That set of people therefore identifies the
+    branch, and `searched` uses it to skip duplicates.
+    """
     if not len(sums):
         return
     used = sums.any(axis=0)
@@ -74,9 +87,10 @@ def _find_small_supports(
 
 
 def _eliminate_columns(vectors: Any, columns: Iterable[int]) -> tuple[Any, Any]:
-    """Gaussian elimination: the pivot rows, and rows that span all sums that are zero in these columns.
+    """Run Gaussian elimination on `columns`, and return the pivot rows and the remaining rows.
 
-    Arrays of objects are computed in integers, and other arrays modulo the prime.
+    The remaining rows span all sums that are zero in `columns`. Object arrays are computed with exact integers, and
+    other arrays modulo the prime.
     """
     vectors, done = vectors.copy(), 0
     for column in columns:

@@ -1,6 +1,7 @@
-"""The surface that programs are written against: commands, routes of the local API, and documented Python names.
+"""Snapshots Comity's public interface (CLI, local API, and Python names), for backward compatibility tests.
 
-As text, each callable has a line with its name. The lines below it say what it takes and, after `->`, what it gives:
+A snapshot is called a surface. In its text format, each callable has a line with its name. The indented lines below it
+list what the callable accepts and, after `->`, what it returns:
 
     comity record show
       --home text
@@ -10,7 +11,7 @@ As text, each callable has a line with its name. The lines below it say what it 
       token reader
       {decision} required text
 
-`breaks` compares two surfaces. `tests/released` has the surface of each release.
+`find_breaking_changes` compares two surfaces. `tests/released` contains the surface of each release.
 """
 
 from __future__ import annotations
@@ -36,16 +37,18 @@ from command_line import get_root_command
 from unix_session import create_unix_session
 
 Surface: TypeAlias = dict[str, dict[str, set[str]]]
-"""By callable and part: words about the part. The name of a part that is given begins with `-> `."""
+"""Maps each callable to its parameters and outputs, and each of those to its traits, such as `text` or `required`. The
+name of an output starts with `-> `.
+"""
 WIDER_TYPES: Final = {"integer": {"number", "text"}, "number": {"text"}}
-"""Whoever takes one of the latter takes the former, too. Text is also wider than any quoted value."""
+"""Maps a type to the wider types that accept all of its values. `text` is also wider than any quoted literal."""
 
 
-# Text
+# Text format
 
 
 def format_surface(surface: Surface) -> str:
-    """The text of a surface."""
+    """Serialize a snapshot of the public interface as text, with callables and parameters in sorted order."""
     lines = []
     for name, parts in sorted(surface.items()):
         lines.append(name)
@@ -60,7 +63,7 @@ def parse_surface(text: str) -> Surface:
         if not line.startswith("  "):
             parts = surface.setdefault(line, {})
             continue
-        # A quoted value may have blanks.
+        # A quoted value can contain spaces.
         part, *traits = re.findall(r"(?:'[^']*'|\S)+", line)
         if part == "->":
             part += " " + traits.pop(0)
@@ -72,7 +75,7 @@ def parse_surface(text: str) -> Surface:
 
 
 def find_breaking_changes(old: Surface, new: Surface) -> list[str]:
-    """What a program that was written against the old surface may miss in the new one."""
+    """Return a message for each change that could break a program written against the `old` interface."""
     problems = [f"{name}: is gone" for name in old if name not in new]
     for name in old.keys() & new.keys():
         problems += [f"{name}: {problem}" for problem in _iter_breaking_changes(old[name], new[name])]
@@ -99,7 +102,7 @@ def _iter_breaking_changes(old: Mapping[str, set[str]], new: Mapping[str, set[st
 
 
 def _is_refinement(word: str, before: set[str]) -> bool:
-    """Whether an answer has a form now, and was any object, or anything, before."""
+    """Check whether the response type `word` only narrows an earlier type of `anything`, or of generic `object`."""
     schema_name = word.removeprefix("[]")
     return "anything" in before or (
         schema_name[0].isupper() and word.replace(schema_name, "object") in before
@@ -122,7 +125,10 @@ def _is_bound_within(old: str, new: str) -> bool:
 
 
 def build_command_surface() -> Surface:
-    """All commands, including hidden aliases, with their options by each spelling and their arguments by number."""
+    """Describe every CLI command, including hidden aliases.
+
+    Each option is listed under all of its spellings, and each argument under its position.
+    """
     return dict(_iter_command_signatures("comity", get_root_command()))
 
 
@@ -140,7 +146,7 @@ def _iter_command_signatures(name: str, command: Any) -> Iterator[tuple[str, dic
             continue
         if parameter.is_flag:
             traits = traits - {"truth"} | {"flag"}
-        # One spelling is enough where an option is required.
+        # A required option needs only one of its spellings, so the alternative spellings are not marked as required.
         parts |= {
             spelling: traits - {"required"} for spelling in (*parameter.opts[1:], *parameter.secondary_opts)
         }
@@ -151,7 +157,7 @@ def _iter_command_signatures(name: str, command: Any) -> Iterator[tuple[str, dic
 
 
 def _describe_type_hint(hint: Any) -> Iterator[str]:
-    """What a type says of an option."""
+    """Yield the traits that a CLI parameter's type hint implies, such as `integer`, `many`, or `>=1`."""
     kind, arguments = typing.get_origin(hint), typing.get_args(hint)
     if kind is typing.Annotated:
         yield from _describe_type_hint(arguments[0])
@@ -179,7 +185,7 @@ def _describe_type_hint(hint: Any) -> Iterator[str]:
 
 
 def build_route_surface(document: Mapping[str, Any]) -> Surface:
-    """The routes of an OpenAPI document, and the forms of requests and answers, each by the name of its schema."""
+    """Describe the routes in an OpenAPI document, and its request and response schemas by name."""
     surface: Surface = {}
     schemas = document["components"]["schemas"]
     for path, operations in document["paths"].items():
@@ -203,7 +209,7 @@ def build_route_surface(document: Mapping[str, Any]) -> Surface:
 def _collect_referenced_schemas(
     schema: Any, schemas: Any, given: str, known: Surface | None = None
 ) -> Surface:
-    """The forms that a schema names, and those that they name."""
+    """Describe the fields of every named schema that `schema` references, directly or indirectly."""
     known = {} if known is None else known
     for name in re.findall(r"'#/components/schemas/(\w+)'", str(schema)):
         title = f"answer {name}" if given else f"request {name}"
@@ -215,7 +221,8 @@ def _collect_referenced_schemas(
         for key, property_schema in definition["properties"].items():
             traits = _describe_schema(property_schema)
             if given:
-                # The values that an answer may have are as many as there are causes and ways.
+                # Treat the enumerated values in a response as text, because there are as many of them as there are
+                # causes and execution modes.
                 traits = {re.sub(r"'.*'", "text", word) for word in traits}
             parts[given + key] = traits | ({"required"} if key in required else set())
         _collect_referenced_schemas(definition, schemas, given, known)
@@ -223,7 +230,11 @@ def _collect_referenced_schemas(
 
 
 def _describe_schema(schema: Any) -> set[str]:
-    """Words about a schema: `text`, `StepRequest`, `[]text` for a list, `[0]text` for a tuple, `{}text` for a map."""
+    """Return the traits of a JSON schema: its types and numeric bounds.
+
+    Types look like `text` or a schema's name, or `[]text` for a list, `[0]text` for a tuple item, and `{}text` for a
+    map.
+    """
     if "$ref" in schema:
         return {schema["$ref"].rpartition("/")[2]}
     if "anyOf" in schema:
@@ -245,7 +256,7 @@ def _describe_schema(schema: Any) -> set[str]:
 
 
 async def fetch_openapi_document(place: Path) -> Any:
-    """The OpenAPI document of a node that runs in an empty folder."""
+    """Start a node in the empty directory `place`, and return the OpenAPI document that it serves."""
     async with run_solo_node(place) as house:
         token = house.home.get_token_path("reader").read_text().strip()
         session = create_unix_session(house.home.socket)
@@ -254,25 +265,31 @@ async def fetch_openapi_document(place: Path) -> Any:
         return response.json()
 
 
-# What `--json` prints
+# `--json` output
 
 
 def _read_json_reference() -> str:
-    """The page on `--json` in the checkout whose code runs. Early releases have it directly in `docs`."""
+    """Read the reference page for `--json` output from the checkout whose code is running.
+
+    In early releases, the page is directly in `docs`.
+    """
     docs = Path(comity.__file__).parents[2] / "docs"
     page = next(each for each in (docs / "reference" / "json.md", docs / "json.md") if each.exists())
     return page.read_text(encoding="utf-8")
 
 
 def list_documented_fields(command: str) -> set[str]:
-    """The fields in the table of a command."""
+    """Return the fields that the `--json` reference page lists for `command`."""
     section = _read_json_reference().partition(f"## `comity {command}`\n")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| (`[^|]+) \|", section, re.MULTILINE)
     return {name for row in rows for name in re.findall(r"`(\w+)`", row)}
 
 
 def build_json_surface() -> Surface:
-    """The fields that the page on `--json` names. Tests of that page compare it with the commands."""
+    """Describe each command's `--json` fields, as listed on the reference page.
+
+    Separate tests check that page against the commands' actual output.
+    """
     commands = re.findall(r"^## `comity (.+)`$", _read_json_reference(), re.MULTILINE)
     return {
         f"comity {each} --json": {f"-> {field}": set() for field in list_documented_fields(each)}
@@ -284,11 +301,11 @@ def build_json_surface() -> Surface:
 
 
 def find_documented_names(pages: str) -> set[str]:
-    """The Python names of pages, and what is asked of them: `comity.node.client.NodeClient().status`.
+    """Return the Python names and members that the documentation text in `pages` makes public.
 
-    A module of which pages import something offers its `__all__`, too. Every public member of a class may be asked
-    for. A function's result counts only with the members that the code on the pages uses. Names such as
-    `comity.step` need no import.
+    A member is written like `comity.node.client.NodeClient().status`. If the pages import anything from a module, all
+    of the module's `__all__` is included. Every public member of a class is included, but the members of a function's
+    result are included only if the example code uses them. Names such as `comity.step` don't need an import.
     """
     code = "\n".join(re.findall(r"```python\n(.*?)```", pages, re.DOTALL))
     imported = {
@@ -301,7 +318,7 @@ def find_documented_names(pages: str) -> set[str]:
     package_exports = _list_module_exports({"comity.step"})
     if package_exports.isdisjoint(re.findall(r"\bcomity\.\w+", pages)):
         package_exports = set()
-    # Programs get these two, and never call them.
+    # Programs receive instances of these two classes, but never construct them.
     called = package_exports - {"comity.Step", "comity.Version"} | imported | _list_module_exports(imported)
     paths = set(called)
     for name in package_exports | called | mentioned | _list_module_exports(mentioned):
@@ -312,7 +329,7 @@ def find_documented_names(pages: str) -> set[str]:
             else _list_public_members(_get_return_type(value)) & used
         )
         paths |= {f"{name}().{member}" for member in members}
-        # Whoever calls builds forms, and reads answers.
+        # Callers construct requests but only read responses, so a response's constructor is not public.
         is_response = dataclasses.is_dataclass(value) and not name.endswith("Form")
         paths |= set() if is_response or name in package_exports else {name}
     return paths
@@ -326,9 +343,10 @@ def _list_module_exports(names: set[str]) -> set[str]:
 
 
 def build_python_surface(paths: Iterable[str], old: Surface | None = None) -> Surface:
-    """The parameters of names. Those that are gone are left out.
+    """Describe the parameters of the Python names in `paths`, omitting names that no longer exist.
 
-    A method that takes `*args` for its overloads has the first that serves the old surface, otherwise its first.
+    For an overloaded method that takes `*args`, use the first overload that is compatible with the `old` snapshot, or
+    the first overload if none is compatible.
     """
     surface: Surface = {}
     for path in paths:
@@ -360,19 +378,19 @@ def _import_object(name: str) -> Any:
 
 
 def _get_return_type(value: Any) -> Any:
-    """The class of what is there after a call."""
+    """Return the annotated return type of a function. Return a class or a non-callable value unchanged."""
     if isinstance(value, type) or not callable(value):
         return value
-    # The types of parameters may be known to type checkers alone.
+    # Evaluate only the return annotation, because parameter types may be imported only for type checkers.
     annotation = getattr(value, "__annotations__", {}).get("return")
     if not isinstance(annotation, str):
         return annotation
-    # Comity imports pandas only when it makes a frame.
-    return eval(annotation, value.__globals__, {"pd": pd})  # noqa: S307  written in our own source
+    # Comity imports pandas only when it builds a DataFrame, so supply `pd` here.
+    return eval(annotation, value.__globals__, {"pd": pd})  # noqa: S307  an annotation from our own source
 
 
 def _list_public_members(of: Any) -> set[str]:
-    """The attributes that our classes declare, or set in `__init__`."""
+    """Return the public attributes that the class `of` and its Comity base classes declare or set in `__init__`."""
     ours = [each for each in getattr(of, "__mro__", ()) if each.__module__.partition(".")[0] == "comity"]
     names = {name for each in ours for name in (*vars(each), *getattr(each, "__annotations__", ()))}
     for kind in ours:
@@ -383,7 +401,7 @@ def _list_public_members(of: Any) -> set[str]:
 
 
 def _describe_parameters(value: Any) -> dict[str, set[str]]:
-    # An exception is caught, and its parameters are those of Dagster's.
+    # Programs only catch exceptions, and the exceptions' parameters come from Dagster's base class.
     if not callable(value) or (isinstance(value, type) and issubclass(value, Exception)):
         return {}
     parts: dict[str, set[str]] = {}

@@ -1,7 +1,8 @@
-"""Evidence of AWS Nitro, AMD SEV-SNP and Intel TDX under test roots. Equal arguments give equal bytes.
+"""Builds deterministic AWS Nitro, AMD SEV-SNP, and Intel TDX evidence that chains to test root certificates.
 
-`nitro`, `snp` and `tdx` take a nonce, a time and deviations. `machine` names the machine, whose keys follow from the
-name. All machines of one kind and product have the same root. This module shares no code with the verifiers.
+`nitro`, `snp`, and `tdx` take a nonce, a time, and options that alter the evidence. The same arguments always produce
+the same bytes. `machine` is the name of the simulated machine, from which its keys are derived. All machines of the
+same kind and product share a root. This module shares no code with the verifiers.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ from comity.protocol.decision_inputs.evidence import Hardware, HardwareEvidence
 
 DAY = 86_400
 LONG_VALIDITY = (0, 4_102_444_800)
-"""The validity of long-lived certificates, 1970 to 2100. They are the same at every time of a test."""
+"""The validity period of long-lived certificates, 1970 to 2100, which keeps them identical at any test time."""
 
 
 @dataclass(frozen=True)
 class SyntheticEvidence:
-    """Evidence with its endorsements. `root` is the digest of the key of the test root."""
+    """Synthetic hardware evidence with its endorsements. `root` is the digest of the test root's public key."""
 
     kind: Hardware
     quoted: HardwareEvidence
@@ -42,7 +43,7 @@ class SyntheticEvidence:
 
 
 def compute_fake_measurement(name: str) -> bytes:
-    """The 48 bytes that stand for a measurement of this name."""
+    """Return 48 deterministic bytes that serve as the measurement called `name`."""
     return sha384(name.encode()).digest()
 
 
@@ -91,7 +92,7 @@ def _derive_private_key(seed: str, bits: int) -> ec.EllipticCurvePrivateKey:
 
 @dataclass(frozen=True)
 class EcdsaSigner:
-    """A common name with an ECDSA key, which follows from the name and `seed`."""
+    """A certificate subject or issuer, with a common name and an ECDSA key derived from the name and `seed`."""
 
     name: str
     bits: int = 384
@@ -183,7 +184,7 @@ _P, _Q = (3 << 1022) + 1037, (7 << 1021) + 309
 
 
 class RsaSigner(EcdsaSigner):
-    """Signs as AMD does, with RSA-PSS and SHA-384. The salt is fixed, and all such parties have one key."""
+    """A signer that uses RSA-PSS with SHA-384, as AMD does. The salt is fixed, and all instances share one key."""
 
     @property
     def key_info(self) -> bytes:
@@ -266,7 +267,10 @@ def nitro(
     fields: Mapping[str, Any] | None = None,
     open_map: bool = False,
 ) -> SyntheticEvidence:
-    """A document made at `t`. `signer` is the machine that signs; `fields` replace those of the document."""
+    """Build an AWS Nitro attestation document with the timestamp `t`.
+
+    `signer` is the name of the machine that signs the document, and `fields` overrides fields of the document.
+    """
     root, instance = EcdsaSigner("test.nitro-enclaves"), EcdsaSigner(f"instance-{machine}")
     registers = {
         n: compute_fake_measurement(f"pcr{n}") if n < 3 and not debug else bytes(48) for n in range(16)
@@ -314,9 +318,11 @@ def snp(  # noqa: PLR0913
     patch: Mapping[int, bytes] | None = None,
     rsa: bool = False,
 ) -> SyntheticEvidence:
-    """A report with its VCEK or VLEK. The endorsements are the chain and a revocation list that is valid around `t`.
+    """Build an AMD SEV-SNP report with its VCEK or VLEK certificate.
 
-    `firmware` is BL, TEE, SNP, UCODE and, for Turin, FMC. `patch` overwrites bytes of the report before it is signed.
+    The endorsements are the certificate chain and a revocation list that is valid at time `t`. `firmware` contains the
+    BL, TEE, SNP, and UCODE versions and, for Turin, the FMC version. `patch` overwrites bytes of the report before it
+    is signed.
     """
     root = (RsaSigner if rsa else EcdsaSigner)(f"Test-ARK-{product}")
     issuer = EcdsaSigner(f"SEV-VLEK-{product}" if vlek else f"SEV-{product}")
@@ -355,7 +361,7 @@ def snp(  # noqa: PLR0913
 
 
 def _compute_validity_period(t: int) -> tuple[int, int]:
-    """From the day before `t` for 30 days, so that times of one day give the same endorsements."""
+    """Return a 30-day period that starts the day before `t`, so that endorsements are identical throughout a day."""
     return (t // DAY - 1) * DAY, (t // DAY + 29) * DAY
 
 
@@ -374,7 +380,7 @@ def create_pck_signer(machine: str = "a") -> EcdsaSigner:
 def build_tcb_level(
     status: str, sgx: int = 3, pcesvn: int = 11, tdx: Sequence[int] = (5, 0, 2)
 ) -> dict[str, Any]:
-    """A level of a TCB info. The machines of `tdx` have exactly the default numbers."""
+    """Build one level of an Intel TCB info document. The defaults exactly match the machines that `tdx` simulates."""
     components = [{"svn": number} for number in (*tdx, *[0] * (16 - len(tdx)))]
     tcb = {"sgxtcbcomponents": [{"svn": sgx}] * 16, "pcesvn": pcesvn, "tdxtcbcomponents": components}
     return {"tcb": tcb, "tcbStatus": status}
@@ -392,7 +398,11 @@ def build_tdx_collateral(
     identity: Mapping[str, Any] | None = None,
     bundle: bool = False,
 ) -> tuple[bytes, ...]:
-    """Collateral that is valid around `t`: TCB info, enclave identity, issuer chain and two lists, or one bundle."""
+    """Build Intel TDX collateral that is valid at time `t`.
+
+    The collateral consists of the TCB info, the enclave identity, the issuer chain, and two revocation lists. If
+    `bundle` is true, they are combined into one JSON document.
+    """
     first, last = (
         f"{datetime.fromtimestamp(each, UTC):%Y-%m-%dT%H:%M:%SZ}" for each in _compute_validity_period(t)
     )
@@ -428,7 +438,7 @@ def build_tdx_collateral(
 
 
 def build_event_log(events: Sequence[tuple[int, bytes]]) -> bytes:
-    """A CCEL log without padding. An event is the number of an RTMR and a SHA-384."""
+    """Build a CCEL event log without padding. Each event is an RTMR index and a SHA-384 digest."""
     header = b"Spec ID Event03\0" + struct.pack("<I4BIHHB", 0, 0, 2, 0, 2, 1, 12, 48, 0)
     entries = [struct.pack("<IIIH48sI4x", index + 1, 13, 1, 12, digest, 4) for index, digest in events]
     return struct.pack("<II20xI", 1, 3, len(header)) + header + b"".join(entries)
@@ -472,9 +482,11 @@ def tdx(  # noqa: PLR0913
     patch: Mapping[int, bytes] | None = None,
     enclave_patch: Mapping[int, bytes] | None = None,
 ) -> SyntheticEvidence:
-    """A quote with its event log and collateral: of version 4, or of version 5 if `body_type` is 2, 3 or 4.
+    """Build an Intel TDX quote with its event log and collateral.
 
-    `signer` is the machine whose attestation key signs. The patches overwrite bytes of the two reports.
+    The quote has version 4, or version 5 if `body_type` is 2, 3, or 4. `signer` is the name of the machine whose
+    attestation key signs the quote. `patch` and `enclave_patch` overwrite bytes of the TD report and the enclave
+    report.
     """
     registers = [bytes(48)] * 4
     for index, digest in events:

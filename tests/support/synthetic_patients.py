@@ -1,4 +1,7 @@
-"""Made-up patients of a study, with twenty columns, missing values and thin groups, and random questions about them."""
+"""Generates synthetic patient tables and random SQL queries on them, for tests of pooled queries.
+
+The tables have twenty data columns, and include missing values and small groups.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +15,14 @@ from comity.steps.tables.pandas_types import pa
 
 
 class CategoryDistribution(NamedTuple):
-    """The share of each value, and of the missing values."""
+    """The distribution of a categorical column: the fraction of rows with each value, and the fraction missing."""
 
     shares: tuple[float, ...]
     missing: float
 
 
 class NormalDistribution(NamedTuple):
-    """A normal distribution, and the share of the missing values."""
+    """The distribution of a numeric column: its mean, its standard deviation, and the fraction of missing values."""
 
     mean: float
     deviation: float
@@ -39,7 +42,7 @@ CATEGORIES = {
     "died": CategoryDistribution((0.9, 0.1), 0),
 }
 SEX_WITH_SMALL_GROUPS = CategoryDistribution((0.52, 0.478, 0.002), 0.001)
-"""A few patients have a third or an unknown sex."""
+"""A distribution in which a few patients have a third or an unknown sex."""
 NUMBERS = {
     "age": NormalDistribution(58, 14, 0),
     "days": NormalDistribution(12, 3, 0),
@@ -52,7 +55,7 @@ NUMBERS = {
     "creatinine": NormalDistribution(85, 20, 0.05),
     "hba1c": NormalDistribution(42, 8, 0.3),
 }
-"""Only `age` is also a key."""
+"""The numeric columns. Only `age` can also be used as a key, for grouping and filtering."""
 PATIENTS = TableTerms(
     name="t",
     person="patient_id",
@@ -83,7 +86,7 @@ PATIENTS = TableTerms(
 
 
 def generate_patients(seed: int, patients: int, sex: CategoryDistribution = CATEGORIES["sex"]) -> Any:
-    """One row for each patient."""
+    """Generate a table with one row for each synthetic patient."""
     rng = np.random.default_rng(seed)
     columns: dict[str, Any] = {"patient_id": np.arange(patients)}
     for name, (shares, missing) in (CATEGORIES | {"sex": sex}).items():
@@ -96,7 +99,7 @@ def generate_patients(seed: int, patients: int, sex: CategoryDistribution = CATE
 
 
 def generate_random_query(chance: random.Random) -> str:
-    """A count and up to two means, with up to two groups and two filters."""
+    """Generate SQL that selects a count and up to two means, with up to two grouping columns and two filters."""
     groups = chance.sample([*CATEGORIES, "age // 10 * 10"], chance.choice([0, 1, 1, 2]))
     filters = [
         f"age >= {chance.choice([18, 40, 50, 65])}",

@@ -1,4 +1,4 @@
-"""Programs of the machine that judge what is deployed. Where they are missing a test says so; with CI=true it fails."""
+"""Finds and runs the system programs that tests need, skipping the test (or failing in CI) if one is missing."""
 
 from __future__ import annotations
 
@@ -15,21 +15,24 @@ TOOL_TIMEOUT_S = 60.0
 
 
 def skip_or_fail_in_ci(reason: str) -> NoReturn:
-    """Skip a test for what this machine lacks; with CI=true it fails."""
+    """Skip the test because this machine lacks something, or fail the test if `CI=true`."""
     if os.environ.get("CI") == "true":
         pytest.fail(f"{reason}; CI has it")
     pytest.skip(reason)
 
 
 def require_tool(name: str, package: str) -> str:
-    """The path of a program: of the machine, or as scripts/_machine_tools has unpacked it."""
+    """Return the path of a program that is on `PATH` or was unpacked by `scripts/_machine_tools`.
+
+    If the program is missing, skip the test, or fail it in CI.
+    """
     unpacked = ROOT / f".venv-{name}/usr/bin/{name}"
     path = shutil.which(name) or (str(unpacked) if unpacked.exists() else "")
     return path or skip_or_fail_in_ci(f"no {name} is on this machine: apt-get install {package}")
 
 
 def run_tool(*words: str | Path, status: int | None = 0) -> str:
-    """All that a program prints."""
+    """Run a program and return its stdout and stderr, asserting that it exits with `status` unless that is `None`."""
     completed = subprocess.run(words, capture_output=True, text=True, timeout=TOOL_TIMEOUT_S, check=False)
     output = completed.stdout + completed.stderr
     assert status is None or completed.returncode == status, output

@@ -1,9 +1,10 @@
-"""Runs a command under the seccomp filters that systemd makes of a unit. They hold for that process and its children.
+"""Runs a command under the seccomp filters that systemd would derive from a unit file, without systemd.
 
     python systemd_seccomp.py UNIT GROUPS COMMAND...
 
-GROUPS is a file with the output of `systemd-analyze syscall-filter`. The rules follow systemd's `seccomp-util.c`. The
-settings that systemd enforces with mounts and namespaces are left to tests/deploy/test_service_runs.py.
+GROUPS is a file that contains the output of `systemd-analyze syscall-filter`. The filters apply to the command's
+process and its children, and their rules follow systemd's `seccomp-util.c`. The settings that systemd enforces with
+mounts and namespaces are covered by `tests/deploy/test_service_runs.py` instead.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ from typing import TypeAlias
 ALLOW, ERRNO = 0x7FFF0000, 0x00050000
 NOT_EQUAL, EQUAL, MASKED = 1, 4, 7
 Rule: TypeAlias = tuple[str, int, Sequence[tuple[int, int, int, int]]]
-"""A call, the answer to it, and conditions: the number of an argument, a comparison, and two values."""
+"""A system call, the seccomp action for it, and a list of conditions. Each condition consists of an argument index, a
+comparison operator, and two values.
+"""
 
 
 def deny_if_bits_set(call: str, argument: int, bits: int) -> Rule:
@@ -77,7 +80,7 @@ RULES_BY_SETTING: dict[str, list[Rule]] = {
 
 
 def parse_filter_settings(unit: str) -> dict[str, list[str]]:
-    """The lines of a unit that become filters."""
+    """Return the values of the settings in a systemd unit that become seccomp filters, keyed by setting name."""
     names = (*RULES_BY_SETTING, "SystemCallFilter", "SystemCallErrorNumber", "RestrictAddressFamilies")
     return {name: re.findall(rf"(?m)^{name}=(.*)$", unit) for name in names}
 
@@ -92,7 +95,10 @@ def expand_syscall_groups(names: Iterable[str], groups: str) -> Iterator[str]:
 
 
 def load_seccomp_filter(default: int, rules: Iterable[Rule], groups: str) -> None:
-    """Add a filter to this process. libseccomp allows only the native architecture, and sets NoNewPrivileges."""
+    """Add a seccomp filter to this process.
+
+    libseccomp allows only the native architecture, and sets `NoNewPrivileges`.
+    """
     seccomp = ctypes.CDLL("libseccomp.so.2")
     seccomp.seccomp_init.restype = ctypes.c_void_p
     context = ctypes.c_void_p(seccomp.seccomp_init(default))
@@ -100,7 +106,7 @@ def load_seccomp_filter(default: int, rules: Iterable[Rule], groups: str) -> Non
         fields = [word for index, test, *values in conditions for word in (index | test << 32, *values)]
         array = (ctypes.c_uint64 * len(fields))(*fields)
         for call in expand_syscall_groups([name], groups):
-            # systemd, too, leaves out the calls that the library or the architecture lacks.
+            # Like systemd, skip the calls that the library or the architecture doesn't have.
             if (number := seccomp.seccomp_syscall_resolve_name(call.encode())) >= 0:
                 assert seccomp.seccomp_rule_add_array(context, action, number, len(conditions), array) == 0
     assert seccomp.seccomp_load(context) == 0

@@ -1,4 +1,7 @@
-"""A person's terminal: commands as they are typed, by the real programs, in a folder and with what was exported."""
+"""Simulates a user's terminal, for tests that run documented commands exactly as they would be typed.
+
+The real programs run in a given directory, with the variables that earlier commands have exported.
+"""
 
 from __future__ import annotations
 
@@ -14,18 +17,21 @@ from typing import IO
 from in_process_nodes import build_clean_environment
 
 COMMAND_TIMEOUT_S = 180.0
-"""One command; a Dagster run is the longest."""
+"""The timeout for one command. Dagster runs take the longest."""
 READY_TIMEOUT_S = 90.0
 EXIT_TIMEOUT_S = 30.0
 READY_MESSAGES = {"comity node start": "is ready", "dagster dev": "Serving dagster-webserver"}
-"""What stays in the foreground, and what it says when it is ready: whoever types it leaves that terminal to it."""
+"""Maps each command that stays in the foreground to the text that it prints when it is ready. A user would leave such a
+command running in its own terminal.
+"""
 
 
 @dataclass
 class Terminal:
-    """A shell, as far as people notice. `nodes` and a detached node run until `close`.
+    """A simulated shell session that remembers exported variables and keeps servers running.
 
-    `within` is what stands before every command: a program that runs it as somebody else.
+    The processes in `nodes`, and any detached node, run until `close` is called. `within` is a prefix for every
+    command, such as a program that runs the command as another user.
     """
 
     folder: Path
@@ -36,10 +42,10 @@ class Terminal:
     has_detached_node: bool = False
 
     def type(self, command: str, status: int = 0) -> str:
-        """Give a command, and return what it says.
+        """Run a command as if a user had typed it, and return its output.
 
         Args:
-            status: what it has to end with.
+            status: the expected exit status.
         """
         if command.startswith("export "):
             self.exported.append(command)
@@ -54,7 +60,7 @@ class Terminal:
         return output
 
     def _run(self, command: str) -> tuple[int, str]:
-        """Run a program to its end. Returns its exit status, and what it said."""
+        """Run a command to completion, and return its exit status and its combined stdout and stderr."""
         done = subprocess.run(
             self._build_shell_command(command),
             cwd=self.folder,
@@ -68,7 +74,7 @@ class Terminal:
         return done.returncode, done.stdout + done.stderr
 
     def _start(self, command: str, ready: str) -> str:
-        """Start a program, and wait until it says that it is ready. What it says later goes to its log."""
+        """Start a long-running command, and return its output once it prints `ready`. Later output goes to `node.log`."""
         with (self.folder / "node.log").open("a") as log:
             node = self._spawn(command, log)
         self.nodes.append(node)
@@ -84,7 +90,7 @@ class Terminal:
                         lines.append(line)
                         if ready in line:
                             is_ready.set()
-            # It has ended, or closed its output.
+            # The process has exited or closed its output.
             is_ready.set()
 
         self.listeners.append(threading.Thread(target=listen, daemon=True))
@@ -95,7 +101,7 @@ class Terminal:
         return "".join(lines)
 
     def _spawn(self, command: str, log: IO[str]) -> subprocess.Popen[str]:
-        """Start a program that stays, in a session of its own. Its errors go to the log."""
+        """Start a long-running command in its own process session, with its stderr redirected to `log`."""
         return subprocess.Popen(
             self._build_shell_command(f"exec {command}"),
             cwd=self.folder,
@@ -112,9 +118,10 @@ class Terminal:
         return ["bash", "-c", "\n".join(["set -eu", *self.exported, typed])]
 
     def close(self) -> None:
-        """End the nodes as Ctrl-C does.
+        """Stop the running nodes and other servers with SIGINT, as Ctrl-C does.
 
-        `dagster dev` gives each of its processes a minute to end: what of it is left after `EXIT_TIMEOUT_S` is ended hard.
+        `dagster dev` gives each of its processes a minute to exit, so whatever remains of it after `EXIT_TIMEOUT_S` is
+        killed.
         """
         for node in self.nodes:
             if node.poll() is None:
@@ -134,6 +141,6 @@ class Terminal:
 
 
 def _build_terminal_environment() -> dict[str, str]:
-    """Of the own settings nothing but where programs are: those of this environment first."""
+    """Return an environment without the caller's own settings, except `PATH`, with this virtualenv first."""
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     return build_clean_environment(PATH=path, COLUMNS="200", NO_COLOR="1", DAGSTER_DISABLE_TELEMETRY="1")

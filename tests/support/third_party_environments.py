@@ -1,4 +1,4 @@
-"""Install the programs beside which users run Comity, each into a folder of its own below `.venv-neighbours`."""
+"""Installs third-party programs for integration tests, each in its own folder under `.venv-neighbours`."""
 
 import fcntl
 import shutil
@@ -13,14 +13,17 @@ FOLDER = ROOT / ".venv-neighbours"
 
 
 def install_python_environment(name, *arguments, python=sys.executable):
-    """The `bin` folder of an environment. The arguments are those of `uv pip install`, as in `"-e", ".[tables]"`."""
+    """Create a virtual environment if necessary, and return its `bin` folder.
+
+    `arguments` are passed to `uv pip install`, for example `"-e", ".[tables]"`.
+    """
     uv, env_dir = ROOT / "scripts/_uv", FOLDER / name
     create = [uv, "venv", "--python", python, env_dir]
     return _install_once(env_dir, create, [uv, "pip", "install", "--python", env_dir, *arguments])
 
 
 def install_conda_environment(name, *packages):
-    """The `bin` folder of programs from conda-forge."""
+    """Install `packages` from conda-forge if necessary, and return the environment's `bin` folder."""
     if shutil.which("micromamba") is None:
         pytest.skip(f"{name} comes from conda-forge: install micromamba")
     channel = ("--override-channels", "-c", "conda-forge")
@@ -30,7 +33,10 @@ def install_conda_environment(name, *packages):
 
 
 def _install_once(place, *commands):
-    """Run the commands, unless they have made this folder. Workers that want the same folder take turns."""
+    """Run the install commands unless the same commands already created `place`, and return its `bin` folder.
+
+    A file lock makes test workers that need the same folder take turns.
+    """
     FOLDER.mkdir(exist_ok=True)
     stamp, expected_stamp = place / "made-by", str(commands)
     with (FOLDER / f"{place.name}.lock").open("w") as lock:

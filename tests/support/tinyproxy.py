@@ -1,4 +1,4 @@
-"""Debian's tinyproxy with a password: its command, and a running one on the loopback."""
+"""Configures and runs Debian's tinyproxy with a password on loopback, for tests that need a real HTTP proxy."""
 
 from __future__ import annotations
 
@@ -16,11 +16,13 @@ USER, PASSWORD = "comity", "open-sesame"
 def build_tinyproxy_command(
     place: Path, port: int, *, listen: str = "127.0.0.1", connect_ports: Sequence[int] = (), idle_s: int = 600
 ) -> list[str]:
-    """Write a configuration into a folder, and return the command. The proxy logs to its standard output.
+    """Write a tinyproxy configuration into the directory `place`, and return the command that starts the proxy.
+
+    The proxy logs to its standard output.
 
     Args:
-        connect_ports: the only ports that it connects to; all if there are none.
-        idle_s: it cuts a connection that is idle for so long.
+        connect_ports: the only ports that the proxy may connect to. If empty, all ports are allowed.
+        idle_s: the number of seconds after which the proxy closes an idle connection.
     """
     lines = [f"Port {port}", f"Listen {listen}", f"Timeout {idle_s}", f"BasicAuth {USER} {PASSWORD}"]
     lines += ["LogLevel Info", *(f"ConnectPort {each}" for each in connect_ports)]
@@ -31,8 +33,9 @@ def build_tinyproxy_command(
 
 @contextmanager
 def run_tinyproxy(place: Path, *, connect_ports: Sequence[int] = (), idle_s: int = 600) -> Generator[int]:
-    """Run the proxy, and yield its port."""
-    # Both sockets allow reuse, so the proxy can bind the port while this one keeps others from getting it.
+    """Run tinyproxy on loopback, and yield its port."""
+    # Both sockets set `SO_REUSEADDR`, so the proxy can bind the port while this socket prevents other programs from
+    # being assigned it.
     with socket.socket() as reservation:
         reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reservation.bind(("127.0.0.1", 0))

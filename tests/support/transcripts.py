@@ -1,4 +1,4 @@
-"""What a page has people type: its console blocks, in their order, with the lines of output that it shows."""
+"""Extracts the commands, expected output, and files from a manual page, so that a test can follow the page."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ _BLOCK = re.compile(
     r"^```(console|python|yaml|sql|csv|toml|cedar|json)\n(.*?)^```$", re.MULTILINE | re.DOTALL
 )
 _WHOLE_FILE_LANGUAGES = ("python", "yaml")
-"""Blocks that are always whole files. Others may show a part of one."""
+"""The languages whose code blocks are always complete files. Blocks in other languages may show only part of a file."""
 _PROMPT = re.compile(r"(?P<who>[a-z-]*)\$ (?P<command>.+)")
 _FILE_NAME_LEAD_IN = re.compile(r"[Aa]s `([^`]+)`:\s*\Z")
 
 
 @dataclass(frozen=True)
 class DocumentedCommand:
-    """A command, who types it, and lines that its output has among others, in this order."""
+    """A command from a manual page, the user who types it, and the lines that its output must contain in order."""
 
     who: str
     command: str
     shown: tuple[str, ...] = ()
 
     def require_shown(self, output: str) -> None:
-        """Check that the output has the lines of the page. Spaces are the terminal's."""
+        """Assert that `output` contains the lines that the manual page shows, in order, ignoring spacing."""
         rest = _normalize_whitespace(output)
         for line in self.shown:
             before, found, rest = rest.partition(_normalize_whitespace(line))
@@ -33,14 +33,14 @@ class DocumentedCommand:
 
 @dataclass(frozen=True)
 class DocumentedFile:
-    """A file that the page has people write."""
+    """A file that a manual page tells the reader to create."""
 
     name: str
     text: str
 
 
 def iter_page_steps(page: str) -> Iterator[DocumentedCommand | DocumentedFile]:
-    """The commands and files of a page, in the order in which it names them."""
+    """Yield the commands and files in a manual page, in the order in which they appear."""
     for block in _BLOCK.finditer(page):
         if block[1] != "console":
             file_name_match = _FILE_NAME_LEAD_IN.search(page[: block.start()])
@@ -55,7 +55,7 @@ def iter_page_steps(page: str) -> Iterator[DocumentedCommand | DocumentedFile]:
 
 
 def find_placeholders(page: str) -> set[str]:
-    """The words in capitals that a page says are to be replaced: the first column of its tables."""
+    """Return the uppercase placeholders that a manual page lists in the first column of its tables."""
     return set(re.findall(r"^\| `([A-Z]+)` \|", page, re.MULTILINE))
 
 

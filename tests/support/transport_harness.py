@@ -1,4 +1,4 @@
-"""Nodes on every road, with one way to start and stop them."""
+"""Starts and stops peers on any transport (in-memory, or libp2p with TLS or Noise), for transport tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ DEADLINE_S = 8.0
 
 
 class RunnableTransport(Transport, Protocol):
-    """A transport with its lifetime."""
+    """A transport with a `run` method that serves until it is canceled."""
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None: ...
 
@@ -35,12 +35,12 @@ def build_peer_name(name: str) -> PeerName:
 
 
 def sort_by_public_key(*names: str) -> tuple[str, ...]:
-    """The same nodes, the one that dials first at the front."""
+    """Sort node names by public key, which puts the node that dials first at the front."""
     return tuple(sorted(names, key=derive_public_key))
 
 
 class TransportNode:
-    """A node of a test that runs until it is stopped."""
+    """A test peer whose transport runs until `stop` is called."""
 
     def __init__(
         self, name: str, transport: RunnableTransport, addresses: Callable[[], tuple[str, ...]]
@@ -73,7 +73,7 @@ class TransportNode:
         return await self.transport.request(other.name, payload, timeout_s=timeout_s)
 
     async def wait_for_peer(self, other: TransportNode, *, up: bool = True) -> None:
-        """Wait until the other is connected, or is not."""
+        """Wait until `other` is connected, or until it is disconnected if `up` is false."""
         events = self.transport.subscribe()
         with trio.fail_after(DEADLINE_S):
             while (other.name in self.transport.get_connected_peers()) != up:
@@ -82,7 +82,7 @@ class TransportNode:
 
 
 class TransportHarness:
-    """Where nodes are started."""
+    """A factory that starts test peers on one kind of transport: in-memory, or libp2p with TLS or Noise."""
 
     def __init__(self, kind: str, nursery: trio.Nursery) -> None:
         self.kind = kind
@@ -99,7 +99,12 @@ class TransportHarness:
         topic: str = "",
         first_number: int = 1,
     ) -> TransportNode:
-        """Start a node; `again` gives it the addresses of its earlier life, `topic` something to gossip about."""
+        """Start a test peer that handles requests with `handler`.
+
+        Args:
+            again: an earlier instance of the same peer, whose addresses are reused to simulate a restart.
+            topic: the gossip topic to join, if any.
+        """
         if self.kind == "memory":
             memory = MemoryTransport(self.network, derive_public_key(name), handler, bounds=bounds)
             site = TransportNode(name, memory, tuple)
@@ -120,7 +125,7 @@ class TransportHarness:
             last_addresses: list[tuple[str, ...]] = []
 
             def get_addresses() -> tuple[str, ...]:
-                # A node that has stopped listens nowhere, and its restart needs to know where it did.
+                # A stopped node reports no addresses, but a restart needs them, so remember the last ones.
                 if libp2p.addresses:
                     last_addresses[:] = [libp2p.addresses]
                 return last_addresses[0]
@@ -137,7 +142,7 @@ class TransportHarness:
         *,
         bounds: tuple[ConnectionLimits, ConnectionLimits] | None = None,
     ) -> tuple[TransportNode, TransportNode]:
-        """Two nodes that know each other and can be asked."""
+        """Start two peers, and wait until they are connected to each other and ready for requests."""
         a = await self.start("north", left, bounds=bounds and bounds[0])
         b = await self.start("south", right, bounds=bounds and bounds[1])
         a.transport.set_peers([b.peer])
@@ -148,7 +153,7 @@ class TransportHarness:
 
 
 def drain(events: trio.MemoryReceiveChannel[PeerEvent]) -> Iterator[PeerEvent]:
-    """The events that have happened."""
+    """Yield the peer events that are already in the channel, without waiting for more."""
     while True:
         try:
             yield events.receive_nowait()

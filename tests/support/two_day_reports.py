@@ -1,4 +1,4 @@
-"""Two clinics that work on two days, and their reports."""
+"""Simulates two days of activity in a two-clinic coalition, for tests of audit reports on consecutive periods."""
 
 import time
 from contextlib import contextmanager
@@ -16,7 +16,11 @@ from stopped_clinic import StoppedClinic
 
 @contextmanager
 def create_two_day_reports(place, versions=24):
-    """`first` and `earlier` are reports of the first day, `short` and `whole` of the second. The clock stays there."""
+    """Simulate two days of activity, and yield a namespace with the audit reports and the stopped clinic.
+
+    `first` and `earlier` are reports on the first day, and `short` and `whole` are reports on the second. The clock
+    stays on the second day until the block exits.
+    """
 
     async def run_scenario():
         async with run_audit_scenario(place, busy=False) as m:

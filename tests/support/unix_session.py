@@ -1,4 +1,4 @@
-"""A session of `requests` whose connections go to a Unix socket, whatever host an address names."""
+"""A `requests` session that connects to a Unix socket regardless of the URL's host, for raw local API calls."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TIMEOUT_S = 10.0
 
 
 def create_unix_session(path: Path) -> requests.Session:
-    """A session that keeps no connection: each request opens one."""
+    """Create a `requests` session that opens a new connection to the Unix socket at `path` for each request."""
 
     class Connection(HTTPConnection):
         def connect(self) -> None:

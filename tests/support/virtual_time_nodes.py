@@ -1,4 +1,4 @@
-"""Whole nodes over the in-memory network, on trio's clock: the product's service, core and store port."""
+"""Runs the real node service and core in virtual time, with an in-memory network and store."""
 
 from __future__ import annotations
 
@@ -24,15 +24,19 @@ from memory_store import MemoryStore
 
 T = TypeVar("T")
 GOSSIP = True
-"""Whether nodes gossip. The fixture `gossip` has every test of a module run both ways: nothing may depend on it."""
+"""Whether nodes gossip. The `gossip` fixture runs every test of a module with and without gossip, because no behavior
+may depend on it.
+"""
 CATCH_UP_S = 30.0
-"""Where messages are lost, it may take some rounds; a test that is about this looks for itself."""
+"""How long to wait for nodes to catch up, which can take several rounds if messages are lost. Tests of catching up
+check the result themselves.
+"""
 
 CALLBACKS = replace(DENY_ALL, can_roll_back_to=can_roll_back_to)
 
 
 class TrioClock:
-    """The node's clock on trio's time, which a test lets jump."""
+    """A node clock that follows trio's clock, which a test can advance instantly."""
 
     def __init__(self, started: int = START - 3600, zero: float | None = None) -> None:
         self._clock = trio.lowlevel.current_clock()
@@ -54,7 +58,7 @@ class TrioClock:
 
 
 class InlineRunner:
-    """Runs calls where they are made, so that virtual time never passes meanwhile."""
+    """A runner that calls functions directly instead of on the worker thread, so virtual time can't pass meanwhile."""
 
     async def run(self, function: Callable[[], T]) -> T:
         await trio.lowlevel.checkpoint()
@@ -62,7 +66,7 @@ class InlineRunner:
 
 
 class VirtualTimeNode:
-    """One organization's node."""
+    """One organization's node, with an in-memory store and transport."""
 
     def __init__(self, organization: MemoryOrganization, network: MemoryNetwork, clock: TrioClock) -> None:
         self.name = organization.name
@@ -83,7 +87,7 @@ class VirtualTimeNode:
         self._stopped = trio.Event()
 
     def create_restarted_node(self) -> VirtualTimeNode:
-        """The node of a new process over the same store, not running yet."""
+        """Return a new node that uses the same store, as after a process restart. The new node isn't running yet."""
         restarted = VirtualTimeNode(self.organization, self.network, self._clock)
         restarted.store = self.store
         clock = TrioClock(self._clock.now(), self._clock.zero)
@@ -122,8 +126,12 @@ class VirtualTimeNode:
 async def run_virtual_nodes(
     world: MemoryCoalition, *, knows: Sequence[str] | None = None, seed: int = 1, loss_ppm: int = 0
 ) -> AsyncGenerator[dict[str, VirtualTimeNode]]:
-    """All members' nodes. Those of `knows` (by default all) begin with the governance records."""
-    # Every ask arrives before the quickest answers to it, so all members hold what a quorum has decided.
+    """Run a node for every member of `world`, and yield the nodes by member name.
+
+    The members in `knows` (by default, all members) start with the governance records.
+    """
+    # With these delays, every vote request arrives before the fastest response to it, so all members have the records
+    # that a quorum decided on.
     network = MemoryNetwork(Random(seed), delay_s=(0.03, 0.05), loss_ppm=loss_ppm)
     clock = TrioClock()
     nodes = {name: VirtualTimeNode(member, network, clock) for name, member in world.members.items()}
@@ -136,7 +144,7 @@ async def run_virtual_nodes(
     async with trio.open_nursery() as nursery:
         for node in nodes.values():
             await nursery.start(node.run)
-        # As an operator waits after a start: `comity node status --until quorum`.
+        # Wait as an operator would after startup with `comity node status --until quorum`.
         with trio.move_on_after(CATCH_UP_S):
             await advance_time_until(
                 lambda: all(node.core.voter.is_ready_to_vote(clock.now()) for node in nodes.values())
@@ -146,7 +154,7 @@ async def run_virtual_nodes(
 
 
 async def advance_time_until(condition: Callable[[], Any], within_s: float = 120.0) -> None:
-    """Let virtual time pass until something holds."""
+    """Advance virtual time until `condition` is true, and fail after `within_s` seconds."""
     with trio.fail_after(within_s):
         while not condition():
             with trio.move_on_after(0.05):
@@ -156,7 +164,7 @@ async def advance_time_until(condition: Callable[[], Any], within_s: float = 120
 def create_standalone_core(
     world: MemoryCoalition, name: str, store: MemoryStore | None = None
 ) -> CoalitionCore:
-    """A core of a member whose node does not run."""
+    """Create a member's core with a frozen clock and the governance records, without running a node."""
     member = world[name]
     identity = NodeIdentity(name, f"spiffe://{name}/node/n1", member.node)
     core = CoalitionCore(
@@ -174,7 +182,7 @@ def create_standalone_core(
 
 @dataclass(frozen=True)
 class FrozenClock:
-    """A clock that stands."""
+    """A clock that always returns the same time."""
 
     started: int = START - 3600
 

@@ -1,4 +1,4 @@
-"""One intent with its ask, judged as a voter would, with any record of it exchanged for another."""
+"""Evaluates one intent and its vote request as a voter would, and lets a test replace any record involved."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from memory_coalition import INSTITUTE, START, MemoryCoalition
 
 
 class VoteScenario:
-    """An intent of the institute, asked for at `START`, with what the ask relies on."""
+    """An intent of the institute, its vote request at time `START`, and the records that the request depends on."""
 
     def __init__(
         self, *assets: str, world: MemoryCoalition | None = None, who: str = "automation/main", **intent: Any

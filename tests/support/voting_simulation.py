@@ -1,8 +1,8 @@
-"""Many organizations in one process, on virtual time, over a bad network.
+"""Simulates voting among many organizations over an unreliable network, in one process on virtual time.
 
-The machines are the product's own (`Voter`, `Requester`, `RecordSet`); here are only a clock, a heap of things
-to come, and the faults. Everything random comes from one seed, so the same seed is the same run: `trace` is its
-digest. Liars are voters whose answers are bent before they are sent.
+The state machines are Comity's own (`Voter`, `Requester`, and `RecordSet`). This module adds only a clock, an event
+queue, and the faults. All randomness comes from one seed, so the same seed reproduces the same run, and `trace` is a
+digest of that run. Byzantine voters are simulated by altering their votes before they are sent.
 """
 
 from __future__ import annotations
@@ -49,23 +49,22 @@ ByzantineVoter = Callable[["Simulation", MemoryOrganization, SignedRecord], list
 
 @dataclass(frozen=True)
 class NetworkFaults:
-    """What the network does to messages, as probabilities and seconds."""
+    """The probabilities of message loss and duplication in a simulated network, and its delays in seconds."""
 
     loss: float = 0.0
     duplicate: float = 0.0
     delay_min_s: float = 0.001
     delay_max_s: float = 0.2
     slow: float = 0.0
-    """Chance that a message takes up to 20 s, so that it overtakes and is overtaken."""
+    """The probability that a message takes up to 20 seconds, which reorders it relative to other messages."""
 
 
 @dataclass
 class Simulation:
-    """One run.
+    """One seeded simulation of a coalition's members voting over an unreliable network.
 
     Attributes:
-        permits, refusals: certificates that came about, with the organization that holds them.
-        settled: where each intent stands.
+        settled: the latest status of each intent, by intent ID.
     """
 
     world: MemoryCoalition
@@ -94,7 +93,7 @@ class Simulation:
         heapq.heappush(self._heap, (max(when, self.now), next(self._order), act))
 
     def run(self, until: float) -> None:
-        """Let time pass."""
+        """Process scheduled events in order, advancing virtual time to `until`."""
         while self._heap and self._heap[0][0] <= until:
             self.now, _, act = heapq.heappop(self._heap)
             act()
@@ -104,10 +103,13 @@ class Simulation:
         since, until = self.down.get(name, (0.0, 0.0))
         return not since <= self.now < until
 
-    # The network
+    # Network
 
     def send(self, source: str, target: str, deliver: Callable[[], None], message: object = None) -> None:
-        """Carry a message, or lose it, or carry it twice, sooner or later. A benchmark counts `message`."""
+        """Call `deliver` after a random delay, possibly twice or not at all, to simulate sending a message.
+
+        `message` is not used here. A benchmark overrides this method to count the messages.
+        """
         copies = 1 + (self._random.random() < self.faults.duplicate)
         for _ in range(copies):
             if self._random.random() < self.faults.loss:
@@ -122,10 +124,10 @@ class Simulation:
 
             self.schedule_at(self.now + delay, deliver_if_up)
 
-    # The machines
+    # State machines
 
     def handle(self, name: str, event: Event | VoteRequestArrived) -> tuple[object, ...]:
-        """Give an event to a member's voter or requester. Returns the effects."""
+        """Pass an event to a member's voter or requester, and return the resulting effects."""
         if isinstance(event, VoteRequestArrived):
             return self.world[name].voter.handle(int(self.now), event)
         return self.world[name].requester.handle(self.now, event)
@@ -135,7 +137,7 @@ class Simulation:
         self.schedule_at(START + at, lambda: self.drive_requester(name, IntentFiled(intent, tuple(offered))))
 
     def propagate_record(self, record: SignedRecord, at: float, only: tuple[str, ...] | None = None) -> None:
-        """A record reaches members by anti-entropy, each at its own time after `at`."""
+        """Deliver a record to each member at a random time after `at`, as background synchronization would."""
         for name in only or tuple(self.world.members):
 
             def deliver_when_up(name: str = name) -> None:
@@ -194,10 +196,13 @@ class Simulation:
         arrived = VoteArrived(ask, vote)
         self.send(source, target, partial(self.drive_requester, target, arrived), arrived)
 
-    # What must hold
+    # Invariants
 
     def check_safety(self) -> None:
-        """No permit and refusal of one (intent, t); no permit beyond what each supporter voted for."""
+        """Assert that no voting round has both a permit and a refusal, and that no permit exceeds its votes.
+
+        A round is identified by its intent and its timestamp `t`.
+        """
         permits: dict[tuple[bytes, int], Permit] = {}
         refusals: dict[tuple[bytes, int], Refusal] = {}
         for organization in self.world.members.values():
@@ -211,7 +216,10 @@ class Simulation:
 
 
 def check_permit(body: Permit, holdings: RecordSet) -> None:
-    """Against a plain reading of the rule, not the product's tally."""
+    """Assert that a permit has a quorum of votes, and grants no more than any of those votes allows.
+
+    The check implements the rule independently, instead of using Comity's own vote counting.
+    """
     epoch = holdings.epoch
     voters: dict[str, Vote] = {}
     for vote_id in body.votes:
@@ -230,13 +238,13 @@ def check_permit(body: Permit, holdings: RecordSet) -> None:
         assert set(claim.live) <= set(voters), "a live owner did not vote"
 
 
-# Liars
+# Byzantine voters
 
 
 def vote_always_execute(
     simulation: Simulation, organization: MemoryOrganization, vote: SignedRecord
 ) -> list[SignedRecord]:
-    """Says execute to everything, whatever was judged."""
+    """Replace a vote with one that allows everything, regardless of how the voter evaluated the intent."""
     return [_rewrite_vote(organization, vote, build_execute_outcome)]
 
 
@@ -257,7 +265,7 @@ def vote_always_refuse(
 def vote_both_ways(
     simulation: Simulation, organization: MemoryOrganization, vote: SignedRecord
 ) -> list[SignedRecord]:
-    """Votes twice, for and against."""
+    """Replace a vote with two conflicting votes: one to execute and one to refuse."""
     return vote_always_execute(simulation, organization, vote) + vote_always_refuse(
         simulation, organization, vote
     )

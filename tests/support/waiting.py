@@ -1,4 +1,4 @@
-"""Pauses between two looks at a condition. A test that looks without a pause takes a core from the other tests."""
+"""Backoff and timeouts for tests that poll for a condition, so that they don't take CPU from other tests."""
 
 from __future__ import annotations
 
@@ -11,21 +11,23 @@ import trio
 PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 0.5
 LATE_VOTES_S = 3.0
 PAUSE_FRACTION = 0.1
-"""A pause is this share of the time that has passed. A long wait costs few looks, and ends at most a tenth late."""
+"""The length of a pause as a fraction of the time waited so far. A long wait therefore needs few polls, and finishes at
+most 10% late.
+"""
 
 
 class PollTimer:
-    """One wait for a condition, from now on."""
+    """The backoff and timeout for one polling loop, measured from when this object is created."""
 
     def __init__(self, within_s: float) -> None:
         self._began, self._within_s = time.monotonic(), within_s
 
     def pause(self, failure: object = "it did not happen in time") -> None:
-        """Pause before the next look. The test fails if the time is over."""
+        """Sleep before the next poll, or fail the test with the message `failure` if the timeout has passed."""
         threading.Event().wait(self._compute_pause_s(failure))
 
     async def pause_async(self, failure: object = "it did not happen in time") -> None:
-        """Pause in the same way, while other tasks run."""
+        """Sleep before the next poll while other Trio tasks run, or fail the test if the timeout has passed."""
         with trio.move_on_after(self._compute_pause_s(failure)):
             await trio.sleep_forever()
 
@@ -36,7 +38,10 @@ class PollTimer:
 
 
 def submit_for_votes(client, form):
-    """Submit a step. A test that expects a deferral sets a short wait, and on a busy machine the votes come later."""
+    """Submit a step, and keep polling briefly if a short wait expired before the votes arrived.
+
+    A test that expects a deferral sets a short wait, but on a busy machine the votes can take longer than that.
+    """
     response, wait = client.submit_step(form), PollTimer(math.inf)
     deadline = time.monotonic() + (LATE_VOTES_S if 0 < form.wait_s <= 1 else 0)
     while response.outcome == "defer" and not response.needs and time.monotonic() < deadline:

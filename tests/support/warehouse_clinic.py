@@ -1,4 +1,7 @@
-"""A clinic with its tables in an engine: a real node, with one kind of rule for each folder of assets."""
+"""A clinic's real node and policy, for tests of governed tables in a SQL engine.
+
+Each asset prefix, such as `out/` or `own/`, is subject to a different kind of rule.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from comity.dagster_bridge import govern
 from study_coalitions import NORTH, StudyMember, build_asset_rule, build_policy_toml, run_study_harness
 
 CODE = Path(__file__).parent / "warehouses"
-"""A small folder to measure."""
+"""A small code root, so that measuring a step's code is fast."""
 PATIENTS = (
     "create table {s}.patients as select * from (values (1, 'ada@mail.example', 'A', 3),"
     " (2, 'bo@mail.example', 'A', 0), (3, 'cy@mail.example', 'B', 8)) as given (id, email, ward, days)"
@@ -41,7 +44,7 @@ when { resource.column_class == "identifier" };
         "own/groups", '@mode("restrict") @reason("small") @obliges("min_group_rows(column=ward, rows=2)")'
     )
 )
-"""`listed/*`, and `out/*` and `large/*` if they are made from `patients`, go without `email`."""
+"""These rules withhold `email` from `listed/*`, and from `out/*` and `large/*` if those are derived from `patients`."""
 
 
 @contextmanager
@@ -59,7 +62,7 @@ def open_step(node: StudyMember, **options: Any):
 def materialize_governed(
     node: StudyMember, assets, *, select=None, partition=None, resources=None, **options: Any
 ):
-    """Govern assets, and run them in this process."""
+    """Put Dagster assets under the governance of `node`, and materialize them in this process."""
     govern_options = {"home": node.home, "code_root": CODE, "purpose": "study", **options}
     govern(dg.Definitions(assets=assets, resources=resources), **govern_options)
     return dg.materialize(

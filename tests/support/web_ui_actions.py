@@ -1,4 +1,4 @@
-"""What people do at the page of a node, and the nodes that they do it at; for tests and for the pictures."""
+"""Nodes that serve the web UI, and common user actions in it, for browser tests and the manual's screenshots."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ OFFICER = "data-protection-officer"
 
 
 def enable_web_ui(home: NodeDirectory, listen: str = "127.0.0.1:0", **changes: Any) -> None:
-    """Set a node to serve its page, before it runs."""
+    """Configure a node to serve the web UI. Call this before the node starts."""
     config = read_config(home.config)
     write_config(home.config, replace(config, page_listen=listen, **changes), replace=True)
 
 
 @asynccontextmanager
 async def run_four_members(place: Path) -> AsyncGenerator[dict[str, InProcessNode]]:
-    """Four members, as `pair`."""
+    """Run a coalition of four members, set up as in `run_members_with_web_ui`."""
     async with run_members_with_web_ui(place, FOUR_MEMBERS) as nodes:
         yield nodes
 
@@ -50,7 +50,10 @@ async def run_four_members(place: Path) -> AsyncGenerator[dict[str, InProcessNod
 async def run_members_with_web_ui(
     place: Path, members: Sequence[str] = (NORTH, SOUTH), **options: Any
 ) -> AsyncGenerator[dict[str, InProcessNode]]:
-    """Two members. The first asks, and has a page; so has the second, where the officer is."""
+    """Run a coalition, of two members by default, in which the north and south clinics serve the web UI.
+
+    The north clinic submits the steps, and the officer works at the south clinic.
+    """
     homes = create_coalition(place, members, **options)
     for member in (NORTH, SOUTH):
         enable_web_ui(homes[member])
@@ -60,13 +63,13 @@ async def run_members_with_web_ui(
 
 
 def build_pooled_step_request(**changes: Any) -> StepRequest:
-    """A step that waits for a data protection officer's approval."""
+    """Build a step request that needs a data protection officer's approval."""
     fields = {"context": CONTEXT, "purpose": "survival_study", "wait_s": 0.3} | changes
     return build_step_request("pooled", "patients", **fields)
 
 
 async def submit_deferred_step(north: InProcessNode, **changes: Any) -> StepResponse:
-    """Have a clinic ask for what waits then."""
+    """Materialize `patients`, then submit a step that is deferred for approval, and return the response."""
     await materialize_output(
         north,
         await submit_step(north, build_step_request("patients", context=CONTEXT, purpose="survival_study")),
@@ -78,11 +81,11 @@ async def submit_deferred_step(north: InProcessNode, **changes: Any) -> StepResp
 
 
 async def log_in(screen: BrowserSession, house: InProcessNode, role: Any = "operator") -> str:
-    """Come in by a link, and open *Waiting*. Answers with the page's address."""
+    """Log in to the web UI with a login link, open the *Waiting* view, and return the UI's base URL."""
     link_response = await house.call_api(lambda client: client.create_web_ui_link(), role)
     link = str(link_response["link"])
     await screen.run_in_first_tab(lambda page: page.goto(link))
-    # A tab that has the page already loads it again.
+    # If the tab already has the web UI open, it reloads, so wait for the code to disappear from the URL.
     await screen.run_in_first_tab(lambda page: page.wait_for_url(lambda url: "#code=" not in url))
     await screen.run_in_first_tab(lambda page: page.locator("nav a[aria-current]").wait_for())
     await screen.run_in_first_tab(lambda page: navigate_to(page, "Waiting"))
@@ -90,14 +93,14 @@ async def log_in(screen: BrowserSession, house: InProcessNode, role: Any = "oper
 
 
 def navigate_to(page: Page, view: str) -> None:
-    """Follow a link of the navigation."""
+    """Click the navigation link for `view`, and wait until that view is active."""
     page.locator("nav a", has_text=view).click()
-    # The view that is left has the same buttons, perhaps.
+    # Wait for the new view, because the previous view may have the same buttons.
     page.locator("nav a[aria-current]", has_text=view).wait_for()
 
 
 async def generate_browser_key(screen: BrowserSession) -> dict[str, str]:
-    """Make the person's key in the browser. Answers with its public half."""
+    """Generate the user's key in the browser, and return the public key."""
 
     def generate_and_read_key(page: Page) -> str:
         navigate_to(page, "Your key")
@@ -109,7 +112,7 @@ async def generate_browser_key(screen: BrowserSession) -> dict[str, str]:
 
 
 def import_key(page: Page, file: Path, passphrase: str = "") -> None:
-    """Take a key from a file, at the view *Your key*."""
+    """Import a key from a PEM file. The *Your key* view must be open."""
     page.locator("#pem").set_input_files(file)
     page.locator("#passphrase").fill(passphrase)
     page.locator("#import").click()
@@ -118,7 +121,7 @@ def import_key(page: Page, file: Path, passphrase: str = "") -> None:
 async def issue_browser_credential(
     house: InProcessNode, place: Path, public: dict[str, str], **changes: Any
 ) -> SignedRecord:
-    """Have the organization issue a credential for the key of a browser."""
+    """Have the organization issue an approver's credential for a browser's public key."""
     file = place / f"{public['public'][:12]}.pub.json"
     file.write_text(json.dumps(public))
     credential_options = replace(
@@ -135,23 +138,23 @@ async def issue_browser_credential(
 async def set_up_officer(
     screen: BrowserSession, house: InProcessNode, place: Path, **changes: Any
 ) -> SignedRecord:
-    """Somebody with a key in the browser, and a credential to approve."""
+    """Generate a key in the browser, and issue a credential that lets the key's holder approve steps."""
     return await issue_browser_credential(house, place, await generate_browser_key(screen), **changes)
 
 
 def open_intent(page: Page, intent: str) -> None:
-    """Open the page of one intent."""
+    """Open the detail view of an intent."""
     page.evaluate("hash => { location.hash = hash }", f"#/intent/{intent}")
     page.locator("#digest").wait_for(state="attached")
 
 
 def expand_all_sections(page: Page) -> None:
-    """Open everything that is folded."""
+    """Expand every collapsed section of the page."""
     page.locator("details").evaluate_all("all => all.forEach((each) => { each.open = true })")
 
 
 def approve_open_intent(page: Page) -> None:
-    """Press the buttons."""
+    """Approve and sign the intent that is open, and wait for the outcome."""
     page.locator("#approve").click()
     page.locator("#sign").click()
     page.locator("#outcome").wait_for()

@@ -1,7 +1,8 @@
-"""Members that cosign each other's logs on virtual time, while they lose power, are restored, get new keys and lie.
+"""Simulates members that cosign each other's logs under faults, on virtual time, for tests of witnessing.
 
-The core, the service and the task that asks witnesses are the product's. An onlooker notes the leaves behind each
-checkpoint that leaves a node, and compares them by plain reading.
+Members lose power, are restored from backups, get new keys, and send forged responses. The core, the service, and the
+task that requests cosignatures are Comity's own. An observer records the log leaves behind each checkpoint that a node
+sends, and compares them directly.
 """
 
 from __future__ import annotations
@@ -45,26 +46,26 @@ from memory_network import MemoryNetwork, MemoryTransport
 from virtual_time_nodes import InlineRunner, TrioClock
 
 FAULT_PHASE_S = 400.0
-"""So long there are faults and new records."""
+"""How long faults are injected and new records are added."""
 POWER_LOSS_PROBABILITY = 0.02
-"""The chance of a power cut before and after each commit."""
+"""The probability of a power loss before and after each commit."""
 
 
 async def sleep_virtual_time(seconds: float) -> None:
-    """Let virtual time pass."""
+    """Sleep for `seconds` of virtual time."""
     with trio.move_on_after(seconds):
         await trio.sleep_forever()
 
 
 def build_log_leaves(name: str, size: int, same: int = 0) -> list[bytes]:
-    """Leaves, of which the first few are the same in all histories."""
+    """Return `size` log leaves that are specific to `name`, except that the first `same` are common to all names."""
     return [sha256(f"{name if index >= same else ''} {index}".encode()) for index in range(size)]
 
 
 def build_cosign_request(
     author: SigningIdentity, origin: str, leaves: Sequence[bytes], old: int = 0
 ) -> CosignFrame:
-    """The request to cosign any leaves."""
+    """Build a request to cosign a checkpoint of arbitrary `leaves`, with a consistency proof from size `old`."""
 
     def hash_leaf_range(begin: int, end: int) -> bytes:
         return IncrementalMerkleTree(leaves[begin:end]).compute_root()
@@ -89,7 +90,7 @@ def add_records(core: CoalitionCore, count: int, random: Random) -> None:
 
 
 class ObservedTransport(MemoryTransport):
-    """Shows the onlooker the requests for cosignatures, and their answers."""
+    """An in-memory transport that reports cosignature requests and their responses to its member for checking."""
 
     member: SimulatedMember
 
@@ -104,10 +105,11 @@ class ObservedTransport(MemoryTransport):
 
 
 class SimulatedMember:
-    """One member's node, over all of its processes.
+    """One member's simulated node, across all of its restarts.
 
     Attributes:
-        warned: when a witness showed this process a checkpoint that its store does not lead to.
+        warned: the time at which a witness showed the current process a checkpoint that is inconsistent with the node's
+            own store, or `None` if no witness has.
     """
 
     core: CoalitionCore
@@ -140,7 +142,8 @@ class SimulatedMember:
 
     async def _run(self) -> None:
         world, store = self.coalition.world, self.store
-        # As on a real disk after a power cut, and in a copy. Peers then read the feed from its beginning.
+        # Change the store's incarnation, as happens on a real disk after a power loss or a copy. Peers then read the
+        # feed from the beginning.
         store._incarnation = self.coalition.random.randbytes(16)
         clock = TrioClock(self.coalition.clock.now(), self.coalition.clock.zero)
         identity = NodeIdentity(self.name, self.peer.name, self.author)
@@ -219,7 +222,7 @@ class SimulatedMember:
                 self.warned = self.core.clock.now()
 
     def restart(self, store: CrashableMemoryStore, *, with_new_key: bool) -> None:
-        """End the process. The next one finds this store."""
+        """Stop the node's current process, and have the next process start from `store`."""
         if with_new_key:
             signer, now = derive_test_key(f"{self.name} {len(self.certificates)}"), self.coalition.clock.now()
             body = replace(decode_body(self.certificates[0], NodeCertificate), key=signer.public_key)
@@ -239,7 +242,11 @@ class SimulatedMember:
 
 @dataclass
 class WitnessSimulation:
-    """Four members. All lose power. One renews its key and is restored, one's disk is set back, and one lies."""
+    """A simulated coalition of four members that witness each other's logs, and that all suffer power losses.
+
+    In addition, one member renews its key and is restored from a backup, one has its disk rolled back, and one sends
+    forged responses.
+    """
 
     seed: int
     counts: Counter[str] = field(default_factory=Counter)
@@ -281,13 +288,16 @@ class WitnessSimulation:
         await sleep_virtual_time(self.random.uniform(10, 200))
         self.set_back.restart(copy, with_new_key=False)
         if self.seed % 2:
-            # No witness can warn it before it signs.
+            # Isolate the node, so that no witness can warn it before it signs.
             self.network.partition([self.set_back.peer])
             await sleep_virtual_time(90)
             self.network.heal_partitions()
 
     async def send_forked_checkpoints(self) -> None:
-        """The liar shows two histories of a further log: to one witness or to two, at one size or at two."""
+        """Have the dishonest member send checkpoints for two conflicting histories of an additional log.
+
+        Depending on the seed, the checkpoints go to one witness or two, and have the same size or different sizes.
+        """
         liar, random = self.liar, self.random
         origin = build_log_origin(liar.name, self.world.genesis.id, liar.author.signer.public_key, 1)
         size = random.choice((1, 4, 7, 16, 33))
@@ -302,7 +312,7 @@ class WitnessSimulation:
             await MemoryTransport.request(liar.transport, witness.peer.name, frame, timeout_s=10)
 
     def find_forked_members(self) -> set[str]:
-        """The members of which two checkpoints of one log have left, of which neither continues the other."""
+        """Return the members that have sent two checkpoints of the same log where neither extends the other."""
         return {
             name
             for (name, _), histories in self.histories.items()

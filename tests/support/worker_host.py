@@ -1,4 +1,4 @@
-"""A node that serves workers, with what issues their tokens."""
+"""Runs a node that accepts connections from workers, and issues worker tokens for it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from ports import find_free_ports
 
 @dataclass
 class WorkerHost:
-    """A node that serves workers."""
+    """A running node that accepts connections from workers."""
 
     house: InProcessNode
 
@@ -29,7 +29,7 @@ class WorkerHost:
         patterns = [word for asset in assets for word in ("--asset", asset)]
         more = [word for key, value in options.items() for word in (f"--{key}", value)]
         args = ("worker", "issue", name, *patterns, *more, "--home", self.house.home.path, "--json")
-        # The command asks the node, which runs in this thread.
+        # The command calls the node, which runs in this thread, so the command must run in another one.
         result = await trio.to_thread.run_sync(lambda: run_comity(*args))
         access = read_worker_access(result.json["variables"])
         assert access is not None

@@ -1,6 +1,6 @@
-"""What an installation brings: licences, known vulnerabilities, the bill of materials. Each check is shown a breach.
+"""Tests the checks on installed dependencies: licenses, known vulnerabilities, and the bill of materials.
 
-Advisories come from an OSV service of the tests on loopback.
+Each check is given a violation to detect. Advisories come from a fake OSV service on the loopback interface.
 """
 
 from __future__ import annotations

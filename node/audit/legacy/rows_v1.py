@@ -1,7 +1,8 @@
-"""The rows of a statement with `v` = 1, which version 0.2.0 wrote. They are only checked, and never written.
+"""Derives the rows of format 1 audit reports, which Comity 0.2.0 wrote. They are verified but never written.
 
-That form has one row for each asset of a request: its last permit, with the versions of all permits. A node could
-choose it to hide a row, so the check also names the rows that the same records give today.
+Format 1 has one row for each asset in an intent, showing its last permit and the versions from all its permits. A node
+could choose this format to hide a row, so verification also lists the rows that the current format derives from the
+same records.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def derive_v1_rows(
 
 
 def is_omitted_from_v1(row: ReportRow, v1_rows: Sequence[ReportRow]) -> bool:
-    """Whether the rows of an asset in the first form lack a row of today, or contradict it."""
+    """Check whether an asset's rows in a format 1 report omit or contradict `row`, a row in the current format."""
     if row.answer:
         return not any(
             {*row.approved_by} <= {*old.approved_by} and {*row.declined_by} <= {*old.declined_by}
@@ -44,7 +45,7 @@ def is_omitted_from_v1(row: ReportRow, v1_rows: Sequence[ReportRow]) -> bool:
 
 
 def _find_revocations(record: StoredRecord, row_source: RowSource) -> list[StoredRecord]:
-    """The revocations of a record by any key of its organization."""
+    """Return the revocations of `record` that were signed by any key of the record's own organization."""
     return [
         other
         for other in row_source.related

@@ -1,1 +1,1 @@
-"""Commands for the authority to act: `comity key`, `credential`, `agent` and `mcp`."""
+"""Commands that manage who is authorized to act: `comity key`, `credential`, `agent`, and `mcp`."""

@@ -1,4 +1,4 @@
-"""`comity agent list`, `show`, `suspend`, `resume` and `narrow`: see what an agent does, and stop or limit it."""
+"""Implements `comity agent list`, `show`, `suspend`, `resume`, and `narrow`, which monitor and restrict agents."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def list_agents(at: CommonOptions) -> None:
 
 
 def _format_credential_state(row: AgentCredential) -> str:
-    # A node of an earlier release does not say whether a credential waits.
+    # Nodes on earlier releases don't report whether a credential is waiting for a restore to be confirmed.
     if row["state"] == "in force" and row.get("unconfirmed"):
         return "waiting for node restore --confirm"
     if row["suspended_until"]:
@@ -192,7 +192,10 @@ def _format_call_outcome(call: AgentCall) -> str:
 
 
 def _list_own_agent_credentials(at: SigningOptions, name: str) -> list[AgentCredential]:
-    """The credentials of an own agent, or of all own agents, in the coalitions that are meant."""
+    """Return the credentials of this organization's agent `name`, or of all its agents if `name` is empty.
+
+    If `--coalition` was given, return only the credentials in that coalition.
+    """
     signing, client = at.load_signing_context(), _create_agent_client(at)
     own_member = signing.read_config().member
     agents = [client.get_agent(name, limit=1)] if name else client.list_agents()
@@ -214,7 +217,7 @@ def _build_agent_owner(at: SigningOptions, key: Path | None) -> AgentController:
 
 
 def _is_or_will_be_active(row: AgentCredential) -> bool:
-    """Whether a credential counts now, or will count by itself."""
+    """Check whether an agent's credential is valid now, or will become valid without anyone taking action."""
     from comity.node.signing.agents import USABLE_STATES
 
     return row["state"] in USABLE_STATES or bool(row["suspended_until"])
@@ -256,7 +259,7 @@ def suspend(
     if until and expires_at <= now():
         raise ConfigError(f"--until {until} is in the past. The current time is {format_time(now())}.")
     owner = _build_agent_owner(at, key)
-    # An agent that is suspended only through its delegator would go on when that suspension ends.
+    # Also suspend an agent that is suspended only through its delegator, or it would resume when that suspension ends.
     rows = [
         row
         for row in _list_own_agent_credentials(at, name)
@@ -268,7 +271,7 @@ def suspend(
 
 
 def _add_reissuing_command(verb: str, text: str, *examples: str) -> None:
-    """Add `resume` or `narrow`. They have the same options."""
+    """Register `comity agent resume` or `comity agent narrow`, which have the same options."""
 
     def run_command(
         at: SigningOptions,
@@ -359,7 +362,7 @@ def _reissue_credentials(
             command=f"comity agent show {name}",
         )
     issued = owner.sign_replacement_credentials(chosen, narrowing)
-    # A suspension with an end would let the wider credential come back.
+    # Suspend the old credential indefinitely. If a suspension expired, the broader credential would become valid again.
     old = [row for row in rows if _is_or_will_be_active(row) and (not is_suspended or row["suspended_until"])]
     signed = [*(owner.sign_suspension(row, reason="replaced") for row in old), *issued]
     _publish_and_report(at, "Resumed" if is_suspended else "Restricted", chosen, signed, wait)
@@ -368,7 +371,7 @@ def _reissue_credentials(
 def _publish_and_report(
     at: SigningOptions, verb: str, rows: Sequence[AgentCredential], signed: Sequence[SignedRecord], wait: int
 ) -> None:
-    """Publish records in their order, and say who has acknowledged those that take something back."""
+    """Publish signed records in order, and print which members have acknowledged the suspensions among them."""
     from comity.node.signing.agents import wait_for_acknowledgments
 
     signing = at.load_signing_context()

@@ -1,4 +1,4 @@
-"""`comity credential issue`, `list`, `revoke` and `revocations`: give, delegate and end the authority to act."""
+"""Implements `comity credential issue`, `list`, `revoke`, and `revocations`, which grant and revoke authority."""
 
 from __future__ import annotations
 
@@ -271,10 +271,10 @@ def issue(
 
 
 def list_credential_warnings(signing: SigningContext, body: Credential, *, named: bool) -> list[str]:
-    """Return warnings about parts of a credential that have no effect, or perhaps not the intended one.
+    """Return warnings about parts of a credential that have no effect, or may not have the intended effect.
 
     Args:
-        named: whether the user named the assets. By default they are all assets of the organization.
+        assets_specified: whether the user specified the assets. The default is all of the organization's assets.
     """
     from comity.node.signing.known_names import load_known_names
     from comity.protocol.decision_inputs.extracts import get_extract_source
@@ -461,7 +461,7 @@ def revoke(
 
 
 def _print_remaining_credentials(console: Console, others: tuple[str, ...], *, is_automation: bool) -> None:
-    """Name the credentials that the key of a revoked one still holds, such as the one before a renewal."""
+    """Print the other credentials that a revoked credential's key still has, such as one from before a renewal."""
     if not is_automation:
         for other in others:
             console.print(
@@ -480,9 +480,13 @@ def _print_remaining_credentials(console: Console, others: tuple[str, ...], *, i
 def _prepare_counterpart_revocations(
     signing: SigningContext, credential: str, reason: str, at: SigningOptions, *, should_sign: bool
 ) -> tuple[list[dict[str, str]], list[SignedRecord]]:
-    """List the renewals of a credential, and the records for the same holder and key in other coalitions.
+    """List a credential's renewals, and the records for the same holder and key in other coalitions.
 
-    With `signs`, sign their revocations. With `--coalition`, those in other coalitions stay.
+    If `should_sign` is true, also sign a revocation for each of these records. With `--coalition`, the records in other
+    coalitions are not revoked.
+
+    Returns:
+        A summary of each record, and the signed revocations.
     """
     from comity.node.signing.counterparts import find_counterpart_records, find_linked_renewals
     from comity.node.signing.credentials import sign_record_revocation

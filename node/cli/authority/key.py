@@ -1,4 +1,4 @@
-"""`comity key new`, `show`, `renew`, `lost` and `stolen`: make signing keys, renew a node's, and replace others."""
+"""Implements `comity key new`, `show`, `renew`, `lost`, and `stolen`, which create, rotate, and replace keys."""
 
 from __future__ import annotations
 
@@ -236,7 +236,10 @@ def stolen(
 
 
 def _parse_compromise_time(since: str) -> int:
-    """Parse `--since` to seconds since 1970. Refuse a future time: the thief's signatures until then would count."""
+    """Parse the `--since` time at which a key was compromised, and return it as a Unix timestamp.
+
+    A future time is rejected, because anything that the thief signed until then would remain valid.
+    """
     from comity.node.signing.context import now
 
     compromised_since = parse_time_option("--since", since)
@@ -373,7 +376,7 @@ def _replace_holder_key(at: SigningOptions, whose: str, new: Path | None, *, rea
             command="comity coalition rekey --help",
         )
     signing = at.load_signing_context()
-    # Check this before anything is signed: without a node, no member would learn of the records.
+    # Check that the node is running before signing anything. Without it, no member would receive the records.
     list_coalition_contexts(signing)[0].create_operator_client().get_status()
     change = replace_key(signing, whose, new, at.organization_key, reason=reason, since=since)
     for record in (*(revocation for _, revocation in change.revoked), *change.issued):

@@ -1,4 +1,4 @@
-"""`comity key seal` and `comity key unseal`: encrypt the versions that exist, and get your own data back in clear."""
+"""Implements `comity key seal` and `comity key unseal`, which encrypt existing versions and decrypt your own data."""
 
 from __future__ import annotations
 

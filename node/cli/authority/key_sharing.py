@@ -1,4 +1,4 @@
-"""`comity key share` and `comity key import`: one key for the pseudonyms of several owners."""
+"""Implements `comity key share` and `comity key import`, which let several owners use the same pseudonym key."""
 
 from __future__ import annotations
 
@@ -121,12 +121,13 @@ def import_key(
 def _select_key_coalition_ids(
     signing: SigningContext, coalition_name: str, purpose: str, *, is_new: bool
 ) -> list[bytes]:
-    """The ids of the coalition that a key is for, and of its predecessors. By default it is the one with partners.
+    """Return the IDs of the coalition that a shared pseudonym key applies to, and of that coalition's predecessors.
 
-    It is empty if the home has no coalition, or if the key of an earlier release serves all.
+    The default coalition is the one that has partners. The list is empty if the node has no coalition, or if a key from
+    an earlier release applies to all coalitions.
 
     Raises:
-        Refused: several could be meant, or the home has none of that name.
+        `RequestRefusedError`: if several coalitions match, or if the node has no coalition with the given name.
     """
     from comity.node.client.coalition_choice import select_coalition
     from comity.node.coalition.epoch_signing import decode_epoch
@@ -153,7 +154,7 @@ def _select_key_coalition_ids(
 def _store_shared_key(
     signing: SigningContext, purpose: str, coalitions: list[bytes], key: bytes
 ) -> list[str]:
-    """Keep a key for the first of some coalitions, unless it serves there already. Returns warnings."""
+    """Save a shared pseudonym key for the first of `coalitions`, unless it already applies there. Return any warnings."""
     from comity.node.node_dir.data_keys import get_shared_key_path, load_shared_key
     from comity.node.node_dir.private_files import write_file
 

@@ -1,4 +1,8 @@
-"""`comity mcp`: loads the agent's key, finds its node and token (the `.env` file), and starts `mcp_server`."""
+"""Implements `comity mcp`, which starts the MCP server for an agent.
+
+The command loads the agent's key, finds its node and token (in the `.env` file), and starts
+`comity.node.cli.authority.mcp_server`.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,10 @@ def mcp(
     env_file = key.with_name(f"{key.name.removesuffix('.pem')}.env")
 
     def create_client() -> AgentClient:
-        """Read for each call, so that a renewed token needs no restart."""
+        """Create a client for the agent's node.
+
+        The settings are read on every call, so that a renewed token takes effect without a restart.
+        """
         variables: Any = os.environ
         if env_file.exists():
             lines = read_file(env_file, ENV_FILE_BYTES_MAX)[0].decode("utf-8-sig", "replace").splitlines()

@@ -1,6 +1,7 @@
-"""Speaks the Model Context Protocol for `comity mcp`: lists tools, picks credentials, signs and forwards each call.
+"""The Model Context Protocol server behind `comity mcp`.
 
-It holds the agent's key and a token that is good for these calls alone. The node checks, counts and answers.
+The server lists the tools, selects credentials, and signs and forwards each call. It has the agent's key and a token
+that is valid only for these calls. The node checks, counts, and responds to each call.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _WRITING_TOOLS: Final = frozenset({"make", "wait"})
 
 @dataclass(frozen=True, slots=True)
 class ToolCaller:
-    """An agent's key, and the way to its node."""
+    """An agent's signing identity and node client factory, used to sign tool calls and send them to the node."""
 
     identity: SigningIdentity
     client: Callable[[], AgentClient]
@@ -52,7 +53,7 @@ class ToolCaller:
     def call(
         self, tool: str, arguments: dict[str, Any], cancel: CancellationToken | None = None
     ) -> dict[str, Any]:
-        """Call a tool. Every error is an answer."""
+        """Call an agent tool on the node and return its response. Comity errors are returned as responses, not raised."""
         try:
             client, request = self.client(), ToolCallRequest(tool, arguments, secrets.token_hex(16))
             try:
@@ -89,9 +90,10 @@ class ToolCaller:
 
 
 def _select_credentials(credentials: Sequence[AgentCredential], purpose: object) -> list[AgentCredential]:
-    """The newest credential in force in each coalition, for a purpose if there is one.
+    """Select the newest active credential in each coalition, preferring those that allow `purpose` if it is given.
 
-    If none is in force, it is the newest of all: the node says why it does not count, and keeps the call.
+    If no credential is active, select the newest one anyway, so that the node explains why it is invalid and records
+    the call.
     """
     if not credentials:
         raise RequestRefusedError(
@@ -111,7 +113,7 @@ def _select_credentials(credentials: Sequence[AgentCredential], purpose: object)
 
 
 def _build_json_schema(kind: type) -> dict[str, Any]:
-    """The JSON schema of a type. Its own fields stand at the top, as the protocol asks."""
+    """Return the JSON schema for a type, with the type's own fields at the top level, as MCP requires."""
     parts = msgspec.json.schema(kind)["$defs"]
     top: dict[str, Any] = publish_references(parts.pop(kind.__name__))
     return {**top, "$defs": publish_schemas(parts)} if parts else top
@@ -133,7 +135,7 @@ def _build_tool_definition(name: str) -> types.Tool:
 
 
 def serve(caller: ToolCaller) -> None:
-    """Serve on the standard input and output, until the input ends. That cancels the calls under way."""
+    """Run the MCP server on standard input and output. When the input closes, cancel any calls in progress and return."""
 
     async def list_tools(_context: ServerRequestContext[Any], _params: object) -> types.ListToolsResult:
         return types.ListToolsResult(tools=[_build_tool_definition(name) for name in TOOLS])
@@ -164,7 +166,7 @@ def serve(caller: ToolCaller) -> None:
             finally:
                 cancel.cancel()
             group.cancel_scope.cancel()
-        # Language models read the text, so it leaves out empty fields.
+        # Omit empty fields from the text, because a language model reads it.
         nonempty_fields = {
             name: value for name, value in response.items() if value or (name, value) == ("requests_left", 0)
         }

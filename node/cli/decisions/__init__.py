@@ -1,1 +1,4 @@
-"""Decisions, and why: `comity intent`, `decision`, `why`, `cause`, `waiting`, `approve`, `code` and `ticket`."""
+"""Commands for making, inspecting, and explaining decisions.
+
+These are `comity intent`, `decision`, `why`, `cause`, `waiting`, `approve`, `code`, and `ticket`.
+"""

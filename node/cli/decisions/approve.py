@@ -1,4 +1,4 @@
-"""`comity approve`: a person approves or declines an intent with their own key, or withdraws that answer."""
+"""Implements `comity approve`, with which a person approves or declines an intent, or withdraws their response."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def approve(
 def _find_credential_for_intent(
     signing: SigningContext, credential: str, intent: SignedRecord
 ) -> SignedRecord:
-    """Return the named credential, or that of the same person in the coalition of the intent."""
+    """Return the specified credential, or the same person's credential in the intent's coalition."""
     from comity.node.signing.counterparts import load_credentials_for_run
 
     credentials = load_credentials_for_run(signing, credential)
@@ -150,7 +150,7 @@ def _find_credential_for_intent(
 def _sign_approval_or_decline(
     holder: SigningIdentity, intent: SignedRecord, hours: int, decline: str | None
 ) -> SignedRecord:
-    """Return the approval, or, if there is a reason, the record that declines it."""
+    """Sign an approval of `intent`, or a decline if `decline` gives a reason."""
     from comity.node.signing.approvals_and_tickets import sign_approval, sign_decline
 
     try:
@@ -164,7 +164,7 @@ def _sign_approval_or_decline(
 def _print_signed_response(
     signing: SigningContext, delivery: Any, out: Path | None, *, declined: bool, as_json: bool
 ) -> None:
-    """Print what was signed and which members were told. The status is 1 if the record has no effect."""
+    """Print the signed approval or decline and the members that received it. Exit with status 1 if it has no effect."""
     kind, record = "declined" if declined else "approval", delivery["record"]
     explain_problem = _explain_ineffective_decline if declined else _explain_ineffective_approval
     problem = explain_problem(signing, delivery["intent"], record) if out is None else ""
@@ -180,7 +180,10 @@ def _print_signed_response(
 
 
 def _require_can_decline(details: IntentDetails, key: str, credential: str, reason: str) -> None:
-    """Refuse a reason that cannot be signed, and a key whose approval under this credential counts and helps."""
+    """Raise an error if a decline's reason cannot be signed, or if the signer has already approved the intent.
+
+    Only a valid, effective approval with the same key and credential prevents the decline.
+    """
     from comity.node.signing.approvals_and_tickets import validate_decline_reason
 
     validate_decline_reason(reason)
@@ -194,9 +197,9 @@ def _require_can_decline(details: IntentDetails, key: str, credential: str, reas
 
 
 def _explain_ineffective_approval(signing: SigningContext, intent_id: str, approval: str) -> str:
-    """Return why a new approval does not help, as the local node sees it; empty if it counts."""
+    """Return why a new approval has no effect according to the local node, or an empty string if it is effective."""
     details = signing.create_reader_client().get_intent(intent_id)
-    # The run may have asked anew while the person was reading.
+    # The run may have submitted a new intent while the approver was reading this one.
     if newer := details.get("replaced_by"):
         return f"the request has been replaced by intent {newer}"
     if details["standing"] == "withdrawn":
@@ -205,7 +208,7 @@ def _explain_ineffective_approval(signing: SigningContext, intent_id: str, appro
 
 
 def _explain_ineffective_decline(signing: SigningContext, intent_id: str, declined: str) -> str:
-    """Return why the requester is not told that somebody declined; empty if the requester is told."""
+    """Return why the requester will not be notified of a decline, or an empty string if they will be."""
     details = signing.create_reader_client().get_intent(intent_id)
     if any(declined in row["records"] for row in details["declined"]):
         return ""
@@ -215,7 +218,7 @@ def _explain_ineffective_decline(signing: SigningContext, intent_id: str, declin
 def _withdraw_approvals_and_declines(
     signing: SigningContext, intent_id: str, key: Path, credential: str, out: Path | None, *, as_json: bool
 ) -> None:
-    """Withdraw this key's answers to an intent: each approval that counts, and each record that declines it."""
+    """Withdraw every valid approval and every decline that this key has signed for an intent."""
     from comity.node.signing.approvals_and_tickets import sign_withdrawal
 
     details = signing.create_reader_client().get_intent(intent_id)

@@ -1,4 +1,4 @@
-"""`comity cause`: the meaning of each code, and who can fix it."""
+"""Implements `comity cause`, which explains what each reason code means and who can fix the problem."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def cause(
 
 
 def convert_catalog_entry_to_json(page: CatalogEntry) -> dict[str, Any]:
-    """The texts of a code, for `--json`."""
+    """Convert the explanation of a reason code to a dictionary for `--json` output."""
     return {
         "family": page.family,
         "effect": page.effect,

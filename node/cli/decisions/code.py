@@ -1,4 +1,7 @@
-"""`comity code review`, `author`, `show`, `list` and `withdraw`: sign as a reviewer or author, and show who did."""
+"""Implements `comity code review`, `author`, `show`, `list`, and `withdraw`.
+
+These commands let people and agents sign as the reviewers or authors of code, and show who has signed.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ app = create_command_group(
 )
 
 FILES_SHOWN_MAX: Final = 20
-"""Files of one asset that are printed. `--json` has all."""
+"""The maximum number of files to print for one asset. `--json` output lists all of them."""
 
 NamesArgument = Annotated[
     list[str],

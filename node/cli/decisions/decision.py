@@ -1,4 +1,4 @@
-"""`comity decision`: list and show permits and refusals, with every vote."""
+"""Implements `comity decision`, which lists and shows permits and refusals with their votes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A decision in words, with its votes and causes, as `comity decision show` and `comity why` print it."""
+"""Prints a decision with its votes and causes, for `comity decision show` and `comity why`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def print_decision(out: Console, decision: DecisionDetails) -> None:
-    """Print a permit or refusal that was asked for by its id."""
+    """Print a permit or refusal that the user looked up by its ID."""
     out.print(f"{decision['kind'].capitalize()} {decision['decision']}: {decision['outcome']}")
     out.print(f"  for intent {decision['intent']}, requested by {decision['requester']}")
     if decision["expires"]:
@@ -40,9 +40,9 @@ def print_decision_details(
     full: bool = True,
     written: Sequence[WrittenVersion] = (),
 ) -> None:
-    """Print a decision with its votes, and each cause once, with the members whose votes name it.
+    """Print a decision with its votes, listing each cause once along with the members that reported it.
 
-    Without `full`, the explanations of a policy's own rules and of obligations are left out.
+    Unless `full` is true, omit the explanations of obligations and of a policy's own rules.
     """
     voters = ", ".join(
         f"{vote['member']} {_get_strictest_outcome(vote)}"
@@ -73,7 +73,7 @@ def print_decision_details(
         )
     causes: dict[str, tuple[str, ReasonEntry, set[str]]] = {}
     evaluations = [(group, vote["member"]) for vote in decision["votes"] for group in vote["classes"]]
-    # The causes of a refusal come before those of a mere restriction.
+    # List the causes of a refusal before the causes of a restriction.
     for group, member in sorted(evaluations, key=lambda pair: OUTCOME_ORDER.index(pair[0]["mode"])):
         for cause in group["causes"]:
             key = repr((cause["code"], cause["rule"], sorted(cause["parameters"].items())))
@@ -90,7 +90,7 @@ def print_decision_details(
         if not full:
             out.print(_format_reason_line("obligation:", obligation, ""))
             continue
-        # An obligation usually asks nothing of anybody. After a failure that would be wrong advice.
+        # The usual advice for an obligation is that nobody needs to act, which would be wrong after a failure.
         print_reason(out, "obligation:", obligation, "", ("obligation",), intent, show_advice=not has_failed)
 
 
@@ -132,7 +132,10 @@ def print_reason(
     *,
     show_advice: bool = True,
 ) -> None:
-    """Print a cause or a need of an intent with its code, its meaning, and, if advised, who can fix it, and how."""
+    """Print a cause, need, or obligation with its code and meaning.
+
+    If `show_advice` is true, also print who can fix the problem and how.
+    """
     from comity.node.messages.catalog import find_catalog_entry
     from comity.node.messages.coded_reasons import ROWS_BY_MISSING
     from comity.node.messages.reason_text import format_remedy
@@ -140,7 +143,7 @@ def print_reason(
 
     coded_reason = _to_coded_reason(reason)
     out.print(_format_reason_line(prefix, reason, suffix))
-    # The author of a policy may give a rule any reason, even one of Comity's own codes.
+    # A policy's author can give a rule any reason code, even a built-in one, so the built-in text may not apply.
     page = (
         find_catalog_entry(coded_reason.code, *families)
         if not coded_reason.rule or coded_reason.code == ROWS_BY_MISSING
@@ -150,18 +153,19 @@ def print_reason(
         out.print("      This rule comes from the policy. To read it, run: comity coalition show --full")
         return
     if not intent.get("open", True) and (page.family == "need" or page.effect == "explains"):
-        # The intent is decided or over, so a fix such as an approval would come too late.
+        # The intent is already decided or closed, so a fix such as an approval would come too late.
         return
     out.print(f"      {page.meaning}")
     if not show_advice:
         return
-    # If the context was measured, `govern(defs)` is no advice. The next lines say which part nobody recognises.
+    # If the step was already measured, suggesting `govern(defs)` doesn't help. The following lines say which part of
+    # the evidence is not recognized.
     how = "" if page.code == "tier" and intent.get("evidence") else f" {page.how}"
     out.print(f"      Who can fix it: {page.who}.{how}")
     fix = format_remedy(coded_reason, intent["intent"]) if "need" in families else ""
     commands = (fix,) if fix.startswith("comity ") else page.commands
     if page.code == "tier":
-        # The evidence says which command helps.
+        # The right command depends on the evidence, so it is printed with the evidence.
         return
     for line in fill_command_placeholders(commands, coded_reason.parameters, intent):
         out.print(f"        {line}")

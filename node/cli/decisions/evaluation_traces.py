@@ -1,4 +1,4 @@
-"""The evaluation traces of votes, as `comity decision show --trace` prints them. `--json` has the codes."""
+"""Prints the evaluation traces of votes for `comity decision show --trace`. The raw codes are in `--json` output."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ _WEIGHT_FACTOR_PHRASES: Final = {
     "tier": "the trust tier is {}",
     "observation": "{} reported a positive observation",
 }
-"""The reasons for a part of the weight, by code."""
+"""The text that explains each factor in a request's weight (confidence score), by factor code."""
 
 
 def print_evaluation_traces(out: Console, decision: DecisionTraces) -> None:
-    """Print the evaluation traces of a round of votes."""
+    """Print the evaluation traces for one round of votes, which show what each vote was based on."""
     for vote in decision["votes_missing"]:
         out.print(f"The decision references vote {shorten_id(vote)}, which is not stored on this node.")
     for trace in decision["workings"]:
@@ -148,7 +148,7 @@ def _print_evidence(out: Console, evidence: TraceEvidence) -> None:
 
 
 def print_evidence_checks(out: Console, lines: Iterable[Mapping[str, Any]]) -> None:
-    """Print the checks of evidence. An arrow marks the one that decides the tier."""
+    """Print the checks made on a step's attestation evidence. An arrow marks the check that determines the tier."""
     for line in lines:
         tier, arrow = line["tier"], "->" if line["deciding"] else "  "
         limit = f" ({'at most ' if tier else ''}tier {tier})" if tier < TIER_MAX else ""
@@ -185,7 +185,7 @@ def _print_partition_group(out: Console, group: EvaluatedAsset) -> None:
         out.print(f"    Ignoring the adverse records, the asset {_format_outcome(group['without_adverse'])}.")
     for cause in group["outcome"]["causes"]:
         if not cause["rule"]:
-            # Causes of rules are printed below, with their policy.
+            # Causes that come from a rule are printed below, under their policy.
             out.print(f"    because {format_reason(cause)}")
     for need in group["outcome"]["needs"]:
         out.print(f"    The step needs {format_reason(need)}.")
@@ -227,7 +227,7 @@ def _print_partition_group(out: Console, group: EvaluatedAsset) -> None:
 
 
 def _print_weight(out: Console, weight: EvaluatedWeight, minimum: int) -> None:
-    """Print the weight as a number from 0 to 1, and its parts."""
+    """Print a request's weight (its confidence score, from 0 to 1), the required minimum, and the contributing factors."""
     parts = [
         f"{part['ppm'] / 1e6:g} because {_WEIGHT_FACTOR_PHRASES.get(part['code'], part['code']).format(part['source'])}"
         for part in weight["terms"]
@@ -237,7 +237,7 @@ def _print_weight(out: Console, weight: EvaluatedWeight, minimum: int) -> None:
 
 
 def _format_outcome(outcome: EvaluatedOutcome) -> str:
-    """Return what may be done, with the columns that are left if the mode restricts."""
+    """Format an outcome as a phrase such as "may be written", adding the allowed columns if it is a restriction."""
     columns = f" (allowed columns: {', '.join(outcome['columns'])})" if outcome["columns"] else ""
     return _OUTCOME_PHRASES[outcome["mode"]] + (columns if outcome["mode"] == "restrict" else "")
 

@@ -1,4 +1,4 @@
-"""`comity intent`: explain, list, show and withdraw intents."""
+"""Implements `comity intent`, which explains, lists, shows, and withdraws intents."""
 
 from __future__ import annotations
 
@@ -200,9 +200,10 @@ def explain(
 def _list_asset_typo_warnings(
     signing: SigningContext, options: StepOptions, drafts: Iterable[Path], *, near_only: bool
 ) -> list[str]:
-    """Warn about each asset that no policy covers, and name the nearest asset that a policy covers.
+    """Return a warning for each of a step's assets that no policy covers, suggesting the closest covered asset.
 
-    Such an input is left out of the judgement. Such an output may be governed by its inputs alone.
+    An input that no policy covers is left out of the evaluation. An output that no policy covers may still be governed
+    through its inputs.
     """
     from comity.node.coalition.governance_files import read_policy
     from comity.node.signing.known_names import load_known_names

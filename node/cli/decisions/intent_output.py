@@ -1,4 +1,4 @@
-"""Prints intents for `comity intent show`, `list` and `explain`, `comity waiting` and `comity approve`."""
+"""Prints intents for `comity intent show`, `list`, and `explain`, `comity waiting`, and `comity approve`."""
 
 from __future__ import annotations
 
@@ -39,31 +39,31 @@ EXPECTED_OUTCOME_PHRASES: Final = {
     "defer": "would be deferred",
     "refuse": "would be refused",
 }
-"""The outcome that a dry run expects of a way, in words."""
+"""The text for each outcome that a dry run can predict for an execution mode."""
 
 OUTCOME_ORDER: Final = ("refuse", "defer", "restrict", "execute")
-"""The modes that members vote for, from the lowest."""
+"""The outcomes that members can vote for, from the most to the least restrictive."""
 ASSETS_SHOWN: Final = 2
-"""Assets that one line of a list names. `show` names all of them."""
+"""The number of assets shown on one line of a list. `comity intent show` lists all of them."""
 VOTE_VALUES: Final = frozenset({*OUTCOME_ORDER, "silent"})
-"""The votes in `votes`. Any other value is the code of the reason why a member gave no vote."""
+"""The regular values in an intent's `votes`. Any other value is a code that explains why a member did not vote."""
 RUN_DIGITS: Final = 8
-"""Digits of a run's id in a list, as many as Dagster shows. `show` and `--json` have the whole id."""
+"""The number of characters of a run ID shown in lists, which matches Dagster. `show` and `--json` have the full ID."""
 ID_DIGITS: Final = 12
-"""Digits of a record's id in a list. Commands take 6 or more."""
+"""The number of hex digits of a record ID shown in lists. Commands accept a prefix of 6 or more digits."""
 
 
 def format_asset_partitions(rows: Iterable[RequestedAsset], wanted: str = "", own_member: str = "") -> str:
-    """Return assets with their partitions, for one cell: `released`, `pooled@2026-01-01,2026-01-02`.
+    """Format assets and their partitions for a table cell, such as `released` or `pooled@2026-01-01,2026-01-02`.
 
-    Of many assets, only the first are named. Those that match the pattern `wanted` come first. The assets of the member
-    `own` are named without its domain.
+    A long list is truncated, and assets that match `asset_pattern` come first. Assets that belong to `own_member` are
+    shown without the member's domain.
     """
     return _format_truncated_assets(rows, wanted, lambda row: _format_asset_with_partitions(row, own_member))
 
 
 def format_asset_versions(rows: Iterable[RequestedAsset]) -> str:
-    """Return assets with their partitions and, if known, the generations to be made."""
+    """Format assets with their partitions and, if known, the generations (version numbers) to be written."""
 
     def format_asset_version(row: RequestedAsset) -> str:
         numbers = sorted(set(row["generations"]))
@@ -87,20 +87,23 @@ def _format_truncated_assets(
     listed = sorted(
         rows, key=lambda row: not (asset_pattern and matches_pattern(asset_pattern, row["asset"]))
     )
-    # "and 1 more" would be as long as most names.
+    # Show one extra asset instead of "and 1 more", which would be as long as most asset names.
     shown = listed if len(listed) <= ASSETS_SHOWN + 1 else listed[:ASSETS_SHOWN]
     more = len(listed) - len(shown)
     return ", ".join(map(describe, shown)) + (f" and {more} more" if more else "")
 
 
 def format_intent_status(row: IntentSummary) -> str:
-    """Return the standing of an intent. For an undecided one of a partner, this organization's vote is added."""
+    """Format an intent's status for a list, adding this organization's vote if it is a partner's undecided intent."""
     vote = row.get("own_vote", "")
     return f"{row['standing']}, voted {vote}" if row["standing"] == "seen" and vote else str(row["standing"])
 
 
 def print_dry_run_result(out: Console, response: ExplainResponse, *, is_store_assumed: bool = False) -> None:
-    """Print the result of a dry run. With `store_supposed`, it had to assume what the outputs' store can do."""
+    """Print the result of a dry run of a step, for `comity intent explain`.
+
+    Set `is_store_assumed` if the dry run had to assume the capabilities of the store that the outputs are written to.
+    """
     from comity.node.client.json_values import execution_mode_to_json
     from comity.node.messages.reason_text import describe_reason
 
@@ -131,7 +134,7 @@ def print_dry_run_result(out: Console, response: ExplainResponse, *, is_store_as
         out.print(f"  weight of {weight.asset}: {weight.ppm} ppm ({terms or 'no contributing factors'})")
         if weight.checks:
             out.print(f"    checks passed by its inputs: {', '.join(weight.checks)}")
-    # Terms that differ for programs alone, for example in the output that they are about, are said once.
+    # Print each message once. Causes can differ only in machine-readable details, such as the output they refer to.
     for cause in dict.fromkeys(map(describe_reason, response.causes)):
         out.print(f"  because {cause}")
     for need in dict.fromkeys(map(describe_reason, response.needs)):
@@ -142,7 +145,7 @@ def print_dry_run_result(out: Console, response: ExplainResponse, *, is_store_as
         out.print(
             "  once these requirements are met, the step would run" if is_whole else f"  {unblock_text}"
         )
-        # An older node does not say what it would permit.
+        # Older nodes don't report what they would permit once the step is unblocked.
         for permitted in response.lifted[number : number + 1]:
             _print_outputs(out, permitted, "    ")
 
@@ -161,7 +164,7 @@ def _print_outputs(out: Console, outputs: Iterable[PermittedOutput], indent: str
 
 
 def print_execution_modes(out: Console, intent: OwnIntentFields) -> None:
-    """Print the way in which the work is done, the reason for it, and what was expected of each way."""
+    """Print an intent's execution mode, why it was chosen, and the expected outcome for each possible mode."""
     execution_modes = intent.get("ways")
     if not execution_modes:
         return
@@ -177,11 +180,13 @@ def print_execution_modes(out: Console, intent: OwnIntentFields) -> None:
 def format_permitted_columns(
     output: PermittedPart, intent: Any = None, excluded_label: str = "withheld"
 ) -> str:
-    """Return the columns of an output that a decision permits. If the policy lists some, no other column is written.
+    """Describe which columns of an output a decision permits.
+
+    If the policy has an allowlist, no other column is written.
 
     Args:
-        asked: the intent. If it is given, the withheld columns are named, too.
-        beyond: the word before them.
+        intent: the intent. If given, the withheld columns are listed too.
+        excluded_label: the label to print before the withheld columns.
     """
     if not output["columns"] and output.get("is_listed"):
         return "no table"
@@ -193,7 +198,10 @@ def format_permitted_columns(
 
 
 def get_declared_columns(intent: Any, output: PermittedPart) -> list[str]:
-    """Return the columns that an intent declares for an output. Other partitions of its asset may declare others."""
+    """Return the columns that an intent declares for one output partition.
+
+    Other partitions of the same asset may declare different columns.
+    """
     groups = [part for part in intent.get("body", {}).get("classes", ()) if part["asset"] == output["asset"]]
     for group in groups:
         if group is groups[-1] or any(item["partition"] == output["partition"] for item in group["items"]):
@@ -202,7 +210,7 @@ def get_declared_columns(intent: Any, output: PermittedPart) -> list[str]:
 
 
 def print_intent(out: Console, intent: IntentDetails) -> None:
-    """Print one intent: who asks for what, its standing, and what is missing."""
+    """Print an intent: who requested what, its status, and which requirements are unmet."""
     from comity.node.messages.reason_text import STATUS_DESCRIPTIONS
 
     meaning = STATUS_DESCRIPTIONS.get("stopped" if is_start_blocked(intent) else intent["standing"], "")
@@ -240,7 +248,7 @@ def print_intent(out: Console, intent: IntentDetails) -> None:
             out.print(f"  {name}: {intent[name]}")
     out.print(f"  request digest: {intent['digest']}")
     if facts := intent.get("facts"):
-        # They come last, next to the question of `comity approve`.
+        # Print the summary last, so that it appears next to the confirmation prompt of `comity approve`.
         out.print("", "Summary, based on your node's records:")
         print_facts(out, facts)
 
@@ -257,7 +265,7 @@ def _print_code_and_credential(out: Console, body: Any) -> None:
 
 
 def _print_agent_sql(out: Console, intent: IntentDetails) -> None:
-    """Print the SQL of an agent, if it has the digest of the intent's code."""
+    """Print an agent's SQL query, provided that it matches the code digest in the intent."""
     from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, SqlStatement, get_extract_source
 
     if intent["body"]["run"]["orchestrator"] != ORCHESTRATOR:
@@ -278,7 +286,7 @@ def _print_agent_sql(out: Console, intent: IntentDetails) -> None:
 
 
 def _print_requested_output(out: Console, group: Any, intent: IntentDetails) -> None:
-    """Print one output asset with everything that is asked for it. Nothing is left out."""
+    """Print one of an intent's output assets in full, including its partitions, columns, and inputs."""
     data_classes = ", ".join(intent["data_classes"].get(group["asset"], ())) or "no data class"
     reversibility = "can be undone" if group["reversible"] else "cannot be undone"
     if group["external_effect"]:
@@ -326,10 +334,10 @@ def _print_input(out: Console, indent: str, version_id: str, inputs: Any) -> Non
 
 
 def is_decisive_cause(evaluation: AssetVote, cause: VoteCause) -> bool:
-    """Return whether a cause explains the outcome of a vote, rather than adding a restriction to it.
+    """Check whether a cause explains a vote's outcome, rather than only adding a restriction.
 
-    A rule that restricts is not the reason for a refusal: without the refusal, it would still restrict. But if no
-    column is left, the rules that take columns away are the reason.
+    A rule that restricts is not the reason for a refusal, because it would still apply without the refusal. However, if
+    no column is left, the rules that remove columns are the reason.
     """
     is_empty = any(other["code"] == "extent_empty" for other in evaluation["causes"])
     if is_empty and "columns" in cause["parameters"]:
@@ -338,18 +346,21 @@ def is_decisive_cause(evaluation: AssetVote, cause: VoteCause) -> bool:
 
 
 def get_vote_cause_label(evaluation: AssetVote, cause: VoteCause) -> str:
-    """Return the label that introduces a cause of a vote."""
+    """Return the label to print before a vote's cause: `because` or `also restricted:`."""
     return "because" if is_decisive_cause(evaluation, cause) else "also restricted:"
 
 
 def get_intent_cause_label(cause: VoteCause, *, is_open: bool = True) -> str:
-    """Return the words before a cause of an intent. A rule that restricts is no reason why an open intent waits."""
+    """Return the label to print before an intent's cause: `because` or `also restricted:`.
+
+    A rule that only restricts the output is not a reason why an open intent is waiting.
+    """
     return "also restricted:" if is_open and cause["mode"] == "restrict" else "because"
 
 
 def _print_distinguishing_details(out: Console, intent: WaitingIntent) -> None:
-    """Print the facts that distinguish a waiting intent from other intents for the same versions."""
-    # Without an intent, nobody has been asked yet. Run and step are then printed in the line before.
+    """Print the details that distinguish a waiting intent from other intents for the same versions."""
+    # If there is no intent yet, no votes have been requested, and the previous line already shows the run and step.
     names = ("requester", "purpose", "realm", "job", *(("run", "step") if intent["intent"] else ()))
     prepositions = {"requester": "by", "purpose": "for", "realm": "in"}
     values = dict(intent)
@@ -372,7 +383,7 @@ def _print_distinguishing_details(out: Console, intent: WaitingIntent) -> None:
 
 
 def print_waiting_intents(out: Console, rows: list[WaitingIntent], member: str) -> None:
-    """Print the waiting intents of this organization, `member`, and partners' intents that its people may approve."""
+    """Print the waiting intents of this organization (`member`), and the partners' intents that its people may approve."""
     if not rows:
         out.print("Nothing is waiting.")
     for intent in rows:
@@ -389,7 +400,7 @@ def print_waiting_intents(out: Console, rows: list[WaitingIntent], member: str) 
         if intent["intent"]:
             out.print(f"  intent {intent['intent']}")
         else:
-            # A step that could not be asked for yet has no intent. People find it by its run.
+            # A step whose votes cannot be requested yet has no intent, so users identify it by its run.
             out.print(f"  run {quote_if_needed(intent['run'])}, step {quote_if_needed(intent['step'])}")
         _print_distinguishing_details(out, intent)
         if intent["intent"]:
@@ -406,7 +417,7 @@ def print_waiting_intents(out: Console, rows: list[WaitingIntent], member: str) 
         if nonvoters and intent["member"] == member:
             out.print(f"  did not vote: {', '.join(nonvoters)}")
         for need in intent["needs"]:
-            # The sentence about a copy has its own verb, and the command.
+            # The message about a copy already includes its own verb and the command to run.
             out.print(f"  {'' if need['code'].startswith('copy_') else 'needs '}{format_reason(need)}")
             if need["deed"] not in need["message"]:
                 out.print(f"    {need['deed']}")
@@ -415,5 +426,5 @@ def print_waiting_intents(out: Console, rows: list[WaitingIntent], member: str) 
 
 
 def is_start_blocked(intent: IntentDetails) -> bool:
-    """Return whether an intent is permitted, and the node would refuse its start."""
+    """Check whether an intent was permitted, but the node would now refuse to let its work start."""
     return bool(intent.get("stopped") or intent.get("lapsed"))

@@ -1,4 +1,7 @@
-"""`comity ticket`: a person or an agent signs a launch ticket with its own key, for a held run or into a file."""
+"""Implements `comity ticket`, with which a person or an agent signs a launch ticket using their own key.
+
+The ticket either resumes a paused run or is written to a file.
+"""
 
 from __future__ import annotations
 
@@ -147,7 +150,7 @@ def ticket(
 def _deliver_tickets(
     signing: SigningContext, tickets: list[SignedRecord], out: Path | None, *, force: bool
 ) -> None:
-    """Give the tickets of a run, one for each coalition, to the node or to a file."""
+    """Send a run's launch tickets (one for each coalition) to the node, or write them to the file `out`."""
     from comity.node.node_dir.private_files import write_file
 
     if out is not None:
@@ -158,7 +161,10 @@ def _deliver_tickets(
 
 
 def _is_run_paused(signing: SigningContext, run: str) -> bool:
-    """Whether a run waits. A run whose results wait to be copied for partners is over."""
+    """Check whether a run is paused, waiting to be authorized or permitted.
+
+    A run does not count as paused if it has finished and only its results are waiting to be copied to partners.
+    """
     from comity.node.signing.counterparts import list_coalition_contexts
 
     rows = (

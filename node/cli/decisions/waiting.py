@@ -1,4 +1,7 @@
-"""`comity waiting`: list the intents, copies and proposals that wait. `intent_output` prints the entries."""
+"""Implements `comity waiting`, which lists pending intents, copies, and proposals.
+
+`comity.node.cli.decisions.intent_output` prints the entries.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""`comity why`: asks each coalition, and prints the details below the first line: requests, causes, fixes, work.
+"""Implements `comity why`: queries each coalition, and prints the details below the summary line.
 
-`why_summary` has the first line, and `why_subject` the decisions about one person.
+The details cover intents, causes, fixes, and recorded work. `comity.node.cli.decisions.why_summary` formats the summary
+line, and `comity.node.cli.decisions.why_subject` finds the decisions about one person.
 """
 
 from __future__ import annotations
@@ -75,7 +76,7 @@ _UNRECOGNIZED_CODE_MESSAGES: Final = {
     (False, True): "No publisher recognizes this code. Run it in a preview, then accept the preview.",
     (False, False): "No publisher recognizes this code. Run it in a preview, then accept the preview.",
 }
-"""By whether reference values name the code, and the packages."""
+"""Messages keyed by whether the published reference values include the code, and whether they include the packages."""
 OPEN_STATUSES: Final = frozenset({"asking", "deferred", "held"})
 
 INVALID_STATE_PHRASES: Final = {
@@ -86,9 +87,12 @@ INVALID_STATE_PHRASES: Final = {
 }
 
 _INPUT_RESTRICTED_CODE: Final = "input_restricted"
-"""The code of a step whose own function failed. The bridge did not refuse it."""
+"""The reason code for a step whose own function failed, as opposed to a step that the orchestrator integration refused.
+"""
 _DISCARD_CODE_FAMILIES: Final[tuple[Family, ...]] = ("bridge", "cause", "node")
-"""Families of the codes that say why a staged output was discarded. The bridge or the node gives them."""
+"""The families of codes that explain why a staged output was discarded. They come from the orchestrator integration or
+the node.
+"""
 
 
 @register_command(
@@ -187,7 +191,7 @@ def _fetch_explanation(at: CommonOptions, what: str, column: str) -> WhyResponse
 def _explain_across_coalitions(
     at: CommonOptions, what: str, column: str, subject: str | None, *, full: bool
 ) -> None:
-    """Print one answer for all coalitions of the node, and then the part of each."""
+    """Print one summary line for all of the node's coalitions, followed by each coalition's explanation."""
     from comity.node.cli.terminal.each_coalition import run_for_each_coalition
     from comity.node.client import NotFoundError
     from comity.node.client.coalition_choice import filter_active_coalitions, get_coalition_label
@@ -209,7 +213,7 @@ def _explain_across_coalitions(
         except NotFoundError:
             continue
         except ComityError:
-            # The part of this coalition reports the error.
+            # This coalition's own section reports the error.
             error_notes.append(
                 f" The coalition {get_coalition_label(membership, memberships)} could not be queried."
             )
@@ -221,7 +225,7 @@ def _explain_across_coalitions(
 
     def print_coalition_section(coalition: str) -> None:
         coalition_options = replace(at, coalition=coalition)
-        # Commands in the text name the coalition of the home that was opened last.
+        # Open this coalition's directory, because suggested commands refer to the coalition that was opened last.
         coalition_options.load_signing_context()
         explanation = explanations.get(coalition) or _fetch_explanation(coalition_options, what, column)
         if _has_no_matching_records(explanation) and not all(
@@ -242,7 +246,10 @@ def _has_no_matching_records(explanation: WhyResponse) -> bool:
 
 
 def _collect_code_explanations(explanation: WhyResponse) -> Iterable[tuple[str, tuple[CatalogEntry, ...]]]:
-    """Return the codes in an answer, each with its texts. The codes of a policy's own rules are left out."""
+    """Return the built-in reason codes in a `comity why` response, each with its help text.
+
+    Codes that a policy's own rules define are omitted.
+    """
     from comity.node.messages.catalog import load_catalog
 
     codes: set[str] = {term["code"] for step in explanation["unasked"] for term in step["causes"]}
@@ -270,12 +277,15 @@ def _print_explanation(
     headline: str = "",
     printed: list[str] | None = None,
 ) -> None:
-    """Print the answer of one coalition. Its first line is left out if it is the `headline` of all coalitions.
+    """Print one coalition's `comity why` explanation.
+
+    Its summary line is omitted if it equals `headline`, the summary already printed for all coalitions.
 
     Args:
-        printed: the reasons against copies that other parts have printed. They hold for all coalitions.
+        printed: the messages about blocked copies that other coalitions' sections have already printed. These messages
+            apply to all coalitions.
     """
-    # One coalition alone cannot tell why a column is missing.
+    # A single coalition cannot determine why a column is missing.
     if (summary := format_summary_line([explanation])) != headline and not (
         headline and explanation.get("column")
     ):
@@ -325,10 +335,12 @@ def _print_refusals(out: Console, explanation: WhyResponse, printed: list[str]) 
             f" in run {quote_if_needed(refusal['run'])}:"
         )
         line = f"  {escape_invisible(refusal['message'])}"
-        # Each coalition keeps a step's message, so its commands may be about another one than this answer.
+        # Every coalition stores the step's message, so the commands in it may refer to a different coalition than this
+        # one.
         out.print(line if is_copy_refusal(refusal) or get_running_command().is_local else VerbatimText(line))
         if is_copy_refusal(refusal) and is_site_response_asset(explanation["name"]):
-            # The message about an answer has its own advice. That of the codes is for assets.
+            # The message about a pooled query response has its own advice. The codes' advice applies only to ordinary
+            # assets.
             continue
         for code in refusal["codes"]:
             page = find_catalog_entry(code, *_DISCARD_CODE_FAMILIES)
@@ -338,7 +350,7 @@ def _print_refusals(out: Console, explanation: WhyResponse, printed: list[str]) 
 
 
 def _format_refusal_heading(refusal: BridgeRefusal) -> str:
-    """Return what happened without a decision of the members."""
+    """Return the heading for a refusal, failure, or blocked copy that occurred without a vote by the members."""
     if is_copy_refusal(refusal):
         if "has_copy" in refusal:
             return "A version was written, but the node is blocking further sharing"
@@ -349,7 +361,7 @@ def _format_refusal_heading(refusal: BridgeRefusal) -> str:
 
 
 def _print_unsubmitted_step(out: Console, step: WaitingSummary) -> None:
-    """Print a step of a held run for which nobody could be asked yet."""
+    """Print a step of a paused run for which votes cannot be requested yet."""
     from comity.node.messages.reason_text import STATUS_DESCRIPTIONS
 
     out.print(
@@ -400,7 +412,10 @@ def _print_asset_status(out: Console, explanation: WhyResponse, *, full: bool) -
 
 
 def _print_column_details(out: Console, explanation: WhyResponse, request: ExplainedIntent) -> None:
-    """Say the classes of a column, and what its first line leaves open. The intent is narrowed to the asset."""
+    """Print a column's classes, obligations, and other details that the `comity why` summary line does not cover.
+
+    `request` must already be narrowed to the column's asset.
+    """
     decision, column = request["decision"], explanation["column"].casefold()
     if decision is None or not decision["outputs"]:
         return
@@ -431,15 +446,15 @@ def _print_column_details(out: Console, explanation: WhyResponse, request: Expla
     causes = list_vote_causes(request)
     in_causes = {name for cause in causes for name in split_cause_parameter(cause, "columns")}
     if request["classes_withheld"] and not filter_causes_by_class(causes, request["classes_withheld"]):
-        # This cause names no class.
+        # The `no_authority` cause does not mention a class.
         _print_likely_causes(out, [cause for cause in causes if cause["code"] == "no_authority"])
     elif column in declared and declared[column] not in {*output["columns"], *in_causes}:
-        # A cause names only as many columns as fit.
+        # A cause lists only as many columns as fit, so this column may be among those omitted.
         _print_likely_causes(out, [cause for cause in causes if cause["parameters"].get("columns_more")])
 
 
 def _print_likely_causes(out: Console, causes: Sequence[VoteCause]) -> None:
-    """Print the causes that may explain a dropped column which no cause names."""
+    """Print the causes that may explain why a column was dropped, when no cause mentions the column by name."""
     for sentence in dict.fromkeys(map(format_reason, causes)):
         out.print(f"  possibly because {sentence}")
     if not causes:
@@ -450,7 +465,7 @@ def _print_likely_causes(out: Console, causes: Sequence[VoteCause]) -> None:
 
 
 def _explain_why_governed(explanation: WhyResponse) -> str:
-    """Say why an asset is judged although no policy names it: it has the data classes of its inputs."""
+    """Explain why an asset is governed even though no policy lists it, for example because it inherits a class."""
     for request in explanation["intents"]:
         if is_offered_extract(request["intent"], explanation["name"]):
             return "No policy lists this asset. It is evaluated because it is offered for pooled queries."
@@ -464,11 +479,11 @@ def _explain_why_governed(explanation: WhyResponse) -> str:
 
 
 def _print_invalid_version(out: Console, explanation: WhyResponse) -> None:
-    """Print the state of a version that was found wrong, the reasons, and what to do."""
+    """If a version of the asset was invalidated or tainted, print its state, the causes, and how to fix it."""
     if (invalid_version := explanation["wrong"]) is None:
         return
     which = f"The most recently written version (generation {invalid_version['generation']})"
-    # In any other state, "This version" would be the newer request, of which the first line speaks.
+    # In any other state, "This version" would seem to mean the newer request that the summary line describes.
     if not explanation.get("realm") or summarize_asset(explanation).state in (
         AssetState.INVALIDATED,
         AssetState.TAINTED,
@@ -487,7 +502,7 @@ def _print_invalidation_causes(out: Console, invalid_version: InvalidatedVersion
 def _print_intent_explanation(
     out: Console, request: ExplainedIntent, explanation: WhyResponse, *, full: bool
 ) -> None:
-    """Print one intent: what was wanted, its standing, the reasons, and the work under it."""
+    """Print one intent for `comity why`: what it requested, its status, the reasons, and the work done under it."""
     from comity.node.messages.reason_text import STATUS_DESCRIPTIONS
 
     intent, decision = request["intent"], request["decision"]
@@ -500,7 +515,7 @@ def _print_intent_explanation(
             "not included",
             "the permit covers only the step's other outputs; rerun the step later",
         )
-    # People pass on the id of an intent that still waits.
+    # Show the ID of an intent that is still open, because people need to pass it on.
     number = f" {shorten_id(intent['intent'])}" if full or intent["open"] else ""
     detail = f", {meaning}" if has_usable_permit else f" ({meaning})" if meaning else ""
     out.print(f"Intent{number} from {intent['member']}: {status}{detail}")
@@ -522,7 +537,7 @@ def _print_intent_explanation(
         out.print(f"  {sentence}")
     _print_approvals(out, intent["approvals"])
     has_failed = bool(list_failure_messages(request, explanation["refused"]))
-    # A node of an earlier release does not list them.
+    # Nodes on earlier releases don't report the written versions.
     written = [
         row
         for row in request.get("written", ())
@@ -553,7 +568,7 @@ def _print_intent_explanation(
 
 
 def _print_code_change(out: Console, request: ExplainedIntent) -> None:
-    """Print the code of a step, if the step was also asked for with different code."""
+    """Print a step's code digest, but only if the same step was also requested with different code."""
     if request["codes"] == 1:
         return
     code, before = request["intent"]["body"]["code"], request["code_before"]
@@ -563,7 +578,7 @@ def _print_code_change(out: Console, request: ExplainedIntent) -> None:
 
 
 def _print_code_statements(out: Console, by_asset: Mapping[str, Sequence[CodeStatement]]) -> None:
-    """Print who wrote and reviewed the code, as the decision counted it, and which statements have lapsed since."""
+    """Print the code authors and reviewers that a decision relied on, noting statements that are no longer valid."""
     for record, row in {row["record"]: row for rows in by_asset.values() for row in rows}.items():
         assets = [
             quote_if_needed(name)
@@ -577,7 +592,7 @@ def _print_code_statements(out: Console, by_asset: Mapping[str, Sequence[CodeSta
 
 
 def _print_approvals(out: Console, approvals: Iterable[ApprovalSummary]) -> None:
-    """Print who approved an intent, until when, and why an approval does not count."""
+    """Print who approved an intent, when each approval expires, and why any approval is invalid or has no effect."""
     for approval in approvals:
         classes = f" ({', '.join(approval['classes'])})" if approval["classes"] else ""
         until = f", valid until {format_time(approval['not_after'])}" if approval["not_after"] else ""
@@ -592,9 +607,12 @@ def _print_approvals(out: Console, approvals: Iterable[ApprovalSummary]) -> None
 
 
 def describe_permit_usage(request: ExplainedIntent, now: int) -> str:
-    """Say whether a permit was used until `now`, in seconds since 1970: made, begun, over, or still to be used."""
+    """Return a clause that says whether a permit's outputs were written, its work started, it expired, or it is unused.
+
+    `now` is the current time as a Unix timestamp.
+    """
     for kind, done in (("actuation", "written"), ("start", "started")):
-        # Outputs that were staged and not promoted do not count as made.
+        # Outputs that were staged but not committed don't count as written.
         rows = [row for row in request["work"] if row["kind"] == kind and row["state"] != "staged"]
         if rows:
             part = " in part" if kind == "actuation" and _has_unfinished_work(request) else ""
@@ -620,14 +638,14 @@ def describe_permit_usage(request: ExplainedIntent, now: int) -> str:
 
 
 def _has_unfinished_work(request: ExplainedIntent) -> bool:
-    """Whether work on an output began, and no result is recorded."""
-    # The last partition of a start has its result last.
+    """Check whether work on any of an intent's outputs has started but has no recorded result."""
+    # When a start record covers several partitions, the last partition's result is recorded last.
     newest_kinds = {(row["asset"], row["last"] or row["partition"]): row["kind"] for row in request["work"]}
     return "start" in newest_kinds.values()
 
 
 def _print_undecided_intent(out: Console, intent: IntentDetails) -> None:
-    """Print the state of an undecided intent: who said what, why, and what is missing."""
+    """Print the status of an undecided intent: how each member voted, why, and which requirements are unmet."""
     if intent["standing"] == "seen" and not intent["open"]:
         out.print(f"  the deadline for a decision was {format_time(intent['body']['expires'])}")
     is_awaiting_vote_request = intent.get("asks") == 0 and intent["standing"] == "held"
@@ -655,7 +673,11 @@ def _print_undecided_intent(out: Console, intent: IntentDetails) -> None:
 
 
 def _print_evidence(out: Console, intent: IntentDetails, *, full: bool) -> None:
-    """Print the tier of the evidence with its checks, if a device gave it, or if a tier or freshness is missing."""
+    """Print the trust tier of an intent's attestation evidence, and the checks behind that tier.
+
+    Unless `full` is true, print them only if the evidence comes from hardware, or if its tier or freshness is
+    insufficient.
+    """
     codes = {term["code"] for term in (*intent.get("needs", ()), *intent.get("causes", ()))}
     is_insufficient = bool(codes & {"tier", "fresh", "trust_slope"})
     if is_insufficient and not intent["evidence"]:
@@ -677,7 +699,7 @@ def _print_evidence(out: Console, intent: IntentDetails, *, full: bool) -> None:
 
 
 def _print_tier_advice(out: Console, intent: IntentDetails) -> None:
-    """Print what helps a measured context to a higher tier, by the line that decides."""
+    """Print how a step can reach a higher trust tier, based on the evidence check that limits its tier."""
     for evidence in intent["evidence"]:
         deciding = next((line["check"] for line in evidence.get("lines", ()) if line["deciding"]), "")
         if deciding == "code" and "code_recognised" in evidence:
@@ -705,7 +727,7 @@ def _print_tier_advice(out: Console, intent: IntentDetails) -> None:
 def _print_work_records(
     out: Console, request: ExplainedIntent, explanation: WhyResponse, *, full: bool
 ) -> None:
-    """Print the work under a permit. Without `full`, print only results that were discarded or have a problem."""
+    """Print the work recorded under a permit. Unless `full` is true, print only discarded or problematic results."""
     for row in request["work"]:
         last = f"...{row['last']}" if row["last"] else ""
         at = f"@{row['partition']}{last}" if row["partition"] else ""
@@ -726,7 +748,7 @@ def _print_work_records(
             out.print(f"  {state}: {row['asset']}{at}{record}, {format_time(row['at'])}{newest}")
             for cause in row["discarded"]:
                 print_reason(out, "  discarded because", cause, "", _DISCARD_CODE_FAMILIES, request["intent"])
-            # The marks of the version that the answer begins with are printed there.
+            # The latest version's taint messages are already printed at the top of the explanation.
             if not is_newest:
                 for mark in row["marks"]:
                     out.print(f"    tainted: {mark['message']}")
@@ -736,7 +758,7 @@ def _print_work_records(
 
 
 def _print_withholding_caveat(out: Console, written: Iterable[WrittenVersion]) -> None:
-    """Say that withheld columns are missing only from the table that Comity has seen."""
+    """Print a note that withholding applies only to the returned table, not to files that the step wrote directly."""
     if any(version["columns_withheld"] or version.get("columns_unnamed") for version in written):
         out.print(
             "  this applies only to the table that the step returned, not to any files that its code wrote"
@@ -747,7 +769,7 @@ def _print_withholding_caveat(out: Console, written: Iterable[WrittenVersion]) -
 def _print_missing_work_notes(
     out: Console, request: ExplainedIntent, explanation: WhyResponse, *, has_failed: bool
 ) -> None:
-    """Say if a permit has no recorded start, or a start has no recorded result."""
+    """Print a note if a permit has no recorded start, or if started work has no recorded result."""
     if _has_unfinished_work(request) and not is_start_blocked(request["intent"]):
         out.print(
             "  no result was recorded, because the step failed for the reason shown above"

@@ -1,4 +1,4 @@
-"""Derives the facts for the first line of `comity why`: the request that counts, its state, and what was withheld."""
+"""Derives the data for the summary line of `comity why`: the relevant intent, its state, and what was withheld."""
 
 from __future__ import annotations
 
@@ -43,11 +43,13 @@ STRICTER_POLICY_NOTE: Final = "A stricter policy is now active, so rematerialize
 _REPLACEMENT_LABELS: Final = {FIXED: "masked", PSEUDONYM: "pseudonymized", COARSER: "generalized"}
 _ROW_FILTERS: Final = frozenset({*ROW_FILTERS, "min_count", "min_group_rows"})
 _CLASS_ORIGIN_SUFFIX: Final = re.compile(r" \([^()]*\)\Z")
-"""The end of a cause's sentence that names classes and their origin. The lines below the first have it."""
+"""Matches the suffix of a cause's message that lists classes and their origin. The summary line omits the suffix,
+because the lines below it show the same information.
+"""
 
 
 class AssetState(IntEnum):
-    """The state of an asset, from the worst on."""
+    """The state of an asset as reported by `comity why`, ordered from worst to best."""
 
     REFUSED = auto()
     FAILED = auto()
@@ -89,7 +91,10 @@ _UNDECIDED_STATES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class PermitEffect:
-    """One thing that a permit does to a table. Without a column, `fate` is the end of a sentence about the table."""
+    """One change that a permit makes to a table, such as dropping or masking a column.
+
+    If `column` is empty, `action` is a phrase that completes a sentence about the whole table.
+    """
 
     action: str
     column: str
@@ -98,21 +103,22 @@ class PermitEffect:
 
 @dataclass(frozen=True, slots=True)
 class AssetSummary:
-    """The state of one asset in one coalition.
+    """The state of one asset in one coalition, as summarized by `comity why`.
 
     Attributes:
-        label: the asset for people, with its partition.
-        at, run, step: when and by whom it was requested.
-        generation: the version that the request asks for; 0 if there is no request.
+        label: the asset's display name, including its partition.
+        at, run, step: the time of the request, and the run and step that made it.
+        generation: the version number that the request would write, or 0 if there is no request.
         declared: the columns that the request declares.
-        is_listed: whether these are an export's list.
-        columns: the columns that the record of the write names.
-        is_checked: whether the step has written its table by itself, and Comity has only checked it.
-        notes: further sentences.
-        copies: the copies of input columns, and their sources, each with the sentence that names both.
-        withheld: the columns that the record of the write shows to be withheld, or else its permit.
-        lacking: the columns that the permit does not allow, and that the step's table did not have.
-        unnamed: the number of further withheld columns; None if the record does not say what the step returned.
+        is_listed: whether the declared columns are an export's allowlist.
+        columns: the columns listed in the materialization record.
+        is_checked: whether the step wrote its table directly, and Comity only checked it.
+        notes: additional sentences.
+        copies: the columns that copy an input column, and their sources, each with a sentence that mentions both.
+        withheld: the withheld columns, according to the materialization record or else the permit.
+        absent_disallowed: the columns that the permit does not allow and that the step's table did not have.
+        unnamed_count: the number of additional withheld columns, or `None` if the record does not say what the step
+            returned.
     """
 
     asset: str
@@ -136,13 +142,16 @@ class AssetSummary:
 
 
 def merge_asset_summaries(summaries: Iterable[AssetSummary]) -> AssetSummary:
-    """Join the verdicts of coalitions on the newest request. The worst state counts, and every restriction."""
+    """Merge several coalitions' summaries of the newest request for an asset.
+
+    The merged summary has the worst state and all of the restrictions.
+    """
     parts = list(summaries)
     newest = max(parts, key=lambda summary: (summary.at, summary.generation, -summary.state))
-    # One run can ask twice, and only some coalitions may have decided on its second request.
+    # A run can submit two requests, and only some coalitions may have decided on the second.
     same = [part for part in parts if part.run == newest.run and not 0 < part.generation < newest.generation]
     worst = min(same, key=lambda summary: summary.state)
-    # A column that one coalition's record only counts may have a name in another.
+    # A withheld column that one coalition's record only counts may be listed by name in another's.
     unnamed_count = min((part.unnamed_count for part in same if part.unnamed_count is not None), default=None)
     superseded_effects = {
         _describe_unnamed_columns(part.unnamed_count)
@@ -162,13 +171,13 @@ def merge_asset_summaries(summaries: Iterable[AssetSummary]) -> AssetSummary:
 
 
 def iter_asset_summaries(explanation: WhyResponse) -> Iterator[AssetSummary]:
-    """Yield the state of each asset of a run or an intent. If a step has asked again, its newest request counts."""
+    """Yield a summary of each asset in a run or an intent. If a step made several requests, use the newest."""
     newest: dict[tuple[str, str], AssetSummary] = {}
     for request in sorted(explanation["intents"], key=_get_recency_key):
         for asset in dict.fromkeys(row["asset"] for row in request["intent"]["assets"]):
             summary = _summarize_requested_asset(explanation, narrow_intent_to_asset(request, asset), asset)
             before = newest.get((asset, summary.step), summary)
-            # A second intent also names the outputs that were staged under the first.
+            # A second intent also lists the outputs that were staged under the first.
             is_done = (before.state, before.generation) == (AssetState.WRITTEN, summary.generation)
             newest[asset, summary.step] = before if is_done else summary
     yield from newest.values()
@@ -181,7 +190,7 @@ def iter_asset_summaries(explanation: WhyResponse) -> Iterator[AssetSummary]:
 
 
 def summarize_asset(explanation: WhyResponse, *, use_current_version: bool = False) -> AssetSummary:
-    """Return the state of the newest request for an asset, or with `of_version` that of its current version."""
+    """Summarize the newest request for an asset or, if `use_current_version` is true, the asset's current version."""
     from comity.protocol.pooling.records import is_site_response_asset
 
     asset, invalid_version = explanation["name"], explanation["wrong"]
@@ -197,7 +206,7 @@ def summarize_asset(explanation: WhyResponse, *, use_current_version: bool = Fal
     if requests:
         summary = _summarize_requested_asset(explanation, requests[0], asset)
     elif explanation["actuation"]:
-        # Its intent was pruned, or is not held here.
+        # The version's intent was pruned, or is not stored on this node.
         summary = AssetSummary(
             asset, label, AssetState.INVALIDATED if invalid_version else AssetState.RECORDED
         )
@@ -245,7 +254,7 @@ def is_outdated(explanation: WhyResponse) -> bool:
 
 
 def _list_latest_version_notes(explanation: WhyResponse, state: AssetState) -> list[str]:
-    """Return what became of the newest version, unless the state of the newest request says that."""
+    """Return notes on what happened to an asset's latest version, unless the newest request's `state` already says so."""
     invalid_version, is_barred = explanation["wrong"], bool(explanation.get("barred"))
     is_earlier = (
         bool(explanation["actuation"]) and state < AssetState.TAINTED and state is not AssetState.INVALIDATED
@@ -265,7 +274,7 @@ def _list_latest_version_notes(explanation: WhyResponse, state: AssetState) -> l
 
 
 def _reads_governed_data(request: ExplainedIntent) -> bool:
-    """Return whether an intent reads governed data. Its outputs are then judged although no policy names them."""
+    """Check whether an intent reads governed data, which makes its outputs governed even if no policy lists them."""
     groups = request["intent"]["body"]["classes"]
     return bool(request["intent"]["inputs"]) or any(
         group.get("crossings") or group.get("parents") for group in groups
@@ -273,9 +282,10 @@ def _reads_governed_data(request: ExplainedIntent) -> bool:
 
 
 def select_relevant_intents(explanation: WhyResponse) -> list[ExplainedIntent]:
-    """Return the intents that explain an asset, each narrowed to that asset.
+    """Return the intents that explain an asset's current state, each narrowed to that asset.
 
-    The newest request for a later generation comes first. The intents of the wrong and the current version follow.
+    The newest request for a later version comes first. It is followed by the intents that wrote the invalidated or
+    tainted version, if there is one, and the current version.
     """
     asset, invalid_version = explanation["name"], explanation["wrong"]
     requests = [narrow_intent_to_asset(request, asset) for request in explanation["intents"]]
@@ -291,7 +301,7 @@ def select_relevant_intents(explanation: WhyResponse) -> list[ExplainedIntent]:
     def is_newer_request(intent: IntentDetails) -> bool:
         if intent["realm"] != explanation["realm"] and last:
             return False
-        # Times have whole seconds. Within one, the generation tells the order.
+        # Timestamps have a resolution of one second, so use the generation to order requests within a second.
         generations = (n for row in intent["assets"] if row["asset"] == asset for n in row["generations"])
         return intent["at"] >= since and max(generations, default=last + 1) > last
 
@@ -300,7 +310,7 @@ def select_relevant_intents(explanation: WhyResponse) -> list[ExplainedIntent]:
         for request in requests
         if request not in source_requests and is_newer_request(request["intent"])
     ]
-    # A partner's request for an asset that it may not write says nothing about the asset.
+    # A partner's request for an asset that it may not write says nothing about the asset's state.
     writer_requests = [request for request in later if asset.startswith(f"{request['intent']['member']}/")]
     later = sorted(writer_requests or ([] if source_requests else later), key=_get_recency_key)
     return [*later[-1:], *{request["intent"]["intent"]: request for request in source_requests}.values()]
@@ -318,7 +328,7 @@ def _get_recency_key(request: ExplainedIntent) -> tuple[int, ...]:
 
 
 def narrow_intent_to_asset(request: ExplainedIntent, asset: str) -> ExplainedIntent:
-    """Return an intent as if it had asked for one asset only: its part of the decision, and the work for it."""
+    """Return a view of an intent in which the decision and the recorded work cover only `asset`."""
     intent, decision = request["intent"], request["decision"]
     indexes = [i for i, group in enumerate(intent["body"]["classes"]) if group["asset"] == asset]
     if decision is None or not indexes:
@@ -345,7 +355,7 @@ def is_copy_refusal(refusal: BridgeRefusal) -> bool:
 
 
 def is_offered_extract(intent: IntentDetails, asset: str) -> bool:
-    """Return whether an output of an intent is the extract of an offered table."""
+    """Check whether an intent's output `asset` is the extract of a table that is offered for pooled queries."""
     from comity.protocol.pooling.records import EXTRACT_TYPE
 
     return any(
@@ -355,18 +365,21 @@ def is_offered_extract(intent: IntentDetails, asset: str) -> bool:
 
 
 def is_served_extract(row: WorkRecord) -> bool:
-    """Return whether a record is that of an extract for queries. It is discarded, and has not failed."""
+    """Check whether a work record is for an extract that was read for queries.
+
+    Such an extract is discarded after use, which does not indicate a failure.
+    """
     return [cause["code"] for cause in row["discarded"]] == ["extract_served"]
 
 
 def list_failure_messages(request: ExplainedIntent, refused: Iterable[BridgeRefusal]) -> list[str]:
-    """Return why the newest work for an intent failed, if that is known."""
+    """Return messages that explain why an intent's most recent work failed, or an empty list if none is known."""
     work = request["work"]
     if work and work[-1]["discarded"] and not is_served_extract(work[-1]):
         return [f"its result was discarded: {format_reason(cause)}" for cause in work[-1]["discarded"]]
     runs = {request["intent"]["run"], *(row["run"] for row in work)}
     last = max((row["at"] for row in work), default=request["intent"]["at"])
-    # The step of a graph has the graph's name before its own.
+    # The name of a step inside a graph is prefixed with the graph's name.
     step = f"{request['intent']['step']}."
     return [
         _shorten_refusal_message(refusal)
@@ -385,11 +398,11 @@ def _shorten_refusal_message(refusal: BridgeRefusal) -> str:
 def _summarize_requested_asset(
     explanation: WhyResponse, request: ExplainedIntent, asset: str
 ) -> AssetSummary:
-    """Return the state of one asset of an intent that is narrowed to this asset.
+    """Summarize the state of `asset` under an intent that has already been narrowed to that asset.
 
-    Without a written version, an undecided intent keeps its standing. An asset without a permitted output is deferred
-    if it has votes and none refuses it, and otherwise refused. A permitted asset gets the first state that applies:
-    that of its written version, served, failed, barred, offered, begun, lapsed, permitted.
+    If no version was written, an undecided intent keeps its status. An asset with no permitted output is deferred if it
+    has votes and none of them refuses it, and is refused otherwise. A permitted asset gets the first state that
+    applies: the state of its written version, served, failed, barred, offered, begun, lapsed, or permitted.
     """
     intent, decision = request["intent"], request["decision"]
     version = next((row for row in request["written"] if row["asset"] == asset), None)
@@ -411,7 +424,7 @@ def _summarize_requested_asset(
         groups = [group for vote in decision["votes"] for group in vote["classes"]] if decision else []
         decisive = [row for group in groups for row in group["causes"] if is_decisive_cause(group, row)]
         ranked = _format_reasons(sorted(decisive or intent["causes"], key=lambda cause: not cause["rule"]))
-        # A decision on several assets can leave one of them out, because that one still waits.
+        # A decision on several assets can omit an asset that is still waiting.
         is_waiting = bool(groups) and all(group["mode"] != "refuse" for group in groups)
         reviews = (need for group in groups for need in group["needs"] if need["code"] == "code_review")
         reasons = [
@@ -474,7 +487,7 @@ def _apply_written_state(summary: AssetSummary, version: WrittenVersion) -> Asse
 def _format_asset_label(
     explanation: WhyResponse, intent: IntentDetails, asset: str, version: WrittenVersion | None
 ) -> str:
-    """Name an asset with its partition, and with the environment unless that is the usual one."""
+    """Format an asset's name with its partition, and with its environment if that differs from the one queried."""
     rows = [row for row in intent["assets"] if row["asset"] == asset]
     count = sum(row["items"] for row in rows)
     only = rows[0]["partitions"][0] if count == 1 and rows[0]["partitions"] else ""
@@ -500,13 +513,13 @@ def _describe_unnamed_columns(count: int) -> str:
 def _iter_drop_effects(
     request: ExplainedIntent, output: PermittedPart, version: WrittenVersion | None, column: str
 ) -> Iterator[PermitEffect]:
-    """Yield the columns and classes that a permit takes from an output."""
+    """Yield an effect for each column or column class that a permit drops from an output."""
     causes = list_vote_causes(request)
     declared, permitted = get_declared_columns(request["intent"], output), frozenset(output["columns"])
     dropped = [name for name in declared if name not in permitted]
     if version is not None:
         absent_disallowed = version.get("columns_not_allowed", [])
-        # A column that the step did not return is named only if somebody asks for it.
+        # Mention a column that the step did not return only if the user asked about that column.
         shown = (
             filter_listed_columns(absent_disallowed, [column])
             if "columns_unnamed" in version
@@ -517,7 +530,7 @@ def _iter_drop_effects(
         yield PermitEffect(
             DROPPED, column, _format_reasons(filter_causes_by_class(causes, request["classes_withheld"]))
         )
-    # If an output declares no columns, the causes name the classes whose columns are dropped.
+    # If an output declares no columns, the causes list the classes whose columns are dropped.
     class_causes = causes if not declared and not output["all_columns"] else []
     classes = sorted(
         {name for cause in class_causes for name in split_cause_parameter(cause, "column_classes") if name}
@@ -543,7 +556,10 @@ def _iter_drop_effects(
 def _iter_permit_effects(
     request: ExplainedIntent, output: PermittedPart, version: WrittenVersion | None, column: str
 ) -> Iterator[PermitEffect]:
-    """Yield what a permit does to an output. `column` is the column that was asked about."""
+    """Yield the changes that a permit makes to an output, such as dropped columns, masks, and row filters.
+
+    `column` is the column that the user asked about, if any.
+    """
     causes, drops = list_vote_causes(request), list(_iter_drop_effects(request, output, version, column))
     yield from drops
     dropped = [effect.column for effect in drops]
@@ -573,7 +589,10 @@ def _iter_permit_effects(
 def _list_obligation_reasons(
     request: ExplainedIntent, causes: Sequence[VoteCause], obligation: ReasonEntry, column: str = ""
 ) -> tuple[str, ...]:
-    """Return the reasons of the rules that ask for an obligation. A rule names the column, or else a class."""
+    """Return the messages of the policy rules that require an obligation.
+
+    If `column` is given, prefer the rules that mention the column, and fall back to the rules that mention a class.
+    """
     requiring_rules = [rule for rule in request["rule_obligations"] if rule["code"] == obligation["code"]]
     if column_class := obligation["parameters"].get("class"):
         requiring_rules = [
@@ -609,7 +628,7 @@ def _format_reasons(causes: Iterable[ReasonEntry]) -> tuple[str, ...]:
 
 
 def _format_reason(cause: ReasonEntry) -> str:
-    """Return a cause or a need with its rule, and without its parameters."""
+    """Format a cause or a need for the summary line, including its rule but omitting the rule's parameters."""
     message = (
         _CLASS_ORIGIN_SUFFIX.sub("", cause["message"])
         if "column_classes" in cause["parameters"]

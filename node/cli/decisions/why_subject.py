@@ -1,4 +1,7 @@
-"""`comity why --subject`: the decisions about one person. The subject stays in this process."""
+"""Implements `comity why --subject`, which lists the automated decisions about one person.
+
+The person's ID never leaves this process.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +37,13 @@ _PROBLEM_PHRASES: Final = {
 
 
 def show_subject_decisions(at: CommonOptions, subject: str, what: str) -> None:
-    """List the versions that hold a decision about a subject. `what` is an asset, a partition of one, or empty.
+    """Print the asset versions that contain an automated decision about the person whose ID is `subject`.
+
+    `what` limits the search to one asset or partition. If it is empty, all indexed assets are searched.
 
     Raises:
-        ConfigError: the subject is empty, or no version of `what` has an index.
-        typer.Exit: an index could not be searched, so the list may be incomplete.
+        ConfigError: if `subject` is empty, or if no version of `what` has a subject index.
+        typer.Exit: if an index could not be searched, which means that the list may be incomplete.
     """
     if not (text := canonicalize_subject(subject)):
         raise ConfigError(

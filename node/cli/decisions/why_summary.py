@@ -1,8 +1,8 @@
-"""Words the first line of `comity why`: what became of an asset, a column, an intent or a run, and the reason.
+"""Formats the summary line of `comity why`: what happened to an asset, column, intent, or run, and why.
 
-The line says only what the node has seen. An asset is *written* if a record says so, and a column was *dropped* only if
-that record names the columns of the table. `why_asset_states` reads the node's answer, and this module has the
-sentences.
+The line reports only what the node has observed. An asset is *written* only if a record says so, and a column was
+*dropped* only if that record lists the table's columns. `comity.node.cli.decisions.why_asset_states` interprets the
+node's response, and this module produces the text.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
     from comity.node.client.explanation_responses import WhyResponse
 
 REASONS_MAX: Final = 2
-"""The number of reasons in the line. The lines below it have all of them."""
+"""The maximum number of reasons in the summary line. The lines below it list all of them."""
 
 _FULL_STOP: Final = re.compile(r"(?<!\.)\.(?=( \[[^]]*\])?\Z)")
-"""The end of a reason's sentence, which the id of its rule may follow."""
+"""Matches the period at the end of a reason, which may be followed by the ID of its rule."""
 _STATE_TEMPLATES: Final = {
     AssetState.REFUSED: "{} was refused",
     AssetState.FAILED: "The step for {} failed after it was permitted",
@@ -76,11 +76,11 @@ _COLUMN_ACTION_VERBS: Final = {
     "pseudonymized": "pseudonymizes",
     "generalized": "generalizes",
 }
-"""The things that can happen to a column, from the strictest on."""
+"""The present-tense verb for each action that a permit can apply to a column, strictest first."""
 
 
 def format_summary_line(explanations: Sequence[WhyResponse]) -> str:
-    """Answer the question in one line, from the answers of one coalition or of several."""
+    """Format the one-line summary that `comity why` prints first, from the responses of one or more coalitions."""
     first = explanations[0]
     if any("realm" not in explanation for explanation in explanations):
         return "The node is running an older version of Comity. Restart it to get a one-line summary."
@@ -102,7 +102,7 @@ def format_summary_line(explanations: Sequence[WhyResponse]) -> str:
 
 
 def _format_run_summary(explanations: Sequence[WhyResponse]) -> str:
-    """Name the asset of a run or an intent that has the worst state, and count the assets that were written."""
+    """Summarize a run or an intent in one line: how many assets were written, and which asset has the worst state."""
     first, by_asset_and_step = explanations[0], dict[tuple[str, str], list[AssetSummary]]()
     for summary in (part for explanation in explanations for part in iter_asset_summaries(explanation)):
         by_asset_and_step.setdefault((summary.asset, summary.step), []).append(summary)
@@ -145,7 +145,7 @@ def _format_asset_summary(summary: AssetSummary) -> str:
     name, restrictions = summary.label, _format_restrictions(summary.effects)
     reasons = [reason for effect in summary.effects for reason in effect.reasons]
     if len(set(reasons)) > REASONS_MAX:
-        # Some of the rules would seem to explain all effects.
+        # Listing only some of the rules would suggest that they explain all of the effects.
         reasons = ["several rules apply"]
     if summary.state in _STATE_TEMPLATES:
         line = _append_reasons(_STATE_TEMPLATES[summary.state].format(name), summary.reasons)
@@ -170,7 +170,7 @@ def _format_asset_summary(summary: AssetSummary) -> str:
 
 
 def _format_restrictions(effects: Iterable[PermitEffect]) -> str:
-    """Say how a permit restricts a table, as the end of a sentence."""
+    """Describe a permit's restrictions on a table as the end of a sentence, such as " without the column email"."""
     names: dict[str, list[str]] = {}
     for effect in _select_strictest_effects(effects):
         names.setdefault(effect.action, []).append(quote_if_needed(effect.column))
@@ -188,7 +188,7 @@ def _format_restrictions(effects: Iterable[PermitEffect]) -> str:
 
 
 def _select_strictest_effects(effects: Iterable[PermitEffect]) -> list[PermitEffect]:
-    """Keep the strictest effect on each column, and each effect on rows once."""
+    """Return the strictest effect on each column, and each distinct effect on the table's rows."""
     ranks = {action: rank for rank, action in enumerate(_COLUMN_ACTION_VERBS)}
     strictest: dict[str, PermitEffect] = {}
     for effect in sorted(effects, key=lambda effect: ranks.get(effect.action, len(ranks))):
@@ -246,7 +246,7 @@ def _format_column_summary(summary: AssetSummary, column: str) -> str:
 
 
 def _explain_missing_column(summary: AssetSummary) -> str:
-    """Why a version lacks a column that no rule of the verdict names."""
+    """Explain why a version lacks a column that none of the applied rules mentions."""
     if summary.is_checked:
         return "it was absent when Comity checked the table"
     if summary.unnamed_count:
@@ -263,7 +263,10 @@ def _explain_missing_column(summary: AssetSummary) -> str:
 
 
 def _describe_column_action(summary: AssetSummary, column: str, action: str, reasons: Sequence[str]) -> str:
-    """A column is *withheld* only if the record says that the step's table had it."""
+    """Describe what was done to a column of a written version, such as masking or dropping it, and why.
+
+    A column is called *withheld* only if the materialization record shows that the step's table contained it.
+    """
     name, asset, key = quote_if_needed(column), summary.label, column.casefold()
     if action != DROPPED:
         return _append_reasons(f"The column {name} of {asset} was {action}", reasons)
@@ -283,7 +286,7 @@ def _describe_column_action(summary: AssetSummary, column: str, action: str, rea
 
 
 def _append_reasons(opening: str, reasons: Iterable[str]) -> str:
-    """End a sentence with its first reasons."""
+    """Complete the sentence `opening` with up to `REASONS_MAX` distinct reasons."""
     unique = list(dict.fromkeys(reasons))
     if len(unique) > 1:
         clauses = [_FULL_STOP.sub("", reason) for reason in unique[:REASONS_MAX]]

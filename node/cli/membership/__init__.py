@@ -1,1 +1,1 @@
-"""Commands for the members of a coalition: `comity coalition`."""
+"""The `comity coalition` commands, which manage a coalition and its membership."""

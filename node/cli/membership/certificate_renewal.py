@@ -1,4 +1,4 @@
-"""`comity coalition sign` without a file: renews the node's certificate in each coalition."""
+"""Renews the node's certificate in each coalition, for `comity coalition sign` without a file argument."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from comity.protocol.serialization.body_decoding import decode_body
 
 
 def renew_certificates(at: SigningOptions, days: int) -> None:
-    """Certify the node again in each coalition in which its certificate ends within 30 days."""
+    """Renew the node's certificate in each coalition where the certificate expires within 30 days."""
     signing = at.load_signing_context()
     if at.coalition or not signing.home.has_multiple_coalitions:
         signing.read_coalition_file()
@@ -47,7 +47,7 @@ def renew_certificates(at: SigningOptions, days: int) -> None:
                 signed.append(
                     (coalition_signing, _sign_renewed_certificate(coalition_signing, identity, days), row)
                 )
-    # Nothing is written before the last signature: the key may be in a device that fails.
+    # Write nothing until everything is signed, because the key may be on a hardware device that can fail.
     for coalition_signing, file, row in signed:
         with _capture_coalition_error(row):
             row.update(_install_certificate(coalition_signing, file))
@@ -69,7 +69,10 @@ def renew_certificates(at: SigningOptions, days: int) -> None:
 
 @contextmanager
 def _capture_coalition_error(row: dict[str, Any]) -> Generator[None]:
-    """Note an error as the problem of one coalition. A failure of the device ends the command."""
+    """Catch a Comity error and store its message in `row["problem"]`, so that other coalitions are still processed.
+
+    An error from the signing device is re-raised, which aborts the command.
+    """
     try:
         yield
     except DeviceError:

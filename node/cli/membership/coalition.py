@@ -1,4 +1,7 @@
-"""`comity coalition new`, `show`, `join FILE`, `merge`, `roots` and `list`, and the options of `sign` and `join`."""
+"""Implements `comity coalition new`, `show`, `join FILE`, `merge`, `roots`, and `list`.
+
+The module also declares the options of `sign` and `join`.
+"""
 
 from __future__ import annotations
 
@@ -334,7 +337,7 @@ def join(
     from comity.node.coalition.invitation_code import looks_like_code
 
     code = " ".join((str(file), *(rest or ())))
-    if looks_like_code(code) and not os.path.exists(code):  # noqa: PTH110  a code can be too long for a name
+    if looks_like_code(code) and not os.path.exists(code):  # noqa: PTH110  a code can be too long for a file name
         from comity.node.cli.membership.joining_by_code import join_by_code
 
         join_by_code(at, code, expect_key, fingerprint, automation)
@@ -458,7 +461,7 @@ def merge(
     from comity.node.coalition.epoch_view import summarize_coalition_status
     from comity.node.coalition.merging import CoalitionFileCopy, merge_coalition_files
 
-    if len({path.resolve() for path in files}) < 2:  # noqa: PLR2004  two are the fewest that can be merged
+    if len({path.resolve() for path in files}) < 2:  # noqa: PLR2004  merging needs at least two files
         raise ConfigError(
             "At least two different files are required to merge. Also specify the copies that the other"
             " members signed."

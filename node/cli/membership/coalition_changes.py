@@ -1,4 +1,7 @@
-"""`comity coalition admit`, `upgrade`, `rekey`, `dismiss`, `leave` and `succeed`: draft a change of a coalition."""
+"""Commands that draft a change to a coalition's members, keys, or policy engine.
+
+These are `comity coalition admit`, `upgrade`, `rekey`, `dismiss`, `leave`, and `create-successor`.
+"""
 
 from __future__ import annotations
 
@@ -41,11 +44,14 @@ def _write_next_epoch_draft(
     force: bool,
     should_sign: bool = True,
 ) -> dict[str, Any]:
-    """Draft the next epoch, say its consequences, sign it, and write it. Return the values that the command prints.
+    """Draft the next epoch, print its consequences, sign it, and write it to `out`.
 
     Args:
-        draft: gets the coalition file of the home, the organization's author, and the time.
-        signs: whether this organization still has to sign what `draft` returns.
+        build_draft: Creates the draft from the current coalition file, the signing identity, and the time.
+        should_sign: Whether this organization still needs to sign the file that `build_draft` returns.
+
+    Returns:
+        The values that the command prints.
     """
     from comity.node.cli.membership.draft_consequences import describe_draft_consequences
     from comity.node.coalition.cards import read_card
@@ -348,7 +354,13 @@ def leave(
 
 
 def _leave_immediately(at: CommonOptions) -> None:
-    """Note in the home that the organization has left, unless this is its only coalition. A running node sees it."""
+    """Mark the coalition as left in the node directory, without drafting a new epoch.
+
+    A running node picks up the marker file.
+
+    Raises:
+        `ConfigError`: if this is the node's only coalition.
+    """
     from comity.node.coalition.memberships import list_memberships
     from comity.node.node_dir.private_files import write_file
 

@@ -1,6 +1,7 @@
-"""Checks the options of `comity coalition invite`, and runs `comity coalition fingerprint`.
+"""The `comity coalition invite` and `comity coalition fingerprint` commands.
 
-An invitation founds a coalition with partners, or admits a member, without a file. `inviting` does the work.
+An invitation creates a coalition with partners, or admits a member, without an exchange of files. This module validates
+the options, and `node/cli/membership/inviter.py` runs the invitation.
 """
 
 from __future__ import annotations
@@ -263,7 +264,7 @@ def print_founders_fingerprint(
 def _resolve_closed_option(
     assets: list[str] | None, keep: list[str] | None, *, closed: bool | None
 ) -> bool | None:
-    """Whether the inviter has asked for closed rules, or for open ones; None if for neither."""
+    """Return `True` if the options request a closed policy, `False` for an open policy, or `None` for neither."""
     if closed is not None and not assets:
         raise ConfigError(
             "--closed and --open apply only to the policy generated for --asset. Add --name and --asset."

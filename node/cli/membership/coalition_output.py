@@ -1,4 +1,7 @@
-"""Prints a coalition file for `comity coalition show` and `sign`: members, signatures, rules, a draft's changes."""
+"""Prints a coalition file's members, signatures, rules, and draft changes.
+
+`comity coalition show` and `comity coalition sign` use these functions.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ if TYPE_CHECKING:
 
 ENGINE_DIGITS: Final = 16
 RULE_WARNINGS_MAX: Final = 3
-"""Warnings about rules that a member reads before it signs a draft."""
+"""The maximum number of rule warnings that are shown to a member before it signs a draft."""
 _NO_NODE: Final[Mapping[str, Any]] = {"node": "-", "certified": False, "addresses": ()}
 _CHANGE_MARKERS: Final[Mapping[str, str]] = {"added": "+", "removed": "-", "changed": "~"}
 _STATE_LABELS: Final[Mapping[str, str]] = {"founded": "established", "gathering": "no draft yet"}
@@ -35,7 +38,7 @@ _CHANGE_LABELS: Final[Mapping[str, str]] = {
 
 
 def print_coalition_status(out: Console, status: Any) -> None:
-    """Print the members of a coalition, and who has signed."""
+    """Print a coalition's status, including its members and which of them have signed."""
     number = status["draft"] if status["draft"] is not None else status["epoch"]
     state = _STATE_LABELS.get(status["state"], status["state"])
     out.print(f"Coalition {status['name']}: epoch {number}, {state}. {status['tolerance'].capitalize()}.")
@@ -68,7 +71,7 @@ def print_coalition_status(out: Console, status: Any) -> None:
             "Enough members have signed this draft. Once it is proposed, the nodes will adopt it"
             " automatically."
         )
-    # A member that has not signed yet certifies its node when it signs.
+    # Skip members that haven't signed yet, because signing also certifies their nodes.
     uncertified_nodes = [
         node["node"]
         for member in status["members"]
@@ -91,7 +94,10 @@ def print_coalition_status(out: Console, status: Any) -> None:
 
 
 def _format_pending_signers(status: Any) -> str:
-    """Return the members that still have to sign a draft, in words. With ballots, a part of the others is enough."""
+    """Describe which members still need to sign a draft.
+
+    With ballots, only some of the other members need to sign, and the text says so.
+    """
     own = status["own_missing"]
     others = [member for member in status["unsigned"] if member not in own]
     if not status["ballot"] or not others:
@@ -101,7 +107,7 @@ def _format_pending_signers(status: Any) -> str:
 
 
 def print_coalition_warnings(out: Console, warnings: Sequence[Any], most: int | None = None) -> None:
-    """Print warnings about entries that are allowed and perhaps not intended: all, or the first ones."""
+    """Print warnings about entries that are valid but possibly unintended, up to `limit` if it is given."""
     for warning in warnings[:most]:
         location = f":{warning['line']}:{warning['column']}" if warning["line"] else ""
         hint = f" ({warning['hint']})" if warning["hint"] else ""
@@ -114,14 +120,14 @@ def print_coalition_warnings(out: Console, warnings: Sequence[Any], most: int | 
 
 
 def print_draft_summary(console: Console, signing: SigningContext, value: Any) -> None:
-    """Print the state of a new draft, and who has to sign it."""
+    """Print a new draft's warnings and status, and who needs to sign it."""
     print_coalition_warnings(console, value["warnings"])
     print_coalition_status(console, value)
     print_next_steps(console, signing, value)
 
 
 def print_next_steps(console: Console, signing: SigningContext, value: Any) -> None:
-    """Print the next step after an epoch was drafted."""
+    """Print instructions for getting a newly drafted epoch signed and activated."""
     if value["ballot"]:
         if value["own_missing"]:
             console.print(f"First, send {value['file']} to {', '.join(value['own_missing'])}.")
@@ -133,7 +139,7 @@ def print_next_steps(console: Console, signing: SigningContext, value: Any) -> N
         console.print("The nodes will distribute the draft and adopt it once enough members have signed.")
         return
     if not value["unsigned"]:
-        # In a coalition of one, nobody else has to see the draft.
+        # In a single-member coalition, nobody else needs to review the draft.
         console.print(
             "Next, activate the change:",
             f"  comity coalition join {value['file']} --home {signing.home.quoted_path}",
@@ -156,7 +162,10 @@ def print_next_steps(console: Console, signing: SigningContext, value: Any) -> N
 
 
 def print_epoch_rules(out: Console, governance: Any, *, full: bool = False) -> None:
-    """Print the rules by which an epoch decides. `full` adds their text."""
+    """Print an epoch's voting settings, authority classes, and policies.
+
+    If `full` is true, also print the source text of the rules.
+    """
     out.print(f"Rules for epoch {governance['epoch']}")
     members, faults = format_count(governance["n"], "member"), format_count(governance["f"], "faulty member")
     out.print(f"  {members}, quorum of {governance['quorum']}, tolerates {faults}")
@@ -320,11 +329,11 @@ def _format_release_approvers(release: Any) -> str:
     return f"{approvers}, for each version" if "each_version" in release else approvers
 
 
-# What a draft changes
+# Changes made by a draft
 
 
 def print_draft_changes(out: Console, changes: Sequence[Any], previous_epoch: int) -> None:
-    """Print the changes of a draft against the epoch before it: every changed rule with its old and its new text."""
+    """Print how a draft differs from the previous epoch, with the old and new text of each changed rule."""
     if not changes:
         out.print(f"No changes from epoch {previous_epoch}, apart from the signatures.")
         return
@@ -339,7 +348,10 @@ def print_draft_changes(out: Console, changes: Sequence[Any], previous_epoch: in
 
 
 def _strip_unchanged_entries(change: Any) -> Sequence[Any]:
-    """Return the values before and after a change. Among many `column_classes`, nobody would see one that is gone."""
+    """Return a change's old and new values, without the column classes or table lines that they share.
+
+    In a long `column_classes` list, a reader would otherwise overlook a removed entry.
+    """
     values = change["before"], change["after"]
     if change["what"] == "table":
         lines: list[list[str]] = [value["words"] if value else [] for value in values]
@@ -357,7 +369,7 @@ def _strip_unchanged_entries(change: Any) -> Sequence[Any]:
 
 
 def _format_change_value(what: str, value: Any) -> list[str]:
-    """Return a value before or after the change, as one line for each part."""
+    """Format the old or new value of a changed setting as a list of output lines."""
     if value in ("", None):
         return []
     if what in _VALUE_FORMATTERS:
@@ -411,9 +423,12 @@ _VALUE_FORMATTERS: Final[Mapping[str, Callable[[Any], str]]] = {
 
 
 def warn_if_draft_is_old(out: Console, epoch: SignedRecord | None) -> None:
-    """Name the data that votes will refuse as an input, if the epoch was drafted longer ago than its engine allows.
+    """Warn that recent outputs will be refused as inputs if an epoch was drafted too long ago.
 
-    Spec: docs/spec/lineage.md section 3, row 4a. A genesis follows no epoch, so nothing was made before it.
+    The epoch's policy engine sets the time limit. A coalition's first epoch needs no warning, because no outputs
+    precede it.
+
+    Spec: docs/spec/lineage.md section 3, row 4a.
     """
     from comity.attestation.bundles.engine_ids import ENGINES
     from comity.node.coalition.epoch_signing import decode_epoch
@@ -424,7 +439,8 @@ def warn_if_draft_is_old(out: Console, epoch: SignedRecord | None) -> None:
         return
     body, previous_epoch = decode_epoch(epoch), epoch.header.number - 1
     started = body.started
-    # Finding the engine takes a third of a second, and most drafts are signed within ten minutes.
+    # Avoid the engine lookup when possible: it takes a third of a second, and most drafts are signed within ten
+    # minutes.
     late_s = (
         EDITION_LIMITS[select_engine(body.engines, ENGINES)[1]].late_s
         if now() > started + LEASE_S

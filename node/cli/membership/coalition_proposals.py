@@ -1,4 +1,7 @@
-"""`comity coalition propose`, `proposals`, `withdraw`: let the nodes pass on the draft of the next epoch."""
+"""The `comity coalition propose`, `proposals`, and `withdraw` commands.
+
+A proposal is a draft of the next epoch that the nodes distribute to all members for signing.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +97,7 @@ def propose(
             [f"Ignoring --days and --reason, because this draft was created by {author}."], strict=False
         )
     previous_deadline = _get_proposal_deadline(signing, content.draft.id)
-    # The node refuses a time after the longest one, and its clock may be behind.
+    # The node rejects a deadline beyond the maximum signing period. Leave a margin in case its clock is behind.
     duration_s = min((days or DEFAULT_PROPOSAL_DAYS) * DAY_S, SIGNING_S_MAX - 60)
     until = now() + duration_s if is_own and (days or not previous_deadline) else 0
     value: Any = submit_draft(signing, content, until=until, reason=reason if is_own else "")
@@ -130,18 +133,18 @@ def _explain_missing_draft(signing: SigningContext, content: CoalitionFile, file
 
 
 def _get_proposal_deadline(signing: SigningContext, draft: bytes) -> int:
-    """The time until which a draft is proposed already; 0 if it is not, or not any more."""
+    """Return the deadline of a draft's proposal, or 0 if the draft was never proposed or the proposal expired."""
     for proposal in signing.create_reader_client().list_proposals():
         if proposal["draft"] == draft.hex() and proposal["state"] != "ended":
-            # A draft that nobody has proposed is open for the longest time.
+            # A draft that nobody has proposed is listed with the maximum signing period as its deadline.
             return proposal["until"] if proposal["until"] < proposal["drafted"] + SIGNING_S_MAX else 0
     return 0
 
 
 def require_open_draft(signing: SigningContext, file: CoalitionFile, action: str) -> None:
-    """Refuse a draft if this home has an epoch of its number already, or if its author has withdrawn it.
+    """Reject a draft if its epoch number has already been adopted, or if its author has withdrawn it.
 
-    Without ballots, a withdrawn draft may still be signed, with a warning. `deed` is `sign` or `propose`.
+    In a coalition without ballots, signing a withdrawn draft only prints a warning. `action` is `sign` or `propose`.
     """
     from comity.node.client import NodeError
     from comity.node.coalition.epoch_signing import requires_ballot
@@ -170,7 +173,8 @@ def require_open_draft(signing: SigningContext, file: CoalitionFile, action: str
             raise ConfigError(
                 f"There is nothing to {action}, because the proposal was withdrawn. {redraft_hint}"
             )
-        # Those who have signed it can sign no other draft, so the others must be able to finish it.
+        # Members that signed this draft can't sign a different draft, so the remaining members must be able to complete
+        # it.
         print_warnings(
             [
                 (
@@ -183,7 +187,7 @@ def require_open_draft(signing: SigningContext, file: CoalitionFile, action: str
 
 
 def require_proposal_file(signing: SigningContext, file: Path) -> None:
-    """Refuse the path of a proposal's file that the node has removed, because the proposal is over."""
+    """Raise `ConfigError` if `file` is a proposal file that the node deleted because the proposal has closed."""
     from comity.node.node_dir.node_directory import NodeDirectory
 
     folders = {
@@ -201,7 +205,7 @@ def require_proposal_file(signing: SigningContext, file: Path) -> None:
 def submit_draft(
     signing: SigningContext, file: CoalitionFile, *, until: int = 0, reason: str = ""
 ) -> EpochProposal:
-    """Give the newest epoch of a file to the running node, with its signatures and the records that it names."""
+    """Send a coalition file's newest epoch to the running node, with its signatures and supporting records."""
     from comity.node.client.governance_schemas import ProposalRequest
     from comity.node.coalition.signed_successors import mark_signature_sent
 
@@ -214,7 +218,7 @@ def submit_draft(
     )
     draft, *records = (base64.b64encode(r.to_bytes()).decode() for r in (newest, *new_records))
     client = signing.create_operator_client()
-    # Nothing leaves while no node answers.
+    # Check that the node responds first, so that the draft isn't recorded as sent when it can't be delivered.
     client.get_status()
     mark_signature_sent(signing.home, newest)
     return client.propose_epoch(ProposalRequest(draft, records, until, reason))
@@ -273,7 +277,7 @@ def withdraw(at: CommonOptions, proposal: ProposalArgument, reason: ReasonOption
 
 
 def _resolve_draft_id(text: str, drafts: Sequence[str]) -> str:
-    """The id of the one proposal that begins with these digits. The file of a proposal has them as its name."""
+    """Return the full ID of the single draft that matches an ID prefix or a proposal file's name."""
     from comity.node.signing.context import PREFIX_MIN
 
     text = Path(text).stem if text.endswith(".toml") else text
@@ -338,7 +342,7 @@ def _print_proposal(out: Console, signing: SigningContext, proposal: Any) -> Non
             < proposal["needed"]
         ):
             out.print("The proposal cannot collect enough signatures unless a member that declined signs it.")
-    # A node that still runs an earlier release does not say this.
+    # Nodes that run an earlier release don't return the `awaited` key.
     if proposal.get("awaited"):
         out.print(
             "Not enough nodes have participated in the ballot. Waiting for:"

@@ -1,4 +1,7 @@
-"""`comity coalition sign`: finds, shows and signs a coalition file or a proposal; `--undo` withdraws the signature."""
+"""Implements `comity coalition sign`, which finds, displays, and signs a coalition file or a proposal.
+
+With `--undo`, the command withdraws a signature instead.
+"""
 
 from __future__ import annotations
 
@@ -50,14 +53,15 @@ from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 
 FILE_WAIT_S: Final = 30.0
-"""The node writes the file of a proposal in a task of its own, a moment after the proposal has arrived."""
+"""How long to wait for a proposal's file, which the node writes in a separate task shortly after the proposal arrives.
+"""
 POLL_INTERVAL_S: Final = 0.1
 
 
 def sign_file_or_proposal(
     at: SigningOptions, target: Path, days: int, out: Path | None, expect_key: str, *, yes: bool
 ) -> None:
-    """Sign a coalition file, or an open proposal that is named by its id or by the organization that it admits."""
+    """Sign a coalition file, or an open proposal identified by its ID or by the domain that it admits."""
     is_name = not target.exists() and target.suffix != ".toml" and len(target.parts) == 1
     file, invitee = _find_proposal(at, target.name.lower()) if is_name else (target, "")
     if expect_key and not invitee:
@@ -66,7 +70,7 @@ def sign_file_or_proposal(
         sign_file(at, file, days, out, yes=yes)
         return
     expected, keys = parse_expected_key(at, expect_key), _get_member_keys(read_coalition_file(file), invitee)
-    # A second key could be the inviter's own.
+    # Every key must match, because an additional key could belong to the inviter.
     for key in keys:
         if not key.value.hex().startswith(expected):
             raise ConfigError(
@@ -91,10 +95,13 @@ def _get_member_keys(file: CoalitionFile, member: str) -> list[PublicKey]:
 
 
 def _find_proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
-    """The file of an open proposal in any coalition of the node, and the newcomer if `name` is its domain.
+    """Find an open proposal by its ID prefix or its invitee's domain, in any of the node's coalitions.
+
+    Returns:
+        The path of the proposal's file, and the invitee's domain (empty if `name` is an ID).
 
     Raises:
-        ConfigError: there is none, or several; or the newcomer's name would stand for further changes.
+        `ConfigError`: if there isn't exactly one match, or if a proposal found by domain also makes other changes.
     """
     signing = at.load_signing_context()
     matches: list[tuple[Path, EpochProposal]] = []
@@ -103,7 +110,7 @@ def _find_proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
     ).items():
         if at.coalition and home != signing.home:
             continue
-        # A coalition that is out, or a node that is stopped, has no proposal to sign.
+        # An unavailable coalition or a stopped node has no proposal to sign.
         with suppress(NodeError):
             matches += [
                 (get_proposal_path(home, bytes.fromhex(entry["draft"])), entry)
@@ -129,7 +136,7 @@ def _find_proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
         time.sleep(POLL_INTERVAL_S)
     if name not in get_joining_members(proposal):
         return file, ""
-    # A raised quorum ends by itself when the number of members changes.
+    # Ignore quorum changes, because a raised quorum is reset automatically when the number of members changes.
     if others := [c["message"] for c in proposal["changes"] if c["member"] != name and c["what"] != "quorum"]:
         raise ConfigError(
             f"The proposal that admits {name} also makes other changes:"
@@ -169,7 +176,7 @@ def sign_file(
     with prefix_errors_with_path(file):
         signed = sign_draft(original, identity, read_card(signing.home.card), now(), days=days)
         record_signed_draft(signing.home, identity.member, original.draft, file=out or file)
-        # A file that would not verify is never written: the members would be left without one.
+        # Verify the file before writing it, so that the members are never left without a valid file.
         value = summarize_coalition_status(signed) | {
             "file": str(out or file),
             "changes": changes,
@@ -216,7 +223,7 @@ def _print_signing_result(
 
 
 def _submit_signature(signing: SigningContext, file: CoalitionFile) -> bool:
-    """Give the signature to the running node. Return whether it has it."""
+    """Send the signed draft to the running node, and return whether the node has received the signature."""
     if not signing.home.coalition.exists():
         return False
     newest = file.latest_epoch_or_draft
@@ -224,7 +231,8 @@ def _submit_signature(signing: SigningContext, file: CoalitionFile) -> bool:
         signing.wait_for_node_startup()
         submit_draft(signing, file)
     except NodeError:
-        # The node reads the folder `proposals`, too. With the last signature, the epoch may be in force already.
+        # The node also reads the `proposals` directory, so if this was the last signature, the epoch may already be
+        # active.
         with suppress(NodeError):
             return (
                 newest is not None
@@ -235,7 +243,7 @@ def _submit_signature(signing: SigningContext, file: CoalitionFile) -> bool:
 
 
 def _require_rules_in_file(file: CoalitionFile) -> None:
-    """Refuse a draft whose rules are missing from the file, so that nobody signs rules that cannot be seen."""
+    """Reject a draft whose rules are missing from the file, so that nobody signs rules that they can't review."""
     missing = list_missing_policy_records(file, file.draft) if file.draft is not None else []
     if missing:
         raise ConfigError(
@@ -251,7 +259,7 @@ def _print_draft_for_review(
     signing: SigningContext,
     effects: list[str],
 ) -> None:
-    """Print what is about to be signed: all rules for a new member, otherwise what changes in them."""
+    """Print the draft that is about to be signed: its changes and warnings, plus all rules for a new member."""
     if file.draft is None:
         return
     if signing.read_config().member not in file.current_members:
@@ -267,7 +275,10 @@ def _print_draft_for_review(
 
 
 def undo_unsent_signature(at: SigningOptions, target: Path, *, yes: bool) -> None:
-    """Delete a signed file that was never sent, and forget its signature. `named` is the file, or the draft's id."""
+    """Withdraw a signature that was never sent, and delete the signed file.
+
+    `target` is the path of the file or the ID of the draft.
+    """
     signing = at.load_signing_context()
     member = signing.read_config().member
     is_id = is_record_id_prefix(str(target)[:63]) and not target.exists()

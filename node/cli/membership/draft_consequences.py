@@ -1,4 +1,7 @@
-"""Warns of a draft's effects before signing: faults, upgrades, dropped keys, newly shared assets, departing members."""
+"""Describes the consequences of a draft epoch, so that a member can review them before signing.
+
+The messages cover fault tolerance, required upgrades, removed keys, newly shared assets, and departing members.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ _VERSIONS_REMAIN_VALID: Final = (
 
 
 def describe_draft_consequences(signing: SigningContext, file: CoalitionFile) -> list[str]:
-    """The sentences to read before one signs the draft in a file."""
+    """Return the messages that a member should read before signing the draft in a coalition file."""
     if file.draft is None or not file.epochs:
         return describe_newly_shared_assets(signing, file)
     before, after = decode_epoch(file.epochs[-1]), decode_epoch(file.draft)
@@ -87,7 +90,10 @@ def _describe_edition_changes(before: Epoch, after: Epoch) -> list[str]:
 
 
 def describe_newly_shared_assets(signing: SigningContext, file: CoalitionFile) -> list[str]:
-    """A sentence about internal assets that partners would decide on under the draft in a file."""
+    """Return a warning that lists the internal assets that partners would vote on if the draft took effect.
+
+    The list is empty if there are no such assets.
+    """
 
     def is_governed(epoch: SignedRecord, asset: str) -> bool:
         return any(policy.find_entry(asset) for policy in get_epoch_policies(file, epoch).values())
@@ -120,7 +126,7 @@ def describe_newly_shared_assets(signing: SigningContext, file: CoalitionFile) -
 def _describe_removed_key_effects(
     signing: SigningContext, file: CoalitionFile, before: Epoch, after: Epoch
 ) -> list[str]:
-    """The effects on votes, if the draft drops the key that certified a node."""
+    """Describe how voting is affected if the draft removes a key that signed a node's certificate."""
     previous_keys = {member.id: set(member.keys) for member in before.members}
     certified = {
         (record.header.member, record.header.key) for record in file.get_records_by_kind("node_certificate")
@@ -150,7 +156,7 @@ def _describe_removed_key_effects(
 
 
 def _describe_departure_effects(signing: SigningContext, member: str) -> list[str]:
-    """The effects on the data, the consent, the credentials and the open intents of a member that leaves."""
+    """Describe how a member's departure affects its data, consent, and credentials, as well as open intents."""
     try:
         impact: Any = signing.create_reader_client().get_departure_impact(member)
     except NodeError as exc:

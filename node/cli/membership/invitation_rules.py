@@ -1,4 +1,4 @@
-"""The first rules of `comity coalition invite --name`: proposes or reads them, checks them, and keeps their files."""
+"""Generates or reads, validates, and saves the initial rules for `comity coalition invite --name`."""
 
 from __future__ import annotations
 
@@ -37,15 +37,17 @@ from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 @dataclass(frozen=True, slots=True)
 class NewCoalitionSpec:
-    """The name and the rules of a new coalition."""
+    """The name, taxonomy, and policies of a coalition that is about to be created."""
 
     name: str
     taxonomy: Taxonomy
     policies: Sequence[PolicySource]
     files: dict[str, str]
-    """The texts of the rules, if Comity has proposed them."""
+    """The contents of the policy files by file name, if Comity generated them."""
     fallback: NewCoalitionSpec | None = None
-    """The open rules for founders that cannot judge these closed ones, if the inviter has not asked for either."""
+    """The open policy to use if a founding member can't evaluate the closed policy. Set only if the inviter didn't
+    explicitly choose open or closed.
+    """
     edition: Edition = NEWEST_EDITION
 
     @classmethod
@@ -61,10 +63,12 @@ class NewCoalitionSpec:
         is_closed: bool = False,
         keep: Sequence[str] = (),
     ) -> NewCoalitionSpec:
-        """Read and check the rules, so that a mistake in them costs no code. `tables` is TOML for proposed rules.
+        """Generate or read the rules and validate them, so that a mistake doesn't waste an invitation code.
+
+        `tables` is TOML text that is appended to the generated policy.
 
         Raises:
-            ConfigError: a value or a file is wrong.
+            `ConfigError`: if an option or a file is invalid.
         """
         if not matches_type(name, ShortText):
             raise ConfigError(
@@ -107,7 +111,7 @@ class NewCoalitionSpec:
         return cls(name, classes, sources, {} if policies else files)
 
     def print_table_definitions(self, at: SigningOptions, members: int, guesses: list[str]) -> None:
-        """Print the terms of all tables, before anybody gets a code."""
+        """Print the definitions of all tables for pooled queries, before any invitation code is issued."""
         tables = [terms for source in self.policies for terms in source.policy.tables]
         for terms in tables:
             lines = (f"  {line}" for line in describe_table_terms(terms))
@@ -117,10 +121,12 @@ class NewCoalitionSpec:
         print_warnings(guesses if at.as_json else [], strict=False)
 
     def adapt_to_invitees(self, at: SigningOptions, editions: Mapping[str, int]) -> NewCoalitionSpec:
-        """Rules that all newcomers can judge, by the newest edition of each. Says whether their exports are closed.
+        """Return rules that every invitee's node can evaluate, and print whether exports are closed.
+
+        `editions` maps each invitee to the newest policy engine edition that its node supports.
 
         Raises:
-            ConfigError: a newcomer cannot judge the rules that the inviter has asked for.
+            `ConfigError`: if an invitee can't evaluate the rules that the inviter explicitly requested.
         """
         edition = Edition(min(NEWEST_EDITION, *editions.values()))
         chosen = self
@@ -148,7 +154,7 @@ class NewCoalitionSpec:
                 ],
                 strict=False,
             )
-        chosen._print_export_mode(at)  # noqa: SLF001  a copy
+        chosen._print_export_mode(at)  # noqa: SLF001  a copy of self
         return chosen
 
     def _print_export_mode(self, at: SigningOptions) -> None:
@@ -173,15 +179,15 @@ class NewCoalitionSpec:
             )
 
     def save_generated_files(self, at: SigningOptions) -> None:
-        """Write proposed rules into the current project, where `comity policy publish --coalition` reads them."""
+        """Save the generated policy files in the current project, for `comity policy publish --coalition`."""
         folder = Path(RULES_FOLDER, self.name)
         if not (self.files and is_safe_folder_name(self.name)):
             return
-        # An asker needs no project, and has no other copy of the terms to edit.
+        # A requester of pooled queries may not have a project, and has no other copy of the table definitions to edit.
         should_save = folder.with_name(POLICY_FILE).is_file() or self.policies[0].policy.tables
         if folder.exists() or not should_save:
             return
-        # The coalition is founded, whether the project can be written or not.
+        # The coalition already exists at this point, so a failure to write to the project isn't fatal.
         with suppress(ConfigError):
             write_missing_policy_files(folder, self.files)
             publish = f"comity policy publish --coalition {quote_for_shell(self.name)}"

@@ -1,4 +1,7 @@
-"""Both sides of an invitation: compare keys (`--expect-key`, `--fingerprint`), join, and apply `--automation`."""
+"""Invitation logic that the inviter and the invitee share.
+
+Both sides compare keys (`--expect-key`, `--fingerprint`), join the coalition, and apply `--automation`.
+"""
 
 from __future__ import annotations
 
@@ -42,13 +45,16 @@ from comity.protocol.errors import ComityError, ConfigError
 
 
 def print_unless_json(at: SigningOptions, *lines: str) -> None:
-    """Print lines, unless a program reads the output."""
+    """Print lines to the console, unless the command is producing JSON output."""
     if not at.as_json:
         Console().print(*lines)
 
 
 def parse_expected_key(at: SigningOptions, option_value: str) -> str:
-    """The checked digits of `--expect-key`. They may be empty only if a person at the terminal compares the keys."""
+    """Validate the value of `--expect-key`, and return its hex digits in lowercase.
+
+    The value may be empty only if a user can compare the keys interactively.
+    """
     digits = "".join(option_value.split()).lower()
     if not option_value and not at.is_interactive:
         raise ConfigError(
@@ -63,12 +69,18 @@ def parse_expected_key(at: SigningOptions, option_value: str) -> str:
 
 
 def format_key_line(member: str, key: PublicKey) -> str:
-    """A key in groups of digits, to read aloud."""
+    """Format a member's public key in groups of digits, so that it is easy to read aloud."""
     return f"  {key.value.hex(' ', -2)}  {member}"
 
 
 def confirm_partner_key(at: SigningOptions, own: Card, other: Card, expected: str, question: str) -> None:
-    """Show both keys. Raise `RequestRefusedError` unless the other begins with `expected`; if that is empty, ask the person."""
+    """Print both organizations' keys, and require the other organization's key to be confirmed.
+
+    The key must start with `expected`. If `expected` is empty, the user is prompted instead.
+
+    Raises:
+        `RequestRefusedError`: if the key doesn't match or the user declines.
+    """
     print_unless_json(
         at,
         "Organization keys (yours is listed first):",
@@ -94,7 +106,10 @@ def confirm_partner_key(at: SigningOptions, own: Card, other: Card, expected: st
 
 
 def parse_expected_fingerprint(at: SigningOptions, option_value: str | None, expect_key: str) -> bytes | None:
-    """The checked value of `--fingerprint`. It may be None only if a person at the terminal compares it."""
+    """Validate the value of `--fingerprint`, and return it as bytes.
+
+    Return `None` if the option was omitted, which is allowed only if a user can compare the fingerprint interactively.
+    """
     hint = (
         "To compute the fingerprint from all founding members' card files, run `comity coalition"
         " fingerprint`."
@@ -118,7 +133,7 @@ def parse_expected_fingerprint(at: SigningOptions, option_value: str | None, exp
 
 
 def print_founders(at: SigningOptions, members: Sequence[Member]) -> bytes:
-    """Show the founders and their fingerprint, and return the fingerprint."""
+    """Print the founding members and the fingerprint of their keys, and return the fingerprint."""
     fingerprint = compute_founders_fingerprint(members)
     print_unless_json(
         at,
@@ -132,7 +147,11 @@ def print_founders(at: SigningOptions, members: Sequence[Member]) -> bytes:
 
 
 def confirm_fingerprint(fingerprint: bytes, expected: bytes | None, question: str) -> None:
-    """Raise `RequestRefusedError` unless the founders' fingerprint equals `expected`; if that is None, ask the person."""
+    """Require the founding members' fingerprint to equal `expected`, or prompt the user if that is `None`.
+
+    Raises:
+        `RequestRefusedError`: if the fingerprint doesn't match or the user declines.
+    """
     if expected is None:
         if not flush_and_confirm(
             f"Does every founding member see {format_fingerprint(fingerprint)}, and {question}?"
@@ -153,10 +172,12 @@ def confirm_fingerprint(fingerprint: bytes, expected: bytes | None, question: st
 
 
 def build_own_card(signing: SigningContext, key: PublicKey, other_addresses: Sequence[str]) -> Card:
-    """The card with which this node enters a coalition. Loopback addresses stay only if `others` are such, too.
+    """Return the card that this node presents when it joins a coalition.
+
+    Loopback addresses are included only if all of `other_addresses` are also loopback addresses.
 
     Raises:
-        ConfigError: `key`, which signs, is not the one on the card.
+        `ConfigError`: if the signing key, `key`, isn't the organization key on the card.
     """
     card = read_card(signing.home.card)
     if key != card.organization_key:
@@ -172,7 +193,11 @@ def build_own_card(signing: SigningContext, key: PublicKey, other_addresses: Seq
 
 
 def list_issuable_classes(member: str, taxonomy: Taxonomy | None, requested_class: str) -> Sequence[str]:
-    """The classes of authority that a member may issue. `wanted`, from `--automation`, must be empty or among them."""
+    """Return the authority classes for which a member may issue credentials.
+
+    Raises:
+        `ConfigError`: if `requested_class`, the value of `--automation`, is set and isn't one of those classes.
+    """
     classes = [c.name for c in (taxonomy.classes if taxonomy else ()) if not c.issuers or member in c.issuers]
     if requested_class and requested_class not in classes:
         raise ConfigError(
@@ -183,7 +208,7 @@ def list_issuable_classes(member: str, taxonomy: Taxonomy | None, requested_clas
 
 
 def join_with_file(signing: SigningContext, file: CoalitionFile) -> JoinResult:
-    """Join with a file, as `comity coalition join FILE` does."""
+    """Join a coalition from an in-memory coalition file, as `comity coalition join FILE` does."""
     with TemporaryDirectory(dir=signing.home.invitations) as folder:
         write_coalition_file(path := Path(folder) / "coalition.toml", file)
         return join_coalition(signing, path, None)
@@ -192,7 +217,7 @@ def join_with_file(signing: SigningContext, file: CoalitionFile) -> JoinResult:
 def finish_joining(
     at: SigningOptions, signing: SigningContext, join_result: JoinResult, automation: str
 ) -> None:
-    """Say that the organization has joined, and offer the credential for automation."""
+    """Report that the organization has joined, and offer to issue a credential for its pipelines."""
     file, member = join_result.file, signing.read_config().member
     signing = signing.with_coalition(file.coalition)
     get_running_command().home = signing.home
@@ -266,7 +291,7 @@ def _issue_automation_credential(at: SigningOptions, signing: SigningContext, au
         signing.wait_for_node_startup()
         signing.deliver(record, None)
     except NodeNotRunningError:
-        # The node reads it from the coalition file when it starts.
+        # Add the credential to the coalition file, which the node reads when it starts.
         file = signing.read_coalition_file()
         join_with_file(signing, replace(file, records=(*file.records, record)))
     print_unless_json(

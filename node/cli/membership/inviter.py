@@ -1,6 +1,6 @@
-"""The inviter's side of `comity coalition invite`: prints codes, waits for newcomers, and drafts the epoch.
+"""The inviter's side of `comity coalition invite`: prints codes, waits for invitees, and drafts the epoch.
 
-The inviter's signature under the draft leaves only after the newcomer has signed.
+The inviter's signature on the draft is sent only after the invitee has signed.
 
 Spec: docs/spec/invitations.md section 4.
 """
@@ -66,14 +66,21 @@ from comity.protocol.serialization.envelope import Signature, SignedRecord
 from comity.protocol.serialization.identifiers import MemberId, matches_type
 
 POLL_INTERVAL_S: Final = 0.1
-"""Seconds between two looks at the node's note of the invitation."""
+"""Seconds between checks of the file in which the node records the invitation's state."""
 FILE_BYTES_MAX: Final = FRAME_BYTES_MAX * 7 // 8
-"""The coalition file travels in one message, and grows by the draft and its signatures."""
+"""The size limit for a coalition file. The file is sent in a single message, which must also have room for the draft
+and its signatures.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class _OpenInvitation:
-    """A code that the node answers. `context` is that of the newcomer's introduction, and `via` is the relay."""
+    """An invitation whose code the inviter's node currently accepts.
+
+    Attributes:
+        context: The bytes that the invitee's signed introduction must be bound to.
+        via: The relay through which the invitee connects, if any.
+    """
 
     code: InvitationCode
     folder: InvitationFolder
@@ -83,7 +90,7 @@ class _OpenInvitation:
     def send_draft(
         self, identity: SigningIdentity, own_card: Card, file: CoalitionFile, draft: SignedRecord
     ) -> None:
-        """Give the newcomer the draft, without the inviter's signature."""
+        """Make the draft available to the invitee, without the inviter's signature."""
         zeroed_signatures = tuple(
             replace(signature, value=bytes(len(signature.value))) for signature in draft.signatures
         )
@@ -123,7 +130,11 @@ def _open_invitation(
 def run_invitation(
     at: SigningOptions, new_coalition: NewCoalitionSpec | None, minutes: int, expect_key: str, automation: str
 ) -> None:
-    """Print a code, and take the newcomer through to the coalition, or to the proposal that admits it."""
+    """Print an invitation code, and run the exchange with a single invitee to completion.
+
+    With `new_coalition`, the two organizations create a coalition. Otherwise, the result is a proposal to admit the
+    invitee to an existing coalition.
+    """
     signing, expected = at.load_signing_context(), steps.parse_expected_key(at, expect_key)
     if new_coalition is None:
         signing = _select_target_coalition(at, signing)
@@ -165,7 +176,7 @@ def invite_founders(
     expected: bytes | None,
     automation: str,
 ) -> None:
-    """Print a code for each named newcomer, and found the coalition with all of them, or not at all."""
+    """Print a code for each invitee, and create the coalition only if all of the invitees sign."""
     signing = at.load_signing_context()
     _validate_invitees(names, signing.read_config().member)
     _validate_new_coalition(signing, new_coalition, automation)
@@ -241,7 +252,11 @@ def _validate_new_coalition(
 def _wait_for_cards(
     at: SigningOptions, invitations: dict[str, _OpenInvitation], until: int
 ) -> tuple[dict[str, Card], dict[str, int]]:
-    """Wait for each newcomer's card and edition. Raise `RequestRefusedError` if an organization has used another one's code."""
+    """Wait for every invitee to send its card and its newest supported policy engine edition.
+
+    Raises:
+        `RequestRefusedError`: if an organization used a code that was issued for a different organization.
+    """
     cards: dict[str, Card] = {}
     editions: dict[str, int] = {}
     for name, request in _iter_invitee_requests(at, invitations, until, ()):
@@ -268,7 +283,10 @@ def _publish_founders(invitations: dict[str, _OpenInvitation], founders: Founder
 def _iter_invitee_requests(
     at: SigningOptions, invitations: dict[str, _OpenInvitation], until: int, members: tuple[Member, ...]
 ) -> Generator[tuple[str, InviteeRequest]]:
-    """Yield each newcomer's request as it comes: its first; or once `members` are known, its answer to the draft."""
+    """Yield each invitee's name and request as the requests arrive.
+
+    If `members` is empty, wait for each invitee's first request. Otherwise, wait for its response to the draft.
+    """
     pending = {name: invitation.folder for name, invitation in invitations.items()}
     while pending:
         _publish_founders(invitations, Founders(members, tuple(pending)))
@@ -278,10 +296,12 @@ def _iter_invitee_requests(
 
 
 def _select_target_coalition(at: SigningOptions, signing: SigningContext) -> SigningContext:
-    """The coalition that the newcomer is to enter: the named one, or the only one with partners.
+    """Return the signing context for the coalition that the invitee will join.
+
+    This is the coalition specified with `--coalition`, or else the only coalition that has partners.
 
     Raises:
-        ConfigError: it has no partners, or cannot take a member now.
+        `ConfigError`: if the coalition has no partners, or can't admit a member at the moment.
     """
     own_memberships = [
         entry for entry in list_active_memberships(signing.home) if entry.summary.part == "member"
@@ -312,9 +332,10 @@ def _select_target_coalition(at: SigningOptions, signing: SigningContext) -> Sig
 
 
 def _require_no_proposal(signing: SigningContext) -> None:
-    """Refuse while a proposal is open; without ballots, also while the node lists any of another member.
+    """Raise `ConfigError` if an existing proposal would conflict with a new draft.
 
-    Only one draft of a configuration version comes into force, and without ballots each member signs only one.
+    Any open proposal conflicts, because only one draft of an epoch can take effect. Without ballots, each member signs
+    only one draft, so any proposal by another member that the node still lists also conflicts.
     """
     has_ballots = bool(drafts.decode_epoch(signing.read_coalition_file().epochs[-1]).ballot_keys)
     for proposal in signing.create_reader_client().list_proposals():
@@ -332,7 +353,10 @@ def _require_no_proposal(signing: SigningContext) -> None:
 def _build_inviter_card(
     signing: SigningContext, identity: SigningIdentity, current: CoalitionFile | None
 ) -> Card:
-    """The inviter's card, with the key that signs. A member may use any of its keys."""
+    """Return the inviter's card with the current signing key as its organization key.
+
+    A member of an existing coalition may sign with any of its registered keys.
+    """
     card, key = read_card(signing.home.card), identity.signer.public_key
     if current is not None and key in current.get_member_keys(card.member):
         return replace(card, organization_key=key)
@@ -416,7 +440,10 @@ def _warn_if_local(code: InvitationCode) -> None:
 def _wait_for_request(
     at: SigningOptions, folders: dict[str, InvitationFolder], until: int, *, to_sign: bool
 ) -> tuple[str, InviteeRequest]:
-    """Wait for a request of any of some newcomers, until the code expires. The node may restart meanwhile."""
+    """Wait until any of the given invitees sends a request, or until the invitation code expires.
+
+    The node may restart during the wait.
+    """
     pending_text = ", ".join(folders) + (" to sign" if to_sign else "")
     with show_progress(f"Waiting for {pending_text}", as_json=at.as_json):
         while now() < until:
@@ -465,11 +492,11 @@ def _draft_and_sign(
 def _add_invitee_signature(
     file: CoalitionFile, draft: SignedRecord, card: Card, request: InviteeRequest
 ) -> CoalitionFile:
-    """Take the newcomer's signature and certificate into the inviter's own file, and verify them.
+    """Merge the invitee's signature and node certificate into the inviter's coalition file, and verify them.
 
     Raises:
-        Refused: `invitation_declined`.
-        ConfigError: they do not verify.
+        `RequestRefusedError`: with the code `invitation_declined`, if the invitee declined.
+        `ConfigError`: if the signature or the certificate is invalid.
     """
     if request.ended:
         raise RequestRefusedError(

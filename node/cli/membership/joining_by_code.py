@@ -1,4 +1,6 @@
-"""The newcomer's side of `comity coalition join CODE`: connects and retries, checks and signs the draft, and waits.
+"""The invitee's side of `comity coalition join CODE`.
+
+The command connects to the inviter with retries, validates and signs the draft, and waits for it to take effect.
 
 Spec: docs/spec/invitations.md section 4.
 """
@@ -62,21 +64,23 @@ from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.envelope import SignedRecord
 
 REQUEST_TIMEOUT_S: Final = 60.0
-"""The timeout of one request. An answer can have 4 MiB."""
+"""The timeout for a single request. A response can be as large as 4 MiB."""
 PAUSE_S_MAX: Final = 3.0
-"""The longest pause between two requests. It grows with the wait, which can last days."""
+"""The maximum pause between requests. The pause grows with the total wait, which can last for days."""
 _JOIN_BY_FILE_HINT: Final = (
     " Once all members have signed, you can also join using any member's coalition.toml."
 )
 _GATHERED_STAGE: Final = "gathered"
-"""An answer with the list of all founders has reached this stage, besides its own."""
+"""A pseudo-stage that any response counts as having reached, in addition to its own stage, if it lists all founding
+members.
+"""
 _NEW_CODE_HINT: Final = "Ask the inviter for a new code."
 
 
 def join_by_code(
     at: SigningOptions, text: str, expect_key: str, expect_fingerprint: str | None, automation: str
 ) -> None:
-    """Get the draft, show it, sign it, and wait for the file in which it is in force."""
+    """Join a coalition with an invitation code: fetch, show, and sign the draft, and wait for it to take effect."""
     code, signing = parse_invitation_code(text), at.load_signing_context()
     signing.require_node_directory()
     _require_applicable_code(code, signing, expect_fingerprint)
@@ -142,7 +146,10 @@ def _build_expired_error(code: InvitationCode) -> RequestRefusedError:
 def _review_and_sign_draft(
     client: _InviterClient, context: bytes, expect_key: str, expect_fingerprint: str | None, automation: str
 ) -> SignedDraftNote:
-    """Introduce this organization, and sign the draft if the person, or the expected value, agrees."""
+    """Introduce this organization to the inviter, and sign the inviter's draft once the keys are confirmed.
+
+    Either the user confirms the keys interactively, or they must match the expected key or fingerprint.
+    """
     at, signing, code = client.at, client.signing, client.code
     expected_key = "" if code.founder else steps.parse_expected_key(at, expect_key)
     expected = steps.parse_expected_fingerprint(at, expect_fingerprint, expect_key) if code.founder else None
@@ -175,7 +182,7 @@ def _review_and_sign_draft(
     try:
         require_unique_coalition_name(signing.home, file)
     except ComityError:
-        # The same code can never work, so the inviter need not wait.
+        # Retrying with this code can never succeed, so notify the inviter to stop waiting.
         client.send_final_status(InviteeRequest(request.newcomer, ended="declined"))
         raise
     steps.list_issuable_classes(own_card.member, get_epoch_taxonomy(file, draft), automation)
@@ -195,7 +202,10 @@ def _review_and_sign_draft(
 
 
 def _verify_and_print_founders(at: SigningOptions, founders: Founders, own_card: Card) -> bytes:
-    """A newcomer that reads the fingerprint aloud confirms its own key. So a list without that key is never shown."""
+    """Check that this organization is among the founding members, then print them and return their fingerprint.
+
+    By reading the fingerprint aloud, an invitee confirms its own key, so a list without that key must never be shown.
+    """
     if own_card.to_member_entry().to_member() not in founders.members:
         raise ConfigError(
             "Nothing was signed, because the inviter's list of founding members does not include"
@@ -207,7 +217,8 @@ def _verify_and_print_founders(at: SigningOptions, founders: Founders, own_card:
 def _build_signed_request(
     request: InviteeRequest, file: CoalitionFile, identity: SigningIdentity, own_card: Card
 ) -> InviteeRequest:
-    # Only members of the epoch before are bound to one draft. So the newcomer notes none, and can be invited again.
+    # Only members of the previous epoch are limited to signing one draft. The invitee therefore doesn't record this
+    # signature, and can be invited again.
     file = sign_draft(file, identity, own_card, now())
     newest, certificate = (
         file.latest_epoch_or_draft,
@@ -226,7 +237,11 @@ def _validate_offered_draft(
     own_card: Card,
     compared_fingerprint: bytes | None = None,
 ) -> tuple[Card, CoalitionFile, SignedRecord]:
-    """The inviter's card, file and draft. They must fit the code, and admit this organization as its card says."""
+    """Validate the draft that the inviter sent, and return the inviter's card, the coalition file, and the draft.
+
+    All three must be consistent with the invitation code, and the draft must list this organization exactly as its card
+    does.
+    """
     file = parse_coalition_file(offer.file, "the inviter's file") if offer else None
     if offer is None or file is None or file.draft is None:
         raise ConfigError("The inviter did not send a draft.")
@@ -286,7 +301,10 @@ def _print_offered_draft(out: Console, inviter: Card, file: CoalitionFile, draft
 
 @dataclass
 class _InviterClient:
-    """The requests to the inviter's node. After its first answer, the command waits for a node that is away."""
+    """A client that an invitee uses to send requests to the inviter's node.
+
+    After the first response, the client waits for an unreachable node instead of failing.
+    """
 
     at: SigningOptions
     signing: SigningContext
@@ -294,20 +312,24 @@ class _InviterClient:
     has_responded: bool = False
 
     def wait_for_stage(self, stage: str, request: InviteeRequest) -> InviterResponse:
-        """Repeat a request until the invitation is at a stage.
+        """Repeat a request until the invitation reaches `stage`, and return the response.
 
         Raises:
-            Refused: the invitation has ended, or the node is not reached at first.
+            `RequestRefusedError`: if the invitation is no longer open, or if the node is unreachable on the first
+                attempt.
         """
         with show_progress("Connecting to the inviter", as_json=self.at.as_json) as progress:
             return trio.run(self._poll_until_stage, stage, request, progress)
 
     def send_final_status(self, request: InviteeRequest) -> None:
-        """Tell the inviter the end, if its node answers. Otherwise the invitation expires there."""
+        """Notify the inviter that the invitee has joined or declined.
+
+        If the inviter's node doesn't respond, the invitation is left to expire there.
+        """
         with suppress(RequestRefusedError, ConfigError):
             trio.run(
                 replace(self, has_responded=False)._poll_until_stage, "", request, ProgressLine("", None)
-            )  # noqa: SLF001  a copy
+            )  # noqa: SLF001  a copy of self
 
     async def _poll_until_stage(
         self, stage: str, request: InviteeRequest, progress: ProgressLine
@@ -336,7 +358,7 @@ class _InviterClient:
                         progress.update(f"Waiting for {self._describe_pending_parties(response)}")
                         await trio.sleep(min((trio.current_time() - started_at) / 10, PAUSE_S_MAX))
             except InviteeRequestError as exc:
-                # A newcomer that has signed may be a member soon, so it waits for a node that restarts.
+                # An invitee that has signed may soon be a member, so it keeps waiting in case the node is restarting.
                 is_code_unknown = exc.fault is ConnectionFault.TURNED_AWAY and code.via_key is None
                 if not (self.has_responded or (stage and request.signature and not is_code_unknown)):
                     raise _build_unreachable_error(exc) from exc
@@ -357,7 +379,7 @@ class _InviterClient:
         raise _build_expired_error(code)
 
     def _describe_pending_parties(self, response: InviterResponse) -> str:
-        """Name whom the newcomer waits for. Raise `RequestRefusedError` if the invitation has ended."""
+        """Describe who the invitee is waiting for, or raise `RequestRefusedError` if the invitation is no longer open."""
         match response.stage:
             case "waiting" if response.founders.awaited:
                 return ", ".join(response.founders.awaited)

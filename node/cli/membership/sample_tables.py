@@ -1,4 +1,4 @@
-"""The option `--table` of `comity coalition invite`: writes the `[[tables]]` of a first policy from sample files."""
+"""Generates a new policy's `[[tables]]` blocks from the sample files passed to `comity coalition invite --table`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,11 @@ if TYPE_CHECKING:
 def generate_table_definitions(
     samples: Sequence[str], persons: Sequence[str], approval: str, encoding: str = ""
 ) -> tuple[str, list[str]]:
-    """Check the options and samples. Return the tables in TOML, and sentences on the guesses in them."""
+    """Validate the table options, and infer a table definition from each sample file.
+
+    Returns:
+        The definitions as TOML text, and messages that describe the assumptions behind them.
+    """
     if not samples and (persons or approval or encoding):
         raise ConfigError("--person, --approval, and --encoding apply only to tables. Add --table FILE.")
     if approval and not matches_type(approval, ClassName):

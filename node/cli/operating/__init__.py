@@ -1,1 +1,1 @@
-"""Make and run a node, and give access to it: `comity init`, `node`, `config`, `worker` and `page`."""
+"""Commands that create, run, and grant access to a node: `comity init`, `node`, `config`, `worker`, and `page`."""

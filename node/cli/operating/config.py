@@ -1,4 +1,4 @@
-"""`comity config`: check the files that a node needs to start."""
+"""The `comity config` command, which validates the files that a node needs to start."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity init`: make an organization's own node and its first rules, in one command."""
+"""The `comity init` command, which creates an organization's node and its initial policy in one step."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ if TYPE_CHECKING:
 app = create_command_group()
 
 DEFAULT_PORT_RANGE: Final = range(14_000, 20_000)
-"""The ports of nodes without --listen. They lie below those that systems give to outgoing connections."""
+"""The ports from which a default is chosen when `--listen` is omitted. They are below the ephemeral range that
+operating systems use for outgoing connections.
+"""
 InitialListenOption = Annotated[
     str | None,
     declare_option(
@@ -118,7 +120,7 @@ def init(
     if isinstance(key, SigningDevice):
         key.check_can_sign()
     base = dagster.parent if dagster is not None and dagster.is_file() else dagster or Path()
-    # Rules can be above the project, up to the root of the repository.
+    # The policy may be in a parent directory of the project, up to the repository root.
     local_node = find_local_node_for_code(base)
     folder = Path(os.path.relpath(local_node.rules_dir)) if local_node.ruled else base / RULES_FOLDER
     proposed_rules = propose_rules(folder, dagster, as_json=at.as_json, closed=closed)
@@ -144,7 +146,10 @@ def _prompt_for_domain(at: CommonOptions) -> str:
 
 
 def _choose_listen_address(member: str) -> str:
-    """An address of this machine. The port follows from the name, because the node of another home may not run yet."""
+    """Return a loopback address with a free port, preferring a port derived from the member's domain.
+
+    Deriving the port avoids collisions with other nodes on this machine that may not be running yet.
+    """
     from comity.node.dev.coalition_setup import LOOPBACK, find_free_ports
     from comity.node.node_dir.address import find_bind_problem
 
@@ -157,12 +162,12 @@ def _choose_listen_address(member: str) -> str:
 def _create_node(
     signing: SigningContext, node_spec: NodeDirectoryOptions, policy: Path, taxonomy: Path
 ) -> None:
-    """Make the home, and found a coalition of one under the rules of a folder."""
+    """Create the node directory and a single-member coalition with the given policy and taxonomy files."""
     from comity.node.coalition.governance_files import read_policies, read_taxonomy
     from comity.node.maintenance.new_coalition import CoalitionOptions, create_coalition
 
     classes, (source,) = read_taxonomy(taxonomy), read_policies([policy])
-    # The steps of today keep their purpose when the policy gets another one.
+    # Save the default purpose, so that existing steps keep it if another purpose is added to the policy.
     purpose = source.policy.purposes[0].name if source.policy.purposes else ""
     authority_classes = (classes.classes[0].name,)
     coalition = CoalitionOptions(node_spec.member, classes, [source], authority_classes, consents=False)
@@ -173,7 +178,8 @@ def _create_node(
     try:
         create_coalition(coalition, [(home, node_spec)], signing.passphrase)
     except BaseException:
-        # A home is whole, or it is missing. Otherwise the next try would find a node there.
+        # Remove everything that was created. Otherwise, the next attempt would mistake the partial directory for a
+        # node.
         added_paths = {path for folder in folders for path in folder.glob("*")} - existing_paths
         for path in (home.path,) if is_new else added_paths:
             shutil.rmtree(path, ignore_errors=True) if path.is_dir() else path.unlink(missing_ok=True)

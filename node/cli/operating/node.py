@@ -1,4 +1,4 @@
-"""`comity node init`, `start` and `stop`: make a node's home, run the node, and end it."""
+"""The `comity node init`, `start`, and `stop` commands, which create a node directory and run or stop the node."""
 
 from __future__ import annotations
 
@@ -233,10 +233,10 @@ def start(
     if until_eof:
         exit_when_stdin_closes()
     if home.tokens.is_dir():
-        # Make tokens that are missing. Programs that had a copy read the new one.
+        # Create any missing tokens. Programs that used a deleted token read its replacement.
         create_missing_tokens(home)
     _start_logging(home, log_file)
-    # These imports take seconds on a busy machine, so the log has begun before.
+    # These imports take seconds on a busy machine, so logging is started first.
     import trio
 
     from comity.node.run import read_node_directory, run_node
@@ -246,10 +246,10 @@ def start(
     readiness = SystemdNotifier.from_environment(os.environ)
 
     def on_ready(readiness: NodeReadyInfo) -> None:
-        # The objects of the start stay, so Python need look for garbage only among later ones.
+        # Objects created during startup are long-lived, so exclude them from garbage collection.
         gc.freeze()
         gc.set_threshold(20_000, 20, 20)
-        # The log says the same. A full disk or a closed pipe behind the output does not end the node.
+        # The log contains the same message, so a full disk or a closed pipe on stdout must not stop the node.
         with suppress(OSError):
             _print_ready_message(_build_ready_message(readiness), as_json=at.as_json)
 
@@ -257,7 +257,7 @@ def start(
         transport = select_transport_factory(contents)
         trio.run(partial(run_node, contents, ready=on_ready, make_transport=transport, readiness=readiness))
     except KeyboardInterrupt:
-        # The interrupt came before the node was ready.
+        # The interrupt arrived before the node was ready.
         raise typer.Exit(130) from None
 
 
@@ -283,7 +283,7 @@ def _start_in_background(
     from comity.node.cli.operating.node_detach_and_stop import start_detached
     from comity.node.node_dir.config import read_config
 
-    # A folder that is no sound home gets no log.
+    # Validate the node directory first, so that no log file is created in an invalid directory.
     home.require_private()
     read_config(home.config)
     log = (log_file or home.logs / "node.log").absolute()
@@ -302,7 +302,10 @@ def _print_ready_message(ready: dict[str, Any], *, as_json: bool) -> None:
 
 
 def _save_addresses_and_lock(home: NodeDirectory, addresses: list[str], listen: str | None) -> None:
-    """Keep the addresses, and show at once that a node is starting: the next imports take a second or two."""
+    """Save the node's addresses, and acquire the process lock to signal immediately that a node is starting.
+
+    This runs early because the imports that follow take a second or two.
+    """
     from comity.node.os_utils.process_lock import acquire_process_lock
 
     if not home.config.exists():
@@ -315,7 +318,10 @@ def _save_addresses_and_lock(home: NodeDirectory, addresses: list[str], listen: 
 
 
 def select_transport_factory(contents: NodeDirectoryContents) -> TransportFactory:
-    """Return what connects a node with other members: libp2p. A coalition of one also works without that package."""
+    """Return the factory for the transport that connects the node to other members, which is normally libp2p.
+
+    If libp2p isn't installed and the node has only single-member coalitions, the transport has no peers.
+    """
     from comity.gossip.no_peers import NullTransport
     from comity.node.run import create_libp2p_transport
 
@@ -331,10 +337,12 @@ def select_transport_factory(contents: NodeDirectoryContents) -> TransportFactor
 
 
 def _start_logging(home: NodeDirectory, file: Path | None) -> None:
-    """Send the log to a file, or to the error output, and write its first line. From now on, it may be rotated.
+    """Configure logging to a file or to stderr, and write the first log line.
+
+    The log file can be rotated as soon as this function returns.
 
     Raises:
-        ConfigError: the home or its settings are not sound, or the file cannot be written.
+        `ConfigError`: if the node directory or its settings are invalid, or if the file isn't writable.
     """
     import structlog
 

@@ -1,4 +1,7 @@
-"""`comity node backup`, `restore` and `restore --confirm`: their options, the order of a restore, and the advice."""
+"""The `comity node backup` and `comity node restore` commands, including `restore --confirm`.
+
+This module defines their options, runs the stages of a restore in order, and prints the follow-up instructions.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity node start --detach` and `node stop`: spawn the background process or signal it, and wait."""
+"""Starts and stops the background process for `comity node start --detach` and `comity node stop`."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ from comity.node.os_utils.process_lock import find_listening_pid, is_node_proces
 from comity.protocol.errors import ConfigError
 
 POLL_INTERVAL_S: Final = 0.05
-"""Seconds between two looks at a node that starts or stops."""
+"""Seconds between checks on a node that is starting or stopping."""
 STOP_TIMEOUT_S: Final = 60.0
-"""The timeout of `comity node stop`. A node ends after its current commit."""
+"""The timeout for `comity node stop`. A node finishes its current commit before it exits."""
 
 
 def start_detached(home: NodeDirectory, log: Path, options: list[str], *, as_json: bool) -> dict[str, Any]:
-    """Run `comity node start` in a session of its own, and return its line when the node is ready.
+    """Run `comity node start` in a new session, and return its JSON ready message once the node is ready.
 
-    If the start fails, this command ends with the same error and status. Ctrl-C ends the start, too.
+    If the node fails to start, this command exits with the same error and status. Ctrl-C also aborts the startup.
     """
     argv = [sys.executable, "-P", "-m", "comity.node.cli", "node", "start", "--json", *options]
-    # Unlike a pipe, a file still takes the node's output after this command has ended.
+    # Unlike a pipe, a file can still receive the node's output after this command has exited.
     with TemporaryFile() as output:
         try:
             home.logs.mkdir(mode=0o700, exist_ok=True)
@@ -45,7 +45,7 @@ def start_detached(home: NodeDirectory, log: Path, options: list[str], *, as_jso
         except OSError as exc:
             raise ConfigError(f"Cannot write to the log file {log}: {exc.strerror}") from exc
         with errors:
-            process = subprocess.Popen(  # noqa: S603  our own program
+            process = subprocess.Popen(  # noqa: S603  runs Comity itself
                 [*argv, f"--home={home.path}", f"--log-file={log}"],
                 stdin=None if "--until-eof" in options else subprocess.DEVNULL,
                 stdout=output,
@@ -75,7 +75,7 @@ def start_detached(home: NodeDirectory, log: Path, options: list[str], *, as_jso
 
 
 def get_logout_warnings(root: Path = Path("/")) -> list[str]:
-    """A warning if systemd's logind is set to end this user's processes at logout; otherwise empty."""
+    """Return a warning if systemd-logind will kill this user's processes at logout, or else an empty list."""
     folders = [root / top / "systemd" for top in ("usr/lib", "usr/local/lib", "run", "etc")]
     drop_ins = {file.name: file for folder in folders for file in folder.glob("logind.conf.d/*.conf")}
     main_configs = [folder / "logind.conf" for folder in folders if (folder / "logind.conf").exists()]
@@ -83,7 +83,7 @@ def get_logout_warnings(root: Path = Path("/")) -> list[str]:
     for file in (*main_configs[-1:], *map(drop_ins.__getitem__, sorted(drop_ins))):
         with suppress(OSError):
             text += f"{file.read_text(errors='replace')}\n"
-    # A comment shows the default with which this system's logind was built.
+    # A commented-out setting shows the default that this system's logind was built with.
     lines = [
         *re.findall(r"(?m)^#(KillUserProcesses)=(.*)", text),
         *re.findall(r"(?m)^ *(Kill\w+) *=(.*)", text),
@@ -113,7 +113,7 @@ def get_logout_warnings(root: Path = Path("/")) -> list[str]:
 
 
 def _wait_for_json_line(process: subprocess.Popen[bytes], output: int) -> dict[str, Any]:
-    """Wait for the first JSON object that a process prints; empty if the process ends without one."""
+    """Wait for the first JSON object that a process prints, or return an empty dict if it exits without one."""
     while True:
         has_exited = process.poll() is not None
         for line in os.pread(output, os.fstat(output).st_size, 0).split(b"\n")[:-1]:
@@ -125,13 +125,14 @@ def _wait_for_json_line(process: subprocess.Popen[bytes], output: int) -> dict[s
 
 
 def stop_node(home: NodeDirectory) -> bool:
-    """End the node of a home, and wait. Return whether one ran.
+    """Stop the node that runs in a node directory, wait for it to exit, and return whether it was running.
 
-    The system names the process behind the home's socket. An id in a file could be another process's by now.
+    The operating system identifies the process that listens on the node's socket. A PID file isn't used, because its
+    PID could have been reused by another process.
 
     Raises:
-        ConfigError: this user or container cannot signal the node.
-        NodeUnreachableError: the node still runs after `STOP_TIMEOUT_S`.
+        `ConfigError`: if this user or container can't send a signal to the node.
+        `NodeUnreachableError`: if the node is still running after `STOP_TIMEOUT_S`.
     """
     deadline, was_running, pid = time.monotonic() + STOP_TIMEOUT_S, False, None
     while is_node_process_running(home.path):
@@ -153,7 +154,7 @@ def stop_node(home: NodeDirectory) -> bool:
 
 
 def _terminate_listening_process(home: NodeDirectory) -> int | None:
-    """Send SIGTERM to the node, and return its process id; None while it starts or ends."""
+    """Send SIGTERM to the node and return its PID, or return `None` if the node is still starting or exiting."""
     pid = find_listening_pid(home.socket)
     if pid is None:
         return None

@@ -1,4 +1,7 @@
-"""`comity node doctor`: prints the findings of `node/maintenance/doctor.py`, and the commands that fix them."""
+"""The `comity node doctor` command, which prints diagnostic findings and the commands that fix them.
+
+The checks are in `node/maintenance/doctor.py`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`comity node prune`: all its options, and `--older-than`, which removes old decisions that nothing rests on."""
+"""The `comity node prune` command.
+
+This module defines all of the options and implements `--older-than`, which removes old decisions that nothing depends
+on.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,9 @@ from comity.protocol.errors import ConfigError
 app = create_command_group()
 
 DAYS_MIN: Final = 30
-"""An undecided intent is asked for during a week, and a permit is used within an hour."""
+"""The minimum for `--older-than`. Votes on an undecided intent are requested for up to a week, and a permit is used
+within an hour.
+"""
 MIB: Final = 1_048_576
 ASSETS_SHOWN_MAX: Final = 5
 OutOfDateOption = Annotated[

@@ -1,4 +1,7 @@
-"""`comity node prune --out-of-date`: delete the organization's own data that a withdrawal has put out of date."""
+"""Implements `comity node prune --out-of-date`, which deletes data made obsolete by a withdrawal of consent.
+
+Only the organization's own data is deleted.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +30,16 @@ from comity.steps.storage.files.deletion import (
 
 _DUCKDB_TABLE_PREFIX: Final = "application/vnd.comity.table.v"
 _NON_FILE_PREFIX: Final = "application/vnd.comity."
-"""The beginnings of media types. A store cannot confirm the deletion of a version that another kind of store has."""
+"""Media type prefixes that tell which kind of store has a version. One kind of store can't confirm the deletion of a
+version that is in another kind.
+"""
 
 
 def delete_out_of_date_data(at: CommonOptions, store: Path, *, yes: bool) -> None:
-    """List the files or tables, ask, delete exactly these, and have the node sign each deletion."""
+    """List a store's out-of-date files or tables, and delete exactly those after confirmation.
+
+    The node signs a record of each deletion.
+    """
     if not store.exists():
         raise ConfigError(
             f"--out-of-date: {store} does not exist. Specify the IO manager's `base` directory or `database`"

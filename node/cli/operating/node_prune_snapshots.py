@@ -1,4 +1,7 @@
-"""`comity node prune --snapshots`: remove the past of a Delta or Iceberg table, and search the files that are left."""
+"""Implements `comity node prune --snapshots`, which removes the history of a Delta or Iceberg table.
+
+The command then scans the remaining files for withheld data.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ _RECORD_TABLE_HINT: Final = (
 
 
 def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, yes: bool) -> None:
-    """Say what can go, ask, delete it, and search the rest."""
+    """Delete a table's old snapshots and files after confirmation, and scan the remaining files for withheld data."""
 
     def open_history() -> TableHistory:
         return IcebergHistory(catalog, name) if catalog else DeltaHistory(name)
@@ -61,7 +64,8 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
     )
     recorded = versions[0]["columns"] if versions else []
     if is_recorded and recorded:
-        # The record lacks the columns that were withheld as copies, or by a class of the definition.
+        # The record omits columns that were withheld because they copy another column, or because of a class in the
+        # asset's definition.
         in_table = {compute_column_key(escape_column_name(column)) for column in history.lake.schema.names}
         keys |= in_table.difference(map(compute_column_key, recorded))
     withheld_keys = b"".join(keys).hex()
@@ -86,7 +90,8 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
     should_remove = has_history and (yes or at.is_interactive)
     if is_recorded is False:
         should_remove = False
-    # After the expiry, no later run could name such files. Those of other tables have an owner.
+    # Once the snapshots expire, a later run could no longer find files outside the table's directory. Shared files are
+    # exempt, because a branch or another table still tracks them.
     value["outside"] = [redact_partition_values(file) for file in outside if file not in history.shared_files]
     if value["outside"]:
         should_remove = False
@@ -120,16 +125,22 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
 
 
 def _list_forbidden_columns(version: LineageVersion) -> list[str]:
-    """The columns that a version must not have. Older files may have one that its own step did not return."""
+    """Return the columns that a version must not contain.
+
+    This includes columns that the version's step didn't return, because older files may still contain them.
+    """
     return [*version.get("columns_withheld", ()), *version.get("columns_not_allowed", ())]
 
 
 def _find_withheld_column_copies(client: NodeClient, asset: str, versions: list[LineageVersion]) -> list[str]:
-    """The copies of columns that the asset's recent permits withhold. Their step may have got no record."""
+    """Return the columns that the asset's recent permits withhold because they are copies of other columns.
+
+    The steps that received those permits may not have produced a materialization record.
+    """
     partition = versions[0]["partition"] if versions else ""
     slot = f"{asset}@{partition}" if partition else asset
     since = versions[0]["made_at"] if versions else 0
-    # An earlier intent may be under a policy that no longer holds.
+    # Earlier intents may have been decided under a policy that no longer applies.
     intents = [
         intent for intent in client.get_explanation(slot)["intents"] if intent["intent"]["at"] >= since
     ]
@@ -156,12 +167,12 @@ def _is_column_withheld(intent: ExplainedIntent, asset: str, column: str) -> boo
 def _collect_permitted_outputs(
     at: CommonOptions, asset: str, versions: list[LineageVersion]
 ) -> list[PermittedOutput]:
-    """The permit that the asset would get now, and that of its newest version."""
+    """Return what the asset may contain under the permit that it would get now and under its latest version's permit."""
     request = build_step_request(None, StepOptions((asset,)))
     if versions:
         newest = versions[0]
         request = rebuild_step_request(asset, versions)
-        # The table's columns keep the classes and the masks that they have got as copies, or from declared sources.
+        # The table's columns retain the classes and masks that they inherited as copies or from declared sources.
         outputs = [replace(output, keeps_rows=True) for output in request.outputs]
         copies = [
             ColumnCopy(copy["asset"], copy["column"], copy["source"], [])
@@ -178,7 +189,7 @@ def _collect_permitted_outputs(
     ]
     if versions:
         version = versions[0]
-        # Without today's classes, only the recorded columns are known to be permitted.
+        # If the current policy yields no classes, only the recorded columns are known to be permitted.
         columns = [] if permits else [unescape_column_name(name) for name in version["columns"]]
         withheld = _list_forbidden_columns(version) if permits else []
         keys = "".join(compute_column_key(name).hex() for name in withheld)
@@ -199,7 +210,10 @@ def _collect_permitted_outputs(
 
 
 def _matches_recorded_version(history: TableHistory, versions: list[LineageVersion]) -> bool | None:
-    """Whether the table is the newest version; None if no record hashes the files of the whole table."""
+    """Check whether a table's content matches the asset's latest recorded version.
+
+    Return `None` if there is no record that hashes the files of the whole table.
+    """
     if not versions or versions[0]["partition"]:
         return None
     if not versions[0]["media_type"].startswith(LAKE_TABLE_MEDIA_TYPE):
@@ -215,7 +229,7 @@ def _translate_library_errors(name: str) -> Generator[None]:
         raise ConfigError(str(exc)) from None
     except ComityError:
         raise
-    except Exception as exc:  # noqa: BLE001  # each library has its own errors, and their text may hold values
+    except Exception as exc:  # noqa: BLE001  # library errors vary, and their text may contain data values
         raise ConfigError(
             f"Could not read or modify {name}, or another table that may share its files"
             f" ({type(exc).__name__}). Check your permissions and the tables' transaction logs, and then try"

@@ -1,4 +1,7 @@
-"""`comity node status`: prints reachable members, quorum, witnesses and open intents, and waits with `--until`."""
+"""The `comity node status` command, which shows reachable members, quorum, witnesses, and open intents.
+
+With `--until`, the command waits for a quorum or for all members to be reachable.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +86,7 @@ def status(
             )
     except NodeError as exc:
         if exc.code == GOVERNANCE_MISSING and until is not None:
-            # This coalition decides nothing, however well the others do.
+            # This coalition can't decide anything, regardless of the state of the other coalitions.
             exit_with_error(exc, as_json=at.as_json)
         raise
     timed_out = until is not None and not _is_wait_condition_met(node_status, until)
@@ -101,7 +104,10 @@ def status(
 
 
 def _fetch_statuses(at: CommonOptions) -> CoalitionStatuses:
-    """Fetch every coalition's status. An unavailable one is only listed: the node still serves the others."""
+    """Fetch the status of each of the node's coalitions.
+
+    An unavailable coalition is listed instead of raising an error, because the node still serves the others.
+    """
     from comity.node.client import NodeError
     from comity.node.client.coalition_choice import (
         UNKNOWN_COALITION_CODE,
@@ -119,7 +125,7 @@ def _fetch_statuses(at: CommonOptions) -> CoalitionStatuses:
         try:
             result["statuses"][name] = client.with_coalition(entry.coalition or entry.name).get_status()
         except NodeError as exc:
-            # UNKNOWN: the coalition was just joined, and the node has not loaded it yet.
+            # `UNKNOWN_COALITION_CODE` means that the coalition was just joined and the node hasn't loaded it yet.
             if exc.code not in (GOVERNANCE_MISSING, UNKNOWN_COALITION_CODE):
                 raise
             result["unavailable"][name] = exc.message
@@ -129,7 +135,11 @@ def _fetch_statuses(at: CommonOptions) -> CoalitionStatuses:
 def wait_for_status(
     client: NodeClient, until: str | None, within_s: float, on_wait: Callable[[str], None] = lambda _: None
 ) -> NodeStatus:
-    """Poll the status until it is as wanted, the node is no member, or time is up. `on_wait` gets each reason."""
+    """Poll the node until the `until` condition is met, and return its latest status.
+
+    Polling also stops if the node isn't a member, or after `within_s` seconds. Before each retry, `on_wait` is called
+    with the reason for waiting.
+    """
     from comity.node.client import NodeNotRunningError
     from comity.node.client.node_errors import NodeStartingError
 
@@ -139,7 +149,7 @@ def wait_for_status(
         try:
             state = client.get_status()
         except NodeNotRunningError as exc:
-            # The user may have started the node a moment ago.
+            # The node may have been started only a moment ago.
             if timed_out and until is not None and isinstance(exc, NodeStartingError):
                 raise NodeStartingError(
                     f"Timed out after {within_s:g} seconds: {exc.message}",
@@ -199,7 +209,7 @@ def _describe_quorum(status: NodeStatus) -> str:
 
 
 def _describe_uncounted_votes(status: NodeStatus) -> str:
-    """Return which members are in reach, but cast votes that do not count. So the others are no quorum."""
+    """Return a message that lists the connected members whose votes aren't counted, which prevents a quorum."""
     uncounted_members = [
         peer["member"] for peer in status["members"] if peer["connected"] and not peer["counted"]
     ]
@@ -207,7 +217,7 @@ def _describe_uncounted_votes(status: NodeStatus) -> str:
 
 
 def _print_timeout_advice(out: Console, status: NodeStatus, until: str) -> None:
-    """Say why the node is not as wanted yet, and what to do next."""
+    """Print why waiting for the `until` condition timed out, and what to do next."""
     if not _is_member(status):
         return
     out.print(f"Timed out: {_describe_wait_reason(status, until)}.")
@@ -231,7 +241,10 @@ def _print_timeout_advice(out: Console, status: NodeStatus, until: str) -> None:
 
 
 def _explain_not_voting(members_to_sync: int) -> str:
-    """Say why a member's node does not vote yet. `others` are the members whose records it needs."""
+    """Explain why a member's node isn't voting yet.
+
+    `members_to_sync` is the number of other members whose records the node needs first.
+    """
     if not members_to_sync:
         return "The node has just started and will begin voting in a few seconds."
     return (
@@ -287,7 +300,7 @@ def _print_node_status(out: Console, status: NodeStatus) -> None:
                 member["member"],
                 _describe_reachability(member),
                 format_time(member["since"]) if member["since"] else "not seen since this node started",
-                # A node that was not restarted since the upgrade may not say it.
+                # A node that hasn't been restarted since an upgrade may not report versions.
                 ", ".join(member.get("versions", ())) or "unknown",
             )
             for member in status["members"]
@@ -314,7 +327,7 @@ def _print_node_status(out: Console, status: NodeStatus) -> None:
             _print_misbehavior(out, member["member"], member["misbehaviour"], counted=member["counted"])
     for name, proofs in status["misbehaviour_of_others"].items():
         _print_misbehavior(out, name, proofs, counted=True)
-    # The lines above have the problems of members and votes.
+    # Problems with members and votes have already been printed above.
     for problem in (
         problem
         for problem in status.get("problems", ())

@@ -1,4 +1,4 @@
-"""`comity page`: a link that gives one browser access to the web page of the local node."""
+"""The `comity page` command, which prints a link that logs one browser in to the node's web UI."""
 
 from __future__ import annotations
 

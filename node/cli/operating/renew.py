@@ -1,4 +1,7 @@
-"""`comity renew`: shows what ends soon or has ended, in all coalitions, asks once, and renews it."""
+"""The `comity renew` command, which lists and renews expiring and expired items in all coalitions.
+
+The command prompts once for confirmation.
+"""
 
 from __future__ import annotations
 

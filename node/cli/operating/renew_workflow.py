@@ -1,4 +1,4 @@
-"""The course of `comity renew`: finds and chooses the endings, asks, has them signed, and prints the result."""
+"""Implements `comity renew`: selects expiring items, prompts for confirmation, renews them, and prints the result."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ALL: Final = "all"
 
 @dataclass(slots=True)
 class _RenewalRow:
-    """An ending, with the home for its coalition, and what the command does with it."""
+    """An expiring item, the signing context for its coalition, and the action that the command takes on the item."""
 
     signing: SigningContext
     coalition: str
@@ -96,7 +96,11 @@ def renew_expiring_items(
 def _fetch_expiring_items(
     signing: SigningContext, signing_contexts: Sequence[SigningContext]
 ) -> tuple[list[_RenewalRow], bool, list[str]]:
-    """The endings in some coalitions, whether the node runs, and a sentence for each coalition that gave none."""
+    """Fetch the expiring items of the given coalitions, reading the store directly if the node is stopped.
+
+    Returns:
+        The rows, whether the node is running, and an error message for each coalition that couldn't be read.
+    """
     rows, failures = list[_RenewalRow](), list[str]()
     signing.wait_for_node_startup()
     for coalition_signing in signing_contexts:
@@ -141,7 +145,10 @@ def _read_items_from_stopped_node(
 
 
 def _find_rows_by_name(all_rows: Sequence[_RenewalRow], name: str) -> list[_RenewalRow]:
-    """The rows with an id or a name. A name means the things that are due, if any of them is."""
+    """Return the rows that match an item's ID or name.
+
+    If several items have the name, prefer those that are due for renewal.
+    """
     if name == ALL:
         return [row for row in all_rows if row.is_due]
     by_id = [
@@ -191,7 +198,7 @@ def _renew_rows(
                     ),
                 )
             )
-    # Nothing is written before the last signature: the key may be in a device that fails.
+    # Write nothing until everything is signed, because the key may be on a signing device that fails.
     for signing, successors in signed:
         with _record_error_on_rows(rows_by_context[signing]):
             expiry_renewal.deliver_renewals(
@@ -222,7 +229,10 @@ def _renew_without_organization_key(row: _RenewalRow, key: Path | None, *, is_ru
 
 @contextmanager
 def _record_error_on_rows(rows: Sequence[_RenewalRow]) -> Generator[None]:
-    """Note an error as the problem of some rows. A failure of the device ends the command."""
+    """Catch an error in the block and store its message as the `problem` of each row.
+
+    An error from the signing device propagates and aborts the command.
+    """
     try:
         yield
     except DeviceError:

@@ -1,4 +1,7 @@
-"""`comity worker issue`, `check`, `list` and `revoke`: tokens for steps and agents on other hosts or of other users."""
+"""The `comity worker` commands: `issue`, `check`, `list`, and `revoke`.
+
+They manage the tokens of steps and agents that run on other hosts or as other users.
+"""
 
 from __future__ import annotations
 
@@ -125,7 +128,7 @@ def issue(
         write_file(out, "\n".join((*lines, "")).encode(), replace=False)
         lines = [f"Wrote the variables for worker {name} to {out}. The token is not stored anywhere else."]
     if find_bind_problem(*split_host_port(config.workers_listen)) is None:
-        # Standard output may be the file of the variables, so the line is a comment there.
+        # Stdout may be redirected to an env file, so print the message there as a comment.
         not_listening_note = (
             f"The node is not listening on {config.workers_listen} yet. Start or restart the node."
         )
@@ -136,7 +139,11 @@ def issue(
 def _resolve_asset_patterns(
     signing: SigningContext, patterns: list[str]
 ) -> tuple[tuple[str, ...], list[str]]:
-    """Return whole patterns of assets, and the printed warnings about those that no policy knows."""
+    """Expand asset patterns to their fully qualified form, and warn about patterns that no policy covers.
+
+    Returns:
+        The expanded patterns, and the warnings that were printed.
+    """
     from comity.node.signing.known_names import load_known_names
 
     qualify = partial(

@@ -1,1 +1,4 @@
-"""Provenance: `comity lineage`, `verify`, `verification`, `invalidate`, `uses`, `withheld`, `audit`, `usage`."""
+"""Commands that inspect and verify data provenance.
+
+These are `comity lineage`, `verify`, `verification`, `invalidate`, `uses`, `withheld`, `audit`, and `usage`.
+"""

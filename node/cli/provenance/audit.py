@@ -1,4 +1,7 @@
-"""`comity audit`: checks the filters, warns of unknown names, and has `node/audit` write a report for an auditor."""
+"""The `comity audit` command, which generates a signed report for an auditor.
+
+This module validates the filters and warns about unknown names. The `node/audit` package writes the report.
+"""
 
 from __future__ import annotations
 
@@ -143,7 +146,8 @@ def audit(
     )
     with open_earlier_report(after, signing.read_coalition_id(), member) as previous_report:
         if previous_report is not None and not since:
-            # Records of its last second may have come after that report.
+            # Overlap by one second, because records from the earlier report's last second may have arrived after it was
+            # written.
             since = format_utc_timestamp(
                 min(previous_report.audit.question.before, previous_report.audit.made)
             )
@@ -268,7 +272,10 @@ def _require_known_template_and_outcomes(filters: ReportQuery) -> None:
 def _check_filters_for_unknown_names(
     filters: ReportQuery, past: GovernanceHistory, store: HistoryReader
 ) -> list[str]:
-    """Warnings about conditions that name nothing known. A mistyped one would give an empty report."""
+    """Return a warning for each filter value that matches nothing known to the node.
+
+    Without the warning, a typo would silently produce an empty report.
+    """
     from comity.node.audit.row_filter import matches_any_name
 
     policies = [record.body for (kind, _), record in past.policy_records.items() if kind == "policy"]

@@ -1,4 +1,4 @@
-"""`comity invalidate`: say that a version is wrong."""
+"""The `comity invalidate` command, which reports an asset version as incorrect."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`comity lineage show`, `export` and `carry`: print ancestors, write a bundle or `--format`, link an old coalition."""
+"""The `comity lineage` commands: `show`, `export`, and `link`.
+
+They print an asset's upstream versions, export them as a bundle or in a third-party format, and link versions to their
+lineage in an old coalition.
+"""
 
 from __future__ import annotations
 
@@ -44,16 +48,17 @@ if TYPE_CHECKING:
 _FETCH_PROGRESS_LABEL: Final = "collecting records from this node and other members"
 
 DETAILED_VERSIONS_MAX: Final = 200
-"""Versions that are shown one by one, nearest to the target first: about a thousand lines."""
+"""The maximum number of versions that are shown in detail, nearest to the target first. This is about 1,000 lines."""
 INDENT_DEPTH_MAX: Final = 12
-"""Steps back that are indented. Beyond them the number of steps is printed."""
+"""The maximum indentation depth. For versions further upstream, the number of steps is printed instead."""
 PROBLEM_VERSIONS_MAX: Final = 20
-"""Versions further back whose problems are printed."""
+"""The maximum number of distant upstream versions whose problems are printed."""
 
 
 app = create_command_group("lineage", "Show an asset's lineage, or export it as a verifiable bundle.")
 SKIPPED_VERSIONS_MAX: Final = 20
-"""Versions without a statement that are named to people. `--json` lists all."""
+"""The maximum number of versions that the text output lists as having no in-toto statement. `--json` lists all of them.
+"""
 
 
 class ExportFormat(StrEnum):
@@ -149,9 +154,12 @@ def _print_partitions(out: Console, listing: PartitionList) -> None:
 
 
 def print_lineage(out: Console, lineage: Lineage) -> None:
-    """Print the versions, each before those that it was made from. Distant versions are only counted."""
+    """Print a lineage as a tree, with each version above its inputs.
+
+    Versions that are far upstream are only counted.
+    """
     by_id = {row["actuation"]: row for row in lineage["actuations"]}
-    # The node lists the nearest first.
+    # The node lists the nearest versions first.
     near, far = lineage["actuations"][:DETAILED_VERSIONS_MAX], lineage["actuations"][DETAILED_VERSIONS_MAX:]
     stack = [(lineage["target"], 0)]
     printed_ids: set[str] = set()
@@ -192,7 +200,7 @@ def print_lineage(out: Console, lineage: Lineage) -> None:
 
 
 def _print_version_details(out: Console, version: LineageVersion, indent: str) -> None:
-    """Print how a version was made, and what governs it."""
+    """Print how a version was created, along with its permit, restrictions, and owners."""
     from comity.node.messages.pooled import PADDED_CONTENT_DESCRIPTIONS
     from comity.protocol.bodies.engine_media_types import format_disallowed_columns, format_withheld_columns
     from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
@@ -203,7 +211,7 @@ def _print_version_details(out: Console, version: LineageVersion, indent: str) -
         for count, noun in ((version["rows"], "row"), (version["size"], "byte"))
         if count
     ]
-    # The size of a table in an engine is that of its list of hashes.
+    # For a table in a database or Spark, the recorded size is that of its list of hashes, so show only the rows.
     sizes = [format_count(version["rows"], "row")] if "enforcement" in version else sizes
     if kind := PADDED_CONTENT_DESCRIPTIONS.get(version["media_type"]):
         sizes = [f"{kind} (rows and size are not recorded)"]
@@ -225,7 +233,7 @@ def _print_version_details(out: Console, version: LineageVersion, indent: str) -
     if withheld := format_withheld_columns(
         version.get("columns_withheld", ()), version.get("columns_unnamed", 0)
     ):
-        # Only a record that counts the step's columns says that the table had them.
+        # Only a record that counts the step's columns shows that the table actually contained the withheld columns.
         label = "withheld columns" if "columns_unnamed" in version else "columns not allowed by the permit"
         out.print(f"{indent}    {label}: {withheld}")
     if version.get("mode") == "restrict" and not version["columns"]:
@@ -266,7 +274,7 @@ def _print_version_problems(out: Console, version: LineageVersion, indent: str) 
 
 
 def _print_distant_versions(out: Console, distant_versions: list[LineageVersion], shown_count: int) -> None:
-    """Print how many distant versions each asset has, and those with problems."""
+    """Print the number of distant upstream versions for each asset, and list any that are invalidated or tainted."""
     out.print(
         f"Showing the nearest {shown_count} versions. To list the {len(distant_versions)} further upstream,"
         " use --limit. Counts"
@@ -377,10 +385,10 @@ def _export_in_format(
     force: bool,
     as_json: bool,
 ) -> None:
-    """Write one JSON value on each line of a file, and say what was written.
+    """Convert a bundle to a third-party format, write it as JSON Lines, and print a summary.
 
     Raises:
-        ConfigError: the format has nothing to say about the target, or the file cannot be written.
+        `ConfigError`: if the format can't represent any version in the lineage, or if the file can't be written.
     """
     from comity.node.formats import dsse, in_toto, prov
     from comity.node.node_dir.keystore import load_key

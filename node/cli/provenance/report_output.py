@@ -1,4 +1,4 @@
-"""Prints an audit report's verdict, coverage and changes of members, for `comity audit` and `comity verify`."""
+"""Prints an audit report's verdict, coverage, and membership changes for `comity audit` and `comity verify`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from comity.node.audit.store_gaps import StoreCoverage
 
 PRINTED_FINDINGS_MAX: Final = 20
-"""Findings that are printed. The page and `--json` have more."""
+"""The maximum number of findings that are printed. The HTML page and `--json` include more."""
 
 LEVEL_MEANINGS: Final = {
     "signed": "Signatures and records were verified, but not every vote could be re-evaluated.",
@@ -36,7 +36,7 @@ def convert_coverage_to_dict(coverage: StoreCoverage) -> dict[str, Any]:
 
 
 def print_verdict(out: Console, audit: ReportStatement, verdict: LogVerdict, headline: Headline) -> None:
-    """Print the headline with its reasons, the period, the timeline, and what the report proves."""
+    """Print an audit report's headline results with their reasons, its period and timeline, and what it proves."""
     from comity.node.audit.headline import (
         describe_filters,
         describe_limitations,
@@ -74,7 +74,10 @@ def print_verdict(out: Console, audit: ReportStatement, verdict: LogVerdict, hea
 def print_coverage(
     out: Console, audit: ReportStatement, verdict: LogVerdict | None, *, indent: str = ""
 ) -> None:
-    """Print the node's word, except for the part that a verdict has stated or corrected."""
+    """Print the node's own claim about how complete an audit report is.
+
+    Parts of the claim that `verdict` has already stated or corrected are omitted.
+    """
     coverage = verdict.coverage if verdict else audit.coverage
     if verdict is None or not (coverage.missing_count or verdict.has_losses):
         out.print(indent + coverage.summarize(is_short=bool(audit.log and audit.log.after)))

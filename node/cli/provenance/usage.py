@@ -1,4 +1,7 @@
-"""`comity usage`: count governed materializations, sign the count, and check a partner's count with `--compare`."""
+"""The `comity usage` command, which counts governed materializations and signs the counts.
+
+With `--compare`, the command checks a partner's counts against this node's records.
+"""
 
 from __future__ import annotations
 
@@ -122,7 +125,7 @@ def _compare_statement(at: CommonOptions, folder: Path) -> None:
         open_report_context(at.load_signing_context(), names=False) as source,
         show_progress("comparing", as_json=at.as_json),
     ):
-        # The statement may be older than the newest epoch.
+        # Pin the coalition's first epoch, because the statement may predate the latest epoch.
         coalition_id = source.store.coalition
         statement, _ = verify_folder_statement(folder, Roots(coalition_id, 0, coalition_id, "", 0))
         if statement.claim != "usage":

@@ -1,4 +1,4 @@
-"""`comity uses`: who has used an asset and for what, and what was made from it."""
+"""The `comity uses` command, which shows who has used an asset, for what purpose, and what was derived from it."""
 
 from __future__ import annotations
 
@@ -157,7 +157,7 @@ def _format_use_row(use: AssetUse, own_member: str) -> tuple[str, ...]:
 
 
 def _print_partner_copies(out: Console, uses: AssetUses, own_member: str) -> None:
-    """Print for each partner how many versions it got, and the newest one."""
+    """Print how many versions of an asset each partner received, and the most recent of those versions."""
     copies: defaultdict[tuple[str, bool], list[PartnerCopy]] = defaultdict(list)
     for copy in uses["copies"]:
         copies[copy["to"], copy.get("fetched", False)].append(copy)

@@ -1,4 +1,7 @@
-"""`comity verification publish`, `list` and `withdraw`: confirm or invalidate a version, or compare its `--file`."""
+"""The `comity verification` commands: `publish`, `list`, and `withdraw`.
+
+They confirm or invalidate an asset version, optionally by comparing a data file (`--file`) with its record.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ TABLE_MEDIA_TYPES: Final = (
     "application/vnd.comity.table.v2",
     ENGINE_TABLE,
 )
-"""The media types of outputs that are recorded by the digest of a table (docs/spec/table.md)."""
+"""The media types of outputs whose records contain a table digest instead of a file digest (docs/spec/table.md)."""
 
 CheckOption = Annotated[
     list[str] | None,
@@ -139,7 +142,7 @@ def publish(
 def _compare_file_with_record(
     reader: NodeClient, name: str, partition: str | None, file: Path
 ) -> tuple[str, list[CodedReason]]:
-    """Return the id of the version that is meant, and how a file differs from its record."""
+    """Compare a data file with a version's materialization record, and return the version's ID and any differences."""
     from comity.node.client import CodedReason
 
     try:
@@ -172,7 +175,10 @@ def _compare_file_with_record(
 
 
 def _read_sidecar_salt(file: Path, asset: str) -> bytes:
-    """Return the salt in the sidecar of a file. Without it, the file cannot be told from a changed one."""
+    """Read the digest salt from the sidecar (`.comity` file) next to a data file.
+
+    Without the salt, an intact file can't be distinguished from a modified file.
+    """
     from comity.protocol.exchange.sidecar import SIDECAR_BYTES_MAX, read_sidecar_salt
 
     sidecar = Path(f"{file}.comity")
@@ -220,7 +226,7 @@ def list_reports(at: CommonOptions, name: VersionArgument, partition: VersionPar
 
 
 def _format_report_subject(report: VersionReport) -> str:
-    """Return the subject of a report: its claim, with the name of the check if there is one, or its codes."""
+    """Format a verification report's subject: its claim and any check name or cause, or else its check codes."""
     if report["check"]:
         return f"{report['claim']} {quote_if_needed(report['check'])}"
     if report["claim"] and report.get("cause"):

@@ -1,6 +1,7 @@
-"""`comity verify`: finds the roots (`--roots`, `--fingerprint`), and verifies and prints a bundle, without a node.
+"""The `comity verify` command, which verifies a bundle offline and prints the result.
 
-`verify_report` takes a folder of `comity audit` or `comity usage`, and `verify_pooled` the proof of a pooled query.
+The coalition's roots come from `--roots` or `--fingerprint`. `node/cli/provenance/verify_report.py` handles directories
+from `comity audit` and `comity usage`, and `node/cli/provenance/verify_pooled.py` handles proofs of pooled queries.
 """
 
 from __future__ import annotations
@@ -166,7 +167,7 @@ def _read_roots(path: Path, name: str, fingerprint: str | None, *, is_from_repor
     from comity.attestation.bundles.roots import parse_roots, require_fingerprint
     from comity.node.node_dir.private_files import read_file
 
-    # The limit is that of a bundle, so that the parser of roots can say that a longer file has none.
+    # Use the size limit for bundles, so that the roots parser is the one to report that a large file contains no roots.
     roots = parse_roots(read_file(path, BUNDLE_BYTES_MAX)[0], name)
     if fingerprint is not None:
         if is_from_report:
@@ -178,7 +179,7 @@ def _read_roots(path: Path, name: str, fingerprint: str | None, *, is_from_repor
 
 
 def _find_roots_in_bundle(file: Path, digits: str | None) -> Roots:
-    """Return the roots that have the fingerprint `digits`, from the epochs of a bundle or a proof."""
+    """Return the roots that match the fingerprint `digits`, by searching the epochs in a bundle or proof file."""
     from comity.attestation.bundles.roots import build_roots, require_fingerprint
     from comity.node.node_dir.private_files import read_file
     from comity.protocol.exchange.bundle import decode_bundle
@@ -266,7 +267,7 @@ _WRITER_CLAIMS = {
     "columns": "According to the writer, the columns are: {}.",
     "withheld": "According to the writer, Comity withheld {}.",
 }
-"""The fields of a target that come from its materialization record, which no other member signs."""
+"""Message templates for the fields that come from a version's materialization record, which only the writer signs."""
 _WRITER_NOTE = (
     "The coalition signed each version's permit. Only the writer signed the record of what the version"
     " contains and that it was committed. The voters did not inspect the data."

@@ -1,4 +1,7 @@
-"""Words a version's SHA-256, columns and restrictions for `comity verify`, from the verified bundle alone."""
+"""Describes a version's SHA-256 digest, columns, and restrictions for `comity verify`.
+
+All information comes from the verified bundle.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ def _describe_withheld_columns(version: MaterializationRecord) -> str:
 
 
 class BundleDescriber:
-    """The versions of one bundle."""
+    """A helper that describes the content of the asset versions in one bundle."""
 
     def __init__(self, records: Iterable[SignedRecord]) -> None:
         self._records = {record.id: record for record in records}
@@ -60,7 +63,10 @@ class BundleDescriber:
         )
 
     def describe_version(self, record_id: bytes) -> dict[str, str]:
-        """The words of a version's record about its content; empty for another record."""
+        """Describe a version's digest, columns, and restrictions, as text keyed by field name.
+
+        Return an empty dict if `record_id` isn't the ID of a materialization record.
+        """
         version = try_decode_record(self._records.get(record_id), MaterializationRecord)
         if version is None:
             return {}
@@ -86,7 +92,10 @@ class BundleDescriber:
     def _describe_restrictions(
         self, version: MaterializationRecord, obligations: Sequence[Obligation]
     ) -> Iterator[str]:
-        """Describe the restrictions. A permit has only the keys of columns; inputs and policies supply their names."""
+        """Yield a description of each restriction on a version.
+
+        A permit identifies columns only by key, so the names come from the version's inputs and from the policies.
+        """
         permitted = find_permitted_partition(version, self._find)
         if permitted is None:
             yield from (convert_obligation_to_reason(obligation).describe() for obligation in obligations)

@@ -1,4 +1,4 @@
-"""`comity verify` for the proof of a pooled query."""
+"""Implements `comity verify` for the proof of a pooled query."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _LIMITATIONS = (
 
 def verify_pooled_file(data: bytes, pinned_roots: Roots, *, as_json: bool) -> None:
     report = verify_pooled_proof(decode_pooled_proof(data), pinned_roots, ENGINES)
-    # The counts of all bins fill screens. They are in the JSON.
+    # Omit the counts of individual bins, which would fill several screens. The JSON output includes them.
     query, aggregates = report.question, build_display_table(report.terms, report.pooled, detailed=False)
     value = {
         "verified": True,

@@ -1,4 +1,7 @@
-"""`comity verify` for a folder of `comity audit` or `comity usage`, with `--after`, `--witness` and `--require`."""
+"""Implements `comity verify` for a directory written by `comity audit` or `comity usage`.
+
+This includes the `--after`, `--witness`, and `--require` options.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ _OS_METADATA_FILES: Final = re.compile(r"(^|/)(\.DS_Store|\._[^/]*|Thumbs\.db|de
 
 @dataclass(frozen=True, slots=True)
 class ReportRequirements:
-    """The options `--after`, `--witness` and `--require`."""
+    """The additional requirements that `--after`, `--witness`, and `--require` place on a report."""
 
     after: Path | None
     witnesses: list[Verifier]
@@ -78,7 +81,10 @@ class ReportRequirements:
 def verify_report_directory(
     folder: Path, roots: Roots, requirements: ReportRequirements, *, is_pinned: bool, as_json: bool
 ) -> None:
-    """Check a folder, and print the result. With `is_pinned`, the reader knows the roots from elsewhere."""
+    """Verify the directory of an audit report or a usage statement, and print the result.
+
+    `is_pinned` means that the user obtained the roots independently, instead of from the directory itself.
+    """
     with show_progress("checking the files", as_json=as_json) as progress:
         statement, unlisted = verify_folder_statement(folder, roots)
         checked_report = verify_report(folder, roots, progress.update) if statement.claim == "audit" else None
@@ -95,7 +101,7 @@ def verify_report_directory(
         headline.answers if headline and checked_report and checked_report.audit.has_frozen_wording else ()
     )
     met = {answer.part for answer in answers if answer.is_yes}
-    # A reader could take an added page for a part of the report.
+    # A reader could mistake an unsigned file for a part of the report.
     unsigned_files = [name for name in unlisted if not _OS_METADATA_FILES.search(name)]
     unmet = [part for part in requirements.parts if unsigned_files or part not in met]
     value: dict[str, Any] = {"verified": True, "claim": statement.claim, "member": statement.member}
@@ -161,7 +167,10 @@ def _check_witnesses_and_continuity(
     requirements: ReportRequirements,
     progress: OnProgress,
 ) -> bool | None:
-    """Apply `--witness` and `--after` to the verdict. Return whether the report continues the earlier report."""
+    """Check an audit report against the `--witness` and `--after` options.
+
+    Return whether the report continues the earlier report, or `None` if no earlier report was given.
+    """
     if checked_report is None or checked_report.verdict is None:
         if requirements.after or requirements.witnesses:
             raise build_folder_error(
@@ -262,7 +271,10 @@ def _print_verification_details(out: Console, checked_report: ReportCheckResult)
 
 
 def find_roots_by_fingerprint(digits: str, folder: Path, roots: Roots) -> Roots:
-    """Return the roots of the folder's epoch that has this fingerprint, or else `roots`. Each epoch has new roots."""
+    """Return the roots of the report's epoch that matches the fingerprint `digits`, or `roots` if none matches.
+
+    Each epoch has its own roots, and therefore its own fingerprint.
+    """
     prefix = "".join(digits.split()).lower()
     if compute_roots_fingerprint(roots).hex().startswith(prefix):
         return roots

@@ -1,4 +1,4 @@
-"""`comity withheld`: the rows that policy left out of this organization's own tables."""
+"""The `comity withheld` command, which lists the rows that a policy removed from this organization's tables."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Commands for the rules and statements that an organization publishes.
+"""Commands for the rules and signed statements that an organization publishes.
 
-`comity policy`, `taxonomy` and `audit-mode` are about rules. `owner-policy`, `waive`, `transition` and `release` are an
-owner's consent. `reference` and `evidence` are about trusted code and machines. `record` handles any signed record.
+`comity policy`, `taxonomy`, and `audit-mode` manage rules. `owner-policy`, `waive`, `transition`, and `release` manage
+an owner's consent. `reference` and `evidence` deal with trusted code and machines. `record` handles any signed record.
 """

@@ -1,4 +1,7 @@
-"""`comity audit-mode start`, `end` and `report`: let assets run as before, and print what policy would change."""
+"""The `comity audit-mode` commands: `start`, `end`, and `report`.
+
+In audit mode, assets run without enforcement, and the report shows what the policy would have changed.
+"""
 
 from __future__ import annotations
 
@@ -34,15 +37,17 @@ app = create_command_group(
 )
 
 _OUTCOME_ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", "ungoverned")
-"""The outcomes in the order of the report: first come the assets for which policy would change something."""
+"""The order of outcomes in the report. Assets for which the policy would change something come first."""
 _GROUPING_KEY: Final = itemgetter("outcome", "message", "in_newest", "outdated", "readers", "advice")
-"""Assets share an entry of the report if these fields agree in all their reasons."""
+"""Assets share one report entry if these fields are equal across all of their reasons."""
 _END_COMMAND_PREFIX: Final = "comity audit-mode end "
 _DOCTOR_HINT: Final = "To diagnose the problem, run `comity node doctor`."
 NODE_WAIT_S: Final = 30.0
-"""Longest wait for a node that holds its store and does not answer, because it starts or stops."""
+"""The maximum time to wait for a node that has locked its store but isn't responding, because it is starting or
+stopping.
+"""
 POLL_INTERVAL_S: Final = 0.2
-"""Seconds between two attempts in that time."""
+"""Seconds between attempts to reach a node that is starting or stopping."""
 
 PatternsArgument = Annotated[
     list[str],
@@ -104,7 +109,8 @@ def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, enable: bool) 
         and "*" not in name
         and not any(matches_pattern(covered, name) for covered in governed_file.get("patterns", ()))
     ]
-    # Another command may have changed the setting meanwhile. A node of an earlier release signs nothing.
+    # Another command may have changed the setting in the meantime. A node that runs an earlier release doesn't sign the
+    # setting.
     if "signed" in governed_file and tuple(governed_file["signed"]) not in (
         setting.patterns,
         read_audit_mode_patterns(home.path).patterns,
@@ -134,7 +140,10 @@ def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, enable: bool) 
 
 
 def _sign_change(signing: SigningContext) -> str:
-    """Have the node sign the setting, or sign it for a stopped node. Returns the error that prevents it, if any."""
+    """Have the node sign the current audit mode setting, or sign it offline if the node is stopped.
+
+    Return the error message if signing isn't possible, or an empty string on success.
+    """
     from comity.node.client.node_errors import NodeNotRunningError, NodeStartingError
     from comity.node.store.lock import StoreInUseError
 
@@ -197,7 +206,7 @@ def report(
 
 
 def print_audit_mode_report(out: Console, report: AuditModeReport) -> None:
-    """Print a report. Assets of which it says the same share one entry."""
+    """Print an audit mode report, grouping assets with identical results into one entry."""
     out.print(_describe_audit_mode_setting(report["patterns"]))
     for gap in sorted(report["gaps"], key=lambda gap: gap["first"]):
         out.print(
@@ -228,7 +237,7 @@ def print_audit_mode_report(out: Console, report: AuditModeReport) -> None:
 
 
 def print_policy_gaps(out: Console, gaps: Sequence[ClassificationGap]) -> None:
-    """Print the columns and assets that no class reaches."""
+    """Print the columns and assets to which the policy assigns no class."""
     if gaps:
         out.print(
             "Policy gaps. To close a gap, add an entry to the policy, or list the columns with their classes:"
@@ -238,7 +247,7 @@ def print_policy_gaps(out: Console, gaps: Sequence[ClassificationGap]) -> None:
 
 
 def _rank_by_worst_outcome(asset_entries: Sequence[AuditModeEntry]) -> int:
-    """The place of an asset in the report, by the worst outcome of its newest run."""
+    """Return an asset's sort position in the report, based on the worst outcome of its latest run."""
     return min(
         (_OUTCOME_ORDER.index(row["outcome"]) for row in asset_entries if row["in_newest"]),
         default=len(_OUTCOME_ORDER),
@@ -246,10 +255,13 @@ def _rank_by_worst_outcome(asset_entries: Sequence[AuditModeEntry]) -> int:
 
 
 def _print_asset_group(out: Console, group: list[list[AuditModeEntry]]) -> None:
-    """Print how the steps of some assets would have been decided, and what to do next. All have the same reasons."""
+    """Print how the steps for a group of assets would have been decided, and what to do next.
+
+    All assets in the group have the same reasons.
+    """
     out.print()
     out.print(", ".join(asset_entries[0]["asset"] for asset_entries in group))
-    # The node lists the worst outcome first, which is the outcome of the run.
+    # The node lists the worst outcome first, and that is the outcome of the run as a whole.
     reasons = sorted(zip(*group, strict=True), key=lambda reason_entries: not reason_entries[0]["in_newest"])
     outcome = reasons[0][0]["outcome"]
     current = [reason_entries for reason_entries in reasons if reason_entries[0]["in_newest"]] or reasons[:1]
@@ -278,7 +290,7 @@ def _print_asset_group(out: Console, group: list[list[AuditModeEntry]]) -> None:
 
 
 def _print_next_steps(out: Console, entries: Sequence[AuditModeEntry]) -> None:
-    """Print the readers and the advice of the newest run, without repeats."""
+    """Print the affected downstream readers and the advice for an asset's latest run, without duplicates."""
     if readers := sorted({reader for entry in entries for reader in entry["readers"]}):
         out.print(f"    downstream readers that would also lose this data: {', '.join(readers)}")
     if entries[0]["outdated"]:
@@ -302,8 +314,8 @@ def _split_advice(entry: AuditModeEntry) -> list[str]:
 
 
 def _merge_commands(commands: Sequence[str]) -> list[str]:
-    """The commands, each once. `comity audit-mode end` takes many assets, so one command is enough for it."""
-    # The API and --json keep the former name, which programs may compare.
+    """Deduplicate suggested commands, and combine them into one if they are all `comity audit-mode end`."""
+    # The API and `--json` return the command's former name, because programs may compare against it.
     renamed = [
         command.replace("comity observe end ", _END_COMMAND_PREFIX, 1) for command in dict.fromkeys(commands)
     ]

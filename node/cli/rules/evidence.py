@@ -1,6 +1,6 @@
-"""`comity evidence check`: reads the files of a TPM or a confidential machine, and prints their checks and tier.
+"""The `comity evidence check` command, which verifies attestation evidence from a TPM or a confidential machine.
 
-It needs no node and no home.
+The command prints each check and the resulting trust tier. It needs neither a running node nor a node directory.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ MAGIC_PATTERNS: Final[dict[Hardware, bytes]] = {
 
 
 def read_evidence_file(file: Path) -> bytes:
-    """Read a file that is binary, or text in UTF-8 or UTF-16. Text in hex or base64 is decoded."""
+    """Read an evidence or certificate file that is binary, UTF-8, or UTF-16, and decode any hex or base64 text."""
     with file.open("rb") as stream:
         if len(data := stream.read(FILE_BYTES_MAX + 1)) > FILE_BYTES_MAX:
             raise ConfigError(
@@ -77,7 +77,10 @@ def _read_evidence(file: Path, supporting_files: list[bytes]) -> tuple[Hardware,
 
 
 def _assemble_tpm2_quote(message: bytes, files: list[bytes]) -> HardwareEvidence:
-    """Join the files of `tpm2_quote`, in any order. Its registers are plain values, or its own structures."""
+    """Assemble a TPM quote from the files that the `tpm2_quote` tool writes, which may be passed in any order.
+
+    The PCR file may contain either raw register values or the tool's own serialized structures.
+    """
     from comity.attestation.evidence.certificates import parse_certificates, parse_x509_file
     from comity.protocol.decision_inputs.evidence import HardwareEvidence
 

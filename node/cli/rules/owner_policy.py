@@ -1,4 +1,7 @@
-"""`comity owner-policy publish`: an owner sets live or standing consent, and rules for the use of its data."""
+"""The `comity owner-policy publish` command, which sets how an owner consents to the use of its data.
+
+Consent is either live (a vote on each use) or standing (granted in advance). The owner can also add usage rules.
+"""
 
 from __future__ import annotations
 

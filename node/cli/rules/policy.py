@@ -1,4 +1,8 @@
-"""`comity policy template`, `lint` and `test`; the options of `publish` and `review`, and a draft in a file."""
+"""The `comity policy` commands.
+
+This module implements `template`, `lint`, and `test`, and defines the options of `publish` and `review`. It also writes
+a draft to a file when `publish` is given policy files as arguments.
+"""
 
 from __future__ import annotations
 
@@ -267,7 +271,7 @@ def lint_policy(
 
 
 def _reject_project_options(file: Path, dbt: Path | None, dagster: Path | None) -> None:
-    """Raise `ConfigError` if a standalone rules file is combined with --dbt or --dagster."""
+    """Raise `ConfigError` if a standalone rules file is combined with `--dbt` or `--dagster`."""
     if dbt or dagster:
         tool = "dbt" if dbt else "Dagster"
         raise ConfigError(
@@ -300,7 +304,7 @@ def _print_lint_result(out: Console, value: dict[str, Any], *, has_entries: bool
 def _describe_rule_obligations(
     rules: str, names: PolicyNames, patterns_by_rule: dict[str, str]
 ) -> list[dict[str, Any]]:
-    """The obligations of rules, by the entries that they apply to, and what they count, in words."""
+    """List each rule's obligations by the policy entry that they apply to, with a description of what they count."""
     from comity.attestation.policy.count_lint import list_rule_obligations
 
     rows: list[dict[str, Any]] = [
@@ -313,12 +317,15 @@ def _describe_rule_obligations(
         }
         for rule_obligation in list_rule_obligations(rules, names)
     ]
-    # The lint cannot see that the rule of a line holds for its own entry alone.
+    # The linter can't tell that a rule generated from an entry's setting applies only to that entry.
     return [row for row in rows if patterns_by_rule.get(row["rule"]) in (None, row["pattern"])]
 
 
 def _describe_obligation(rule_obligation: RuleObligation) -> str:
-    """Return what an obligation counts. Rules alone do not name the column that groups the rows: the policy does."""
+    """Describe an obligation, including what it counts.
+
+    The column that groups the rows comes from the policy entry's `rows_by` setting, not from the rule itself.
+    """
     from comity.node.messages.coded_reasons import ROWS_BY_MISSING, convert_obligation_to_reason
     from comity.node.messages.reason_text import describe_obligation, format_cause
 
@@ -331,7 +338,7 @@ def _describe_obligation(rule_obligation: RuleObligation) -> str:
 
 
 def _find_project_owner(at: CommonOptions, cards: Sequence[Path]) -> str | None:
-    """Return the organization that owns the project: that of the node directory, or else of the first card."""
+    """Return the organization that owns the project, taken from the node directory or else from the first card."""
     from comity.node.coalition.cards import read_card
 
     signing = at.load_signing_context()
@@ -358,7 +365,7 @@ def _compare_with_dagster(
     locations = read_project(project, traces=True)
     for name, location in locations.items():
         if location.problem:
-            # Without this location, the entries of its assets would look stale.
+            # Without this code location, the policy entries for its assets would appear to be stale.
             raise ProjectFailedError(
                 f"Cannot check the policy, because {name} did not load: {location.problem}"
             )
@@ -374,7 +381,11 @@ def _compare_with_dagster(
 def _compare_with_dbt(
     at: CommonOptions, file: Path, policy: Policy, project: Path, cards: Sequence[Path]
 ) -> tuple[list[FileWarning], dict[str, Any], list[ClassificationGap]]:
-    """The differences between a policy and a dbt project, what was compared, and what the policy leaves open."""
+    """Compare a policy with a dbt project.
+
+    Returns:
+        The differences, a summary of what was compared, and the gaps in the policy's classification.
+    """
     from comity.node.coalition.policy_dbt_comparison import compare_with_dbt, read_dbt_project
     from comity.node.coalition.unclassified_columns import find_dbt_classification_gaps
 
@@ -650,7 +661,8 @@ def _write_draft(
     write_coalition_file(out, file, replace=force)
 
     def print_result(console: Console) -> None:
-        # Programs know the warning about shared assets as a plain sentence, so `--json` keeps it so.
+        # Programs expect the warning about shared assets as a plain string, so it is converted only for text output,
+        # not for `--json`.
         rows = [
             build_file_warning(str(out), "assets_shared", row, "") if isinstance(row, str) else row
             for row in warnings

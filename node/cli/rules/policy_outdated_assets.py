@@ -1,4 +1,7 @@
-"""For `comity policy`: asks the node for its assets, and prints the versions and copies that new rules outdate."""
+"""Finds and prints the existing asset versions and copies that new rules would make outdated.
+
+The `comity policy` commands also use this module to query the node for the assets that it knows.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def fetch_known_assets(at: CommonOptions) -> set[str]:
-    """The assets that the node has been asked for lately or has observed; none if no node answers."""
+    """Return the assets from the node's recent intents and audit mode runs, or an empty set if it doesn't respond."""
     from comity.node.client import NodeError
     from comity.node.client.list_filters import LIMIT_MAX, ListFilter
 
@@ -35,11 +38,14 @@ def fetch_known_assets(at: CommonOptions) -> set[str]:
 
 
 def find_outdated_assets(signing: SigningContext, draft: DraftPolicies) -> list[dict[str, Any]] | None:
-    """Return this organization's assets that a draft does not allow as they are; None if no node tells it."""
+    """Return this organization's existing assets that a draft policy wouldn't allow in their current form.
+
+    Return `None` if the node can't be queried.
+    """
     from comity.node.client import NodeError
     from comity.node.client.governance_schemas import DecisionTrialRequest
 
-    # No decision is that new, so none is judged again.
+    # No decision is this recent, so the node doesn't re-evaluate any decisions.
     request = DecisionTrialRequest(draft, since=INT_MAX)
     try:
         return [
@@ -57,7 +63,7 @@ def print_outdated_assets(
     has_partners: bool,
     in_force: bool = False,
 ) -> None:
-    """Print what to do about assets that exist when the next epoch is in force."""
+    """Print the existing assets that won't comply with the new rules, and how to fix each asset."""
     withholding = "the new rules withhold or change" if in_force else "this draft withholds"
     timing = "" if in_force else f" once epoch {epoch} is active"
     if outdated is None:

@@ -1,4 +1,7 @@
-"""`comity policy publish` without policy files as arguments: check, show, ask, and put in force or propose."""
+"""Implements `comity policy publish` when no policy files are passed as arguments.
+
+The command validates the policy, shows the changes, prompts for confirmation, and then activates or proposes it.
+"""
 
 from __future__ import annotations
 
@@ -58,12 +61,15 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
 FORECAST_ASSETS_MAX: Final = 20
-"""Assets of one entry whose next permit is foreseen."""
+"""The maximum number of assets per policy entry for which the next permit is forecast."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProtectionChange:
-    """The protections that an asset, or the other assets of a pattern, gain and lose."""
+    """The protections that an asset gains and loses under a new policy.
+
+    If `asset` is a pattern, the change applies to the matching assets that aren't listed individually.
+    """
 
     asset: str
     gained: list[str]
@@ -166,7 +172,7 @@ def _list_single_member_coalitions(signing: SigningContext) -> list[str]:
 
 
 def with_default_coalition(at: SigningOptions) -> SigningOptions:
-    """The options, with the organization's own coalition unless another is named."""
+    """Return the options with the organization's single-member coalition selected, unless `--coalition` was given."""
     if at.coalition:
         return at
     own = _list_single_member_coalitions(at.load_signing_context())
@@ -182,9 +188,13 @@ def with_default_coalition(at: SigningOptions) -> SigningOptions:
 def find_project_policy_files(
     signing: SigningContext, current: CoalitionFile
 ) -> tuple[list[Path], list[str]]:
-    """The project's policy for a coalition, and a doubt if partners would get the organization's own rules."""
+    """Find the project's policy file for a coalition.
+
+    Returns:
+        The policy paths, and a warning if partners would receive what may be the organization's internal policy.
+    """
     folder = Path(os.path.relpath(find_local_node_for_code(Path()).rules_dir))
-    # A partner may have chosen the coalition's name, so it is no part of a path.
+    # A partner may have chosen the coalition's name, so don't build a path from it.
     if coalition_files := [
         path for path in folder.glob(f"*/{POLICY_FILE}") if path.parent.name == current.name
     ]:
@@ -211,7 +221,10 @@ def find_project_policy_files(
 def _predict_permits(
     signing: SigningContext, draft: DraftPolicies, policy: Policy, assets: Collection[str], entry: AssetRule
 ) -> list[AssetForecast]:
-    """The own assets of an entry that have a version, each judged with the inputs of that version."""
+    """Forecast the permits that a draft would give to this organization's assets under one policy entry.
+
+    Only assets that already have a version are included. Each asset is evaluated with the inputs of its latest version.
+    """
     own_prefix, forecasts = f"{signing.read_config().member}/", list[AssetForecast]()
     names = sorted(
         asset for asset in assets if asset.startswith(own_prefix) and policy.find_entry(asset) == entry
@@ -287,7 +300,8 @@ def _activate_or_propose(
     with TemporaryDirectory() as folder:
         path = Path(folder, "next.toml")
         if signed.draft is not None:
-            # A draft that was signed and never sent would stand in the way of the next.
+            # Check that the node responds first, because a draft that is signed but never sent would block the next
+            # draft.
             signing.create_operator_client().get_status()
             record_new_draft(signing.home, signing.read_config().member, draft, path)
             proposal = submit_draft(signing, signed, until=now() + DEFAULT_PROPOSAL_DAYS * DAY_S)
@@ -306,7 +320,7 @@ def _print_policy_changes(
     unchanged_policies: Sequence[str],
 ) -> None:
     print_coalition_warnings(out, value["warnings"])
-    # The lines on assets say what changed entries and rules mean.
+    # The per-asset summary already explains the effect of changed entries and rules.
     others = [change for change in value["changes"] if not (effects and _is_covered_by_asset_summary(change))]
     if others:
         print_draft_changes(out, others, value["epoch"] - 1)

@@ -1,4 +1,7 @@
-"""`comity policy review`: shows the exports' undecided columns and proposals, asks, edits the file, and publishes."""
+"""Implements `comity policy review`, which helps the user decide which columns each export may contain.
+
+The command shows undecided columns with suggestions, prompts for decisions, edits the policy file, and publishes it.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,7 @@ _PERSONAL_COLUMN_SETTINGS: Final = (
     "keep_personal",
     "plain",
 )
-"""The lines that decide on a column even if it is personal."""
+"""The policy entry settings that count as a decision about a column even if the column is personal."""
 _SETTINGS_BY_STATE: Final = {"kept": "plain", "kept_personal": "keep_personal"}
 _NOT_RUN_REASON: Final = "run the export once so that its values can be inspected"
 _ACTION_PROMPT: Final = (
@@ -80,7 +83,10 @@ _ACTION_PROMPT: Final = (
 
 @dataclass(slots=True)
 class _UndecidedColumn:
-    """An undecided column. `decision` is a line of the policy, or `undecided`."""
+    """An export column that the policy neither allows nor withholds.
+
+    `decision` is the name of a policy entry setting, such as `keep`, or `undecided`.
+    """
 
     name: str
     sources: list[str]
@@ -92,7 +98,7 @@ class _UndecidedColumn:
 
 @dataclass(frozen=True, slots=True)
 class _ExportReview:
-    """An export with the columns that neither the rules in force nor the file decide on."""
+    """An export under review, with the columns that neither the active rules nor the policy file has decided on."""
 
     export: ExportState
     columns: list[_UndecidedColumn]
@@ -124,7 +130,7 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
         _fetch_other_coalition_exports(signing, current),
     )
     for coalition, export in other_coalitions:
-        # The decisions of one group of partners are no proposal for another.
+        # Decisions made with one group of partners aren't suggested for a different group.
         if 1 in (len(coalition.current_members), len(current.current_members)):
             _suggest_from_other_coalition(reviews, export, coalition.name)
     out = Console()
@@ -159,7 +165,8 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
     _write_policy_file(path, policy.document.text, "" if updated else source.lines.document.text)
     if updated and not at.as_json:
         out.print(f"{path} now contains the active rules for {current.name}, plus your decisions.")
-    # The answers cover only the lines of this review. Other edits of the file get the usual question.
+    # The user has confirmed only the edits from this review. Any other unpublished edits in the file get the usual
+    # confirmation prompt.
     was_active = any(
         compiles_to_policy(source, other)
         for other in get_epoch_policies(current, current.epochs[-1]).values()
@@ -170,7 +177,7 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
 
 
 def _drop_assets_with_entries(exports: ExportsResponse, policy: PolicyEditor) -> ExportsResponse:
-    """Remove the unclassified assets that already have an exact entry in the file."""
+    """Return `exports` without the unclassified assets that already have an exact entry in the policy file."""
     remaining = {
         asset: columns
         for asset, columns in exports.unclassified.items()
@@ -201,7 +208,10 @@ def _prompt_for_classes(out: Console, exports: ExportsResponse, policy: PolicyEd
 
 
 def _get_policy_path(signing: SigningContext, current: CoalitionFile) -> Path:
-    """The project's file for a coalition. That of a coalition with partners may be missing."""
+    """Return the path of the project's policy file for a coalition.
+
+    For a coalition with partners, the file may not exist yet.
+    """
     rules = Path(os.path.relpath(find_local_node_for_code(Path()).rules_dir))
     may_be_missing = len(current.current_members) > 1 and is_safe_folder_name(current.name)
     if may_be_missing and not (rules / POLICY_FILE).is_file():
@@ -217,7 +227,10 @@ def _get_policy_path(signing: SigningContext, current: CoalitionFile) -> Path:
 def _fetch_other_coalition_exports(
     signing: SigningContext, current: CoalitionFile
 ) -> list[tuple[CoalitionFile, ExportState]]:
-    """The exports in the node's other coalitions. A column leaves only if all coalitions let it."""
+    """Fetch the exports of the node's other coalitions.
+
+    These matter because a column is exported only if every coalition allows it.
+    """
     exports: list[tuple[CoalitionFile, ExportState]] = []
     for other in (membership.file for membership in list_active_memberships(signing.home)):
         if other.coalition == current.coalition:
@@ -236,7 +249,10 @@ def _fetch_other_coalition_exports(
 def _suggest_from_other_coalition(
     reviews: list[_ExportReview], other_export: ExportState, coalition: str
 ) -> None:
-    """Propose what another coalition keeps or withholds. Only a person lets a personal column leave."""
+    """Suggest keeping or withholding columns to match another coalition's decisions for the same export.
+
+    Keeping a personal column is never suggested, because the user must choose that explicitly.
+    """
     states = (
         {column.name: column.state for column in other_export.columns}
         if other_export.kind == "listed"
@@ -281,7 +297,7 @@ def _print_unpublished_decisions(out: Console, reviews: list[_ExportReview], *, 
 def _group_undecided_by_coalition(
     other_coalitions: list[tuple[CoalitionFile, ExportState]],
 ) -> dict[str, list[str]]:
-    """By the name of another coalition: its closed exports with columns that its rules in force do not decide on."""
+    """Map each other coalition's name to its closed exports that have undecided columns under its active rules."""
     undecided = defaultdict[str, list[str]](list)
     for coalition, export in other_coalitions:
         if export.is_undecided and export.kind != "open":
@@ -312,7 +328,7 @@ def _build_export_review(export: ExportState, policy: PolicyEditor) -> _ExportRe
         is_listed = any(filter_listed_columns([column.name], entry.get(setting, ())) for setting in settings)
         return column.state == UNDECIDED and not is_listed
 
-    # A proposal depends on the other columns of the table, too.
+    # The suggestion for a column also depends on the table's other columns.
     shapes = [column.shape or ColumnShape(column.name, "text", 0, 0) for column in export.columns]
     proposals = propose_column_decisions(
         export.asset, shapes, [column.name for column in export.columns if column.is_personal]
@@ -490,7 +506,7 @@ def _review_export(out: Console | None, review: _ExportReview, policy: PolicyEdi
 
 
 def _prompt_for_column_decisions(out: Console, review: _ExportReview) -> bool:
-    """Ask until the person accepts the decisions, or skips the export."""
+    """Prompt for changes to an export's column decisions, and return `True` if accepted or `False` if skipped."""
     while answer := str(typer.prompt(_ACTION_PROMPT, default="", show_default=False)).strip():
         if answer == "skip":
             return False
@@ -502,7 +518,10 @@ def _prompt_for_column_decisions(out: Console, review: _ExportReview) -> bool:
 
 
 def _apply_typed_decision(review: _ExportReview, answer: str) -> str:
-    """Apply an answer such as `keep ward days`. Returns what is wrong with it, if anything is."""
+    """Apply user input such as `keep ward days` to an export's columns.
+
+    Return an error message if the input is invalid, or an empty string otherwise.
+    """
     try:
         decision, *arguments = shlex.split(answer)
     except ValueError:
@@ -534,7 +553,10 @@ def _apply_typed_decision(review: _ExportReview, answer: str) -> str:
 
 
 def _write_policy_file(path: Path, text: str, previous_text: str) -> None:
-    """Replace the file, with its own line ends and byte order mark. If the new text is invalid, the old one stays."""
+    """Overwrite a policy file, preserving its line endings and byte order mark.
+
+    If the new text is invalid, the original content is restored.
+    """
     if text == previous_text:
         return
     path = path.resolve()

@@ -1,4 +1,4 @@
-"""Past decisions under a draft of policies, as `comity policy test` groups and prints them."""
+"""Groups and prints the results of `comity policy test`, which re-evaluates past decisions under a draft policy."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ def group_test_results(
     changed_decisions: Iterable[ChangedDecision],
     not_evaluated: Iterable[UnevaluatedDecision],
 ) -> dict[str, Any]:
-    """The result of a trial. Decisions on one asset that differ in the same way are one entry, the newest first."""
+    """Summarize the results of re-evaluating past decisions under a draft policy, as a JSON-compatible dict.
+
+    Decisions about the same asset that differ in the same way are combined into one entry, newest first.
+    """
     differing: defaultdict[str, list[ChangedDecision]] = defaultdict(list)
     for changed in changed_decisions:
         group_key = replace(changed, decision="", at=0, member="")
@@ -51,7 +54,7 @@ def group_test_results(
 
 
 def print_test_results(out: Console, results: dict[str, Any], own_member: str) -> None:
-    """Print the result of a trial at the member `own`."""
+    """Print the results of `comity policy test`, shortening the names of `own_member`'s assets."""
     rows = [
         (
             shorten_asset_name(difference["asset"], own_member),
@@ -78,7 +81,7 @@ def print_test_results(out: Console, results: dict[str, Any], own_member: str) -
 
 
 def _format_column_changes(difference: dict[str, Any]) -> str:
-    """The columns that make the difference: `without age, with sex`."""
+    """Format the columns that a draft policy would remove or add, as in `without age, with sex`."""
     lost, gained = ", ".join(difference["columns_lost"]), ", ".join(difference["columns_gained"])
     return ", ".join(filter(None, (lost and f"without {lost}", gained and f"with {gained}"))) or "-"
 

@@ -1,4 +1,7 @@
-"""`comity record`: submit and show signed records. Other commands publish theirs with `deliver`."""
+"""The `comity record` commands, which submit and show signed records.
+
+Other commands use `deliver_and_report` to publish the records that they sign.
+"""
 
 from __future__ import annotations
 

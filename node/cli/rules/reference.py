@@ -1,4 +1,7 @@
-"""`comity reference publish`, `endorse` and `withdraw`: trusted code, packages and machines, and makers' files."""
+"""The `comity reference` commands: `publish`, `endorse`, and `withdraw`.
+
+They manage reference values for trusted code, packages, and machines, as well as hardware vendors' certificate files.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,9 @@ from comity.node.cli.terminal.output import print_warnings
 from comity.protocol.errors import ConfigError
 
 Hardware: TypeAlias = Literal["tpm2", "snp", "snp_vtpm", "tdx", "nitro"]
-"""As in `protocol/decision_inputs/evidence.py`, which `comity --help` does not import."""
+"""A copy of the alias in `protocol/decision_inputs/evidence.py`, so that `comity --help` doesn't need to import that
+module.
+"""
 
 app = create_command_group(
     "reference", "Publish reference values that identify the code, packages, and machines you trust."

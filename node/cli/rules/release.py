@@ -1,4 +1,7 @@
-"""`comity release approve`, `decline`, `withdraw` and `list`: agree that partners get copies of an asset or version."""
+"""The `comity release` commands: `approve`, `decline`, `withdraw`, and `list`.
+
+They manage the approvals that allow partners to receive copies of an asset or of a single version.
+"""
 
 from __future__ import annotations
 
@@ -48,9 +51,11 @@ app = create_command_group(
 )
 
 VERSION_APPROVAL_DAYS: Final = 7
-"""Days for which the approval of one version holds by default, as in the page. The copy follows within a minute."""
+"""The default lifetime of an approval for a single version, as in the web UI. The copy is made within a minute of
+approval.
+"""
 ASSET_APPROVAL_DAYS: Final = 90
-"""Days for which an agreement to all versions holds by default, as a credential does."""
+"""The default lifetime of an approval for all versions of an asset, which matches the default for a credential."""
 
 DaysOption = Annotated[
     int | None,
@@ -160,7 +165,7 @@ def approve(
         _resolve_single_asset(signing, identity, asset),
         bool(version) or partition is not None,
     )
-    # An organization agrees to all versions, as an owner.
+    # An organization acts as an owner, so its approval covers all versions.
     if not is_version_selected and (key is None or not _needs_per_version_approval(signing, asset_id, to)):
         _approve_all_versions(
             at, signing, identity, credential, asset_id, to, days or ASSET_APPROVAL_DAYS, out
@@ -196,7 +201,7 @@ def _approve_all_versions(
 
     file = signing.read_coalition_file()
     members, policies = sorted(file.current_members), get_epoch_policies(file, file.epochs[-1]).values()
-    # A release can name the member of another coalition, into which the data cross.
+    # A release can list a member of another coalition to which the data is transferred.
     policy_recipients = (
         name for policy in policies for release in policy.releases for name in release.recipients
     )
@@ -242,7 +247,10 @@ def _approve_all_versions(
 
 
 def _describe_delivery(signing: SigningContext, asset: str, to: str) -> str:
-    """Only the writer's running node knows whether an asset is shared."""
+    """Describe how an approved asset will reach its recipient.
+
+    Only the writer's running node knows whether the asset is shared, so other cases get a generic description.
+    """
     from comity.node.client import NodeError, share_client
 
     with suppress(NodeError, ConfigError):
@@ -333,7 +341,10 @@ def _list_version_releases(signing: SigningContext, asset: str) -> list[ReleaseE
 
 
 def _needs_per_version_approval(signing: SigningContext, asset: str, to: str) -> bool:
-    """Whether a person's approval has to name a version. Without a node that is not known."""
+    """Check whether a person must approve each version of an asset separately.
+
+    This can't be determined without a running node, in which case the result is `False`.
+    """
     from comity.node.client import NodeError
 
     with suppress(NodeError, ConfigError):
@@ -351,7 +362,10 @@ def _deliver_version_decisions(
     out: Path | None,
     verb: str,
 ) -> None:
-    """Publish the answers to some versions. If the first changes nothing, the others are not signed."""
+    """Publish approvals or declines for individual versions, and print the result.
+
+    If the first record has no effect, the remaining records aren't signed.
+    """
     from comity.node.client import ReleaseRequest
     from comity.node.messages.copy_causes import describe_pending_copy
 
@@ -468,9 +482,9 @@ def list_releases(at: ListOptions) -> None:
 
 
 def _fetch_release_status(signing: SigningContext, asset: str, to: str) -> ReleaseResponse:
-    """Whether a copy of the newest version may be made.
+    """Ask the node whether the latest version of an asset may be copied to the member `to`.
 
-    It has no causes if the node cannot say: another member made the asset, or nobody yet.
+    The response has no causes if the node can't tell, because another member wrote the asset or it has no version yet.
     """
     from comity.node.client import NodeError, ReleaseRequest, ReleaseResponse
 
@@ -484,7 +498,7 @@ def _fetch_release_status(signing: SigningContext, asset: str, to: str) -> Relea
 def _explain_ineffective_approval(
     signing: SigningContext, credential: str, asset: str, status: ReleaseResponse
 ) -> str:
-    """Why an agreement has not helped a copy that still lacks something."""
+    """Explain why an approval had no effect on a release that still has unmet requirements."""
     from comity.node.signing.context import decode_credential_body
 
     classes = sorted({str(need.parameters["class"]) for need in status.causes if "class" in need.parameters})

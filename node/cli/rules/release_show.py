@@ -1,4 +1,7 @@
-"""`comity release show`: prints the facts and rows of a result that waits, and signs the officer's look."""
+"""The `comity release show` command, which previews a result that is awaiting release approval.
+
+The command prints the result's metadata and rows, and signs a record that the approver viewed the rows.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +91,7 @@ def show_result(
 
 
 def _format_cell(text: str | None) -> str:
-    """A cell that cannot be taken for a missing value, for two cells, or for the name of an asset."""
+    """Format a table cell, quoting it if it could be mistaken for a null, for two cells, or for an asset name."""
     if text is None:
         return "NULL"
     if _AMBIGUOUS_CELL.search(text) or not is_visible(text):

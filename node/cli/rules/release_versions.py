@@ -1,4 +1,7 @@
-"""Chooses and confirms the versions that `comity release approve` and `decline` sign, with `each_version`."""
+"""Selects and confirms the versions that `comity release approve` and `decline` sign.
+
+This applies when the policy sets `each_version`, which requires a separate approval for each version.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +18,24 @@ if TYPE_CHECKING:
     from comity.node.client.governance_responses import ReleaseEntry
 
 LISTED_VERSIONS_MAX: Final = 20
-"""Versions that are listed before the question. More would push the first ones off the screen."""
+"""The maximum number of versions that are listed before the prompt. More would scroll the first versions off the
+screen.
+"""
 
 
 def select_versions(
     rows: Sequence[ReleaseEntry], version: str, to: str, partition: str | None, states: Sequence[str]
 ) -> list[ReleaseEntry]:
-    """One version, or else the newest that is in one of some states, of each partition and for each recipient.
+    """Select the release entries to approve or decline, one for each partition and recipient.
+
+    Each entry is the newest version whose state is in `states`. A nonempty `version` limits the selection to that
+    version.
 
     Args:
-        rows: the entries of single versions of one asset.
+        rows: The per-version release entries of one asset.
 
     Raises:
-        ConfigError: there is none.
+        `ConfigError`: if no entry matches, or if `version` is ambiguous.
     """
     matches: list[ReleaseEntry] = [
         {**row, "to": to or row["to"]}
@@ -36,7 +44,8 @@ def select_versions(
         and partition in (None, row.get("partition"))
         and (to in ("", "*") or row["to"] in (to, "*"))
     ]
-    # A version that has its approvals here may still wait for another coalition, or for the operator.
+    # A version that has all of its approvals in this coalition may still be waiting for another coalition or for the
+    # operator.
     actionable = (row for row in matches if "approved" in states or not row["record"])
     by_recipient = {(row.get("partition"), row["to"]): row for row in actionable if row["state"] in states}
     if version and len({row.get("version") for row in matches}) > 1:
@@ -52,12 +61,16 @@ def select_versions(
                 f" {describe_next_step(matches[-1])}"
             )
         raise ConfigError(f"Nothing was signed. {explanation.removesuffix('.')}.")
-    # The first shows whether a signature helps, so it is one that lacks the most.
+    # The first entry is used to test whether a signature has any effect, so put the one with the most missing approvals
+    # first.
     return sorted(by_recipient.values(), key=lambda row: (-len(row["who"]), row.get("partition"), row["to"]))
 
 
 def confirm_versions(at: SigningOptions, rows: Sequence[ReleaseEntry], question: str, *, yes: bool) -> None:
-    """Show versions, and ask before they are signed. If nobody can be asked, `yes` is required."""
+    """List the versions that are about to be approved or declined, and prompt for confirmation.
+
+    In a noninteractive session, `yes` must be true.
+    """
     if not at.as_json:
         out = Console()
         cells = [
@@ -76,13 +89,13 @@ def confirm_versions(at: SigningOptions, rows: Sequence[ReleaseEntry], question:
 
 
 def format_release_entry(row: ReleaseEntry) -> str:
-    """The asset of an entry, with its partition and version if it is about one version."""
+    """Format a release entry's asset name, adding its partition and version ID if it is for a single version."""
     slot = "@".join(filter(None, (row["asset"] or "(asset unknown to this node)", row.get("partition"))))
     return f"{slot} {shorten_id(row['version'])}" if "version" in row else slot
 
 
 def describe_next_step(row: ReleaseEntry) -> str:
-    """Why a version is not copied although it waits for nobody, and what to do."""
+    """Explain why a version hasn't been copied although no approval is pending, and what to do next."""
     from comity.node.messages.copy_causes import describe_pending_copy, suggest_rematerialization
 
     reason = row.get("reason")

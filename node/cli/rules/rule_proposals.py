@@ -1,4 +1,7 @@
-"""Reads a Dagster project or scripts, and writes and explains first rules, for `comity init` and `policy template`."""
+"""Generates and explains an initial policy from a Dagster project or from scripts.
+
+`comity init` and `comity policy template` use this module.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +22,11 @@ if TYPE_CHECKING:
     from comity.node.dev.dagster_processes import CodeLocationSummary
 
 _PROJECT_MARKER_FILES: Final = ("workspace.yaml", "definitions.py", "dg.toml", "pyproject.toml")
-"""Files that mark the folder of a project."""
+"""Files that identify a directory as a project."""
 _LISTED_ASSETS_MAX: Final = 6
-"""The most assets that are listed one by one. More are summarized, so that the output fits on a screen."""
+"""The maximum number of assets that are listed individually. Beyond this, a summary is printed so that the output fits
+on one screen.
+"""
 DagsterOption = Annotated[
     Path | None,
     declare_option(
@@ -40,14 +45,18 @@ def propose_rules(
     scripts: Path | None = None,
     closed: bool | None = None,
 ) -> dict[str, Any]:
-    """Write the rules that a folder lacks. Return the files, and what was found in the project, as JSON values.
+    """Inspect a project, and write any policy files that are missing from `folder`.
 
-    A policy that exists stays as it is. `additions` has what it lacks for the project, by the file where it belongs.
+    An existing policy isn't modified. Instead, the result's `additions` key maps each file to the text that should be
+    added to it to cover the project.
 
     Args:
-        dagster: the folder of the project. If it is None, the current folder may have one, or scripts.
-        scripts: the folder of scripts to read instead.
-        closed: the value of `ClosedOption`.
+        dagster: The Dagster project's directory. If `None`, look for a project or scripts in the current directory.
+        scripts: A directory of scripts to read instead of a Dagster project.
+        closed: The value of `ClosedOption`.
+
+    Returns:
+        A JSON-compatible summary of the files written and of what was found in the project.
     """
     from comity.node.coalition.governance_files import read_policy
     from comity.node.coalition.initial_policy import (
@@ -77,7 +86,7 @@ def propose_rules(
         entries, rule = propose_policy_additions(source.policy, tables)
         if entries:
             missing_by_file[str(folder / POLICY_FILE)] = entries
-        # A policy without a Cedar file gets the rule by itself.
+        # A policy without a Cedar file gets the rule automatically.
         if rule and source.rules_path.suffix != ".toml":
             missing_by_file[str(source.rules_path)] = rule
     is_closed = should_use_closed_policy(closed, as_json=as_json)
@@ -100,7 +109,7 @@ def propose_rules(
 
 
 def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, CodeLocationSummary]:
-    """The code locations in the named folder, or else in the current folder if it has a Dagster project."""
+    """Load the code locations of the Dagster project at `dagster`, or of any project in the current directory."""
     from comity.node.dev.dagster_processes import CodeLocationSummary, read_code_location_tables
     from comity.node.dev.project import (
         NoProjectError,
@@ -129,7 +138,7 @@ def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, Cod
 
 
 def print_proposed_rules(out: Console, value: dict[str, Any]) -> None:
-    """Print what was found in a project, so that people look at it."""
+    """Print the assets found in a project and the rules proposed for them, for the user to review."""
     for failure in value["unread"]:
         out.print(f"No rules were proposed for the assets in {failure['location']}: {failure['problem']}")
         for line in failure["traceback"]:
@@ -152,7 +161,7 @@ def print_proposed_rules(out: Console, value: dict[str, Any]) -> None:
 
 
 def _print_rule_effects(out: Console, value: dict[str, Any]) -> None:
-    """Print what new rules will do in the next run, and what they cannot know."""
+    """Print what newly generated rules will do in the next run, and what the user still needs to check."""
     proposals = value["proposals"]
     if value["assets"]:
         out.print(f"Proposed rules based on the project's {format_count(value['assets'], 'asset')}.")

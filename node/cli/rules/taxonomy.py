@@ -1,4 +1,4 @@
-"""`comity taxonomy`: check the file that names the classes of authority."""
+"""The `comity taxonomy` command, which validates the file that defines a coalition's authority classes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`comity transition`: publish, list and withdraw waivers, and consents to a lower tier or another coalition."""
+"""The `comity transition` commands: `publish`, `list`, and `withdraw`.
+
+A transition waives an owner's consent right, allows a lower trust tier, or allows a transfer to another coalition.
+"""
 
 from __future__ import annotations
 
@@ -104,14 +107,14 @@ def publish_transition(
         )
     signing = at.load_signing_context()
     identity = signing.load_organization_identity(at.organization_key, signing.read_coalition_id())
-    # The writer of the output may join the coalition later.
+    # Don't validate the domain, because the output's writer may join the coalition later.
     full_pattern = qualify_asset_pattern(asset, member=identity.member)
     if kind == "cross" and len(signing.read_coalition_file().members) == 1:
         raise ConfigError(
             "This coalition has no other members. Use --coalition to select the coalition in which your"
             " data is shared."
         )
-    # The names of a crossing are those of the other coalition.
+    # A cross-coalition transfer uses the other coalition's names, which can't be checked here.
     known = load_known_names(signing) if kind != "cross" else None
     warnings = (
         known.list_asset_warnings((full_pattern,)) + known.list_purpose_warnings((purpose,)) if known else []
@@ -211,7 +214,7 @@ def withdraw_transition(
         rows = signing.create_reader_client().list_transitions()
         if any((row["transition"], row["state"]) == (withdrawn_id, "revoked") for row in rows):
             warnings.append(f"{shorten_id(withdrawn_id)} has already been withdrawn, so this has no effect.")
-        # A renewal leaves the earlier record in force until its end.
+        # After a renewal, the earlier record remains active until it expires.
         get_scope = itemgetter("member", "type", "asset", "purpose", "tier_to")
         withdrawn_scopes = {get_scope(row) for row in rows if row["transition"] == withdrawn_id}
         for row in (

@@ -1,4 +1,4 @@
-"""`comity waive`: an owner waives its consent right."""
+"""The `comity waive` command, with which an owner waives its right to consent to uses of derived data."""
 
 from __future__ import annotations
 

@@ -1,1 +1,4 @@
-"""Run or adopt work: `comity exec`, `launch`, `adopt`, `preview`, `dev`, `pool` and `offer`."""
+"""Commands that run work or adopt existing data.
+
+These are `comity exec`, `launch`, `adopt`, `preview`, `dev`, `pool`, and `offer`.
+"""

@@ -1,4 +1,4 @@
-"""`comity adopt`: bring the data that a Dagster project has already into lineage."""
+"""The `comity adopt` command, which registers a Dagster project's existing data in the lineage."""
 
 from __future__ import annotations
 
@@ -98,7 +98,10 @@ def adopt(
 
 
 def _load_adoption_entry_point() -> Callable[[dict[str, Any], Callable[[str], None]], AdoptionReport]:
-    """Load the bridge's adoption by its entry point, because the node must not import Dagster."""
+    """Load the Dagster integration's adoption function through an entry point.
+
+    A direct import isn't possible, because the node must not import Dagster.
+    """
     from importlib.metadata import entry_points
 
     entries = list(entry_points(group=ENTRY_POINT_GROUP))

@@ -1,4 +1,7 @@
-"""`comity dev`: a coalition of three throw-away members on one laptop, and a Dagster project under it."""
+"""The `comity dev` command, which runs a disposable three-member coalition on one machine.
+
+The coalition can optionally govern a Dagster project.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ if TYPE_CHECKING:
 app = create_command_group()
 
 POLL_INTERVAL_S: Final = 0.2
-"""Seconds between two checks whether a process has ended."""
+"""Seconds between checks for child processes that have exited."""
 
 KeepOption = Annotated[
     Path | None,
@@ -160,14 +163,14 @@ def _parse_project_options(
 
 @dataclass
 class _DevSession:
-    """One `comity dev`, from the founding of the coalition to the removal of its folder."""
+    """One invocation of `comity dev`, from creating the coalition to deleting its directory."""
 
     folder: DevFolder
     work: ProjectOptions | None
     as_json: bool
     started_at: float
     project_process: ChildProcess | None = None
-    """The program that loads the project, and runs it once if that is asked for."""
+    """The child process that loads the project, and that also runs it if a single run was requested."""
 
     @property
     def is_single_run(self) -> bool:
@@ -209,7 +212,10 @@ class _DevSession:
             raise typer.Exit(NEGATIVE)
 
     def _start_coalition(self, processes: DevProcesses, *, resumed: bool) -> dict[str, Any]:
-        """Load the project, and start three nodes. Without a project, they make a first decision."""
+        """Load the project, start the three nodes, and return a summary of the setup.
+
+        If there is no project, have the nodes decide a sample step instead.
+        """
         from comity.node.coalition.coalition_file import read_coalition_file
         from comity.node.dev.coalition_setup import (
             FIRST_ASSET,
@@ -237,7 +243,7 @@ class _DevSession:
         else:
             self._print_progress(f"Creating a disposable three-member coalition in {folder.path}")
             file = create_dev_coalition(folder)
-        # A mistake in the project, or in what is to be made of it, is told before any node starts.
+        # Report errors in the project, or in the requested job or selection, before any node starts.
         project = read_program_response(self.project_process) if self.project_process is not None else None
         if project is not None and not self.as_json:
             overwrites_real_data = warn_about_real_stores(Console(), project)
@@ -280,14 +286,14 @@ class _DevSession:
         return setup
 
     def _run_or_wait(self, processes: DevProcesses) -> dict[str, Any]:
-        """Run the project once, or wait until something ends the command."""
+        """Run the project once if that was requested, or else wait until Ctrl-C or until the Dagster webserver exits."""
         from comity.node.dev.dagster_processes import RUN_S_MAX, read_program_response
         from comity.node.dev.lifeline import GRACE_PERIOD_S
 
         if self.is_single_run and self.project_process is not None:
             self.project_process.write_line("go")
             run = read_program_response(self.project_process, RUN_S_MAX)
-            # The project may have something to do at its exit.
+            # Give the project time to run its exit handlers.
             self.project_process.wait_or_kill(time.monotonic() + GRACE_PERIOD_S)
             written = [row for row in run["outcomes"] if row["outcome"] in ("execute", "restrict")]
             at = min((float(row["at"]) for row in written if row["at"]), default=0.0)
@@ -297,7 +303,7 @@ class _DevSession:
         while True:
             time.sleep(POLL_INTERVAL_S)
             for child in processes.others:
-                # The program that loaded the project has done its work.
+                # Only the webserver matters here. The process that loaded the project is expected to exit.
                 if child.process.poll() is not None and child.name.endswith("webserver"):
                     return {"reason": f"{child.name} exited", "log": str(child.log)}
             for member, child in processes.nodes.items():
@@ -314,7 +320,7 @@ class _DevSession:
 
 
 def _print_ready_message(out: Console, setup: dict[str, Any], *, runs: bool) -> None:
-    """Print that the three nodes run, and what to try, unless the project only `runs` once."""
+    """Print that the three nodes are running, and suggest commands to try unless this is a single run."""
     out.print(
         f"Ready in {setup['seconds']} s. The coalition {setup['coalition_name']}"
         f" ({shorten_id(setup['coalition'])}) has three disposable members and uses the environment"
@@ -370,9 +376,9 @@ def _print_suggested_commands(out: Console, setup: dict[str, Any]) -> None:
 
 
 def warn_about_real_stores(out: Console, project: Any) -> bool:
-    """Warn about assets whose data go to their real place, also in a trial. Returns whether there are any.
+    """Warn about assets that would overwrite the project's real data, and return whether there are any.
 
-    If the project runs once, only the assets of that run count (`selected`).
+    For a single run, only the assets in that run (`selected`) are considered.
     """
     stored = [
         row
@@ -420,7 +426,7 @@ def _print_project_summary(out: Console, project: Any) -> None:
 
 
 def _print_exit_summary(out: Console, exit_info: dict[str, Any], *, runs: bool) -> None:
-    """Print why `comity dev` ended, and the result of its single run, if it has one."""
+    """Print why `comity dev` is exiting, and the result of the single run if there was one."""
     if "run" in exit_info:
         _print_run_result(out, exit_info["run"], exit_info["folder"] if exit_info["kept"] else "")
     elif exit_info["reason"] != "interrupted":

@@ -1,6 +1,7 @@
-"""`comity exec`: reads the options and the intent file, prints the result, and sets the exit status.
+"""The `comity exec` command, which parses the options and intent file, prints the result, and sets the exit status.
 
-`steps/exec` governs the process without an orchestrator, with the same decisions and the same lineage.
+The `steps/exec` package governs the process itself. It needs no orchestrator, but produces the same decisions and
+lineage as an orchestrated step.
 """
 
 from __future__ import annotations
@@ -38,13 +39,15 @@ if TYPE_CHECKING:
     from comity.protocol.serialization.toml_document import TomlDocument
 
 INTENT_BYTES_MAX: Final = 262_144
-"""An intent file: some hundred lines."""
+"""The size limit for an intent file, which allows for several hundred lines."""
 ENTRY_POINT_GROUP: Final = "comity.process"
 REQUIRED_PACKAGES: Final = frozenset({"pandas", "pyarrow"})
-"""Packages that read tables back. The extra `tables` installs them."""
+"""The packages needed to read output tables. The `tables` extra installs them."""
 
 ProcessRunner: TypeAlias = Callable[["TomlDocument", Callable[[str], None]], "ExecReport"]
-"""Runs a process, and returns its report. It takes an intent file, and a function that shows what it waits for."""
+"""A function that runs a governed process and returns its report. It takes the intent file and a callback that displays
+what the process is waiting for.
+"""
 
 _EXIT_STATUS_HELP: Final = (
     f"[bold]Exit status:[/bold] If Comity does not start your command, it exits with status {NEGATIVE} if the"
@@ -145,12 +148,15 @@ def _read_intent_file(
     ticket: Path | None,
     at: CommonOptions,
 ) -> TomlDocument:
-    """Read the intent file, and add the values of the command line. The file must not have these values itself."""
+    """Read the intent file, and merge in the values from the command line.
+
+    The file must not set any of those values itself, except for `credential`.
+    """
     from comity.node.client import read_worker_access
     from comity.node.node_dir.private_files import read_file, read_toml
 
     document = read_toml(intent, INTENT_BYTES_MAX)
-    # A worker has no home: the variables that it has instead are read when the node is asked.
+    # A worker has no node directory. Its environment variables are read later, when the node is contacted.
     signing = at.load_signing_context() if at.home is not None or read_worker_access() is None else None
     if signing is not None:
         signing.require_node_directory()
@@ -177,7 +183,7 @@ def _read_intent_file(
 
 
 def _warn_if_purpose_unknown(values: Mapping[str, Any]) -> None:
-    """Warn before the wait for a decision that no rule names the purpose."""
+    """Warn if no rule mentions the intent's purpose, before the command starts waiting for a decision."""
     from comity.node.signing.known_names import list_requested_purpose_warnings
 
     purpose = values.get("purpose")
@@ -204,11 +210,11 @@ def _load_process_runner() -> ProcessRunner:
 
 
 _SUCCESSFUL_OUTPUT_STATES: Final = frozenset({"promoted", "kept_apart", "taken_away", "ungoverned"})
-"""The results of outputs if nothing is wrong."""
+"""The output states that count as success."""
 
 
 def _was_blocked(report: ExecReport) -> bool:
-    """Return whether Comity has not started the command, or a copy of a column has stopped all of its outputs."""
+    """Check whether Comity refused to start the command, or blocked all of its outputs because of a copied column."""
     return report["status"] is None or report["outcome"] in ("refuse", "defer", "held")
 
 
@@ -222,7 +228,7 @@ def _compute_exit_status(report: ExecReport) -> int:
 
 
 def _print_exec_report(report: ExecReport) -> None:
-    """Print the result to the error output, because the standard output belongs to the command."""
+    """Print the result of `comity exec` to stderr, because stdout belongs to the user's command."""
     intent = f" (intent {shorten_id(report['intent'])})" if report["intent"] else ""
     if _was_blocked(report):
         if report["status"] is not None:

@@ -1,4 +1,4 @@
-"""`comity launch`: launch a run in Dagster, signed with a person's or an agent's own key."""
+"""The `comity launch` command, which launches a Dagster run with a ticket signed by a person's or an agent's key."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ HEADERS_VARIABLE: Final = "COMITY_DAGSTER_HEADERS"
 """Environment variable: HTTP headers for `comity launch` to send to the Dagster webserver, with one `NAME: VALUE` pair
 per line."""
 _PARTITION_TAGS: Final = frozenset({"dagster/partition", "dagster/asset_partition_range_start"})
-"""Dagster's own tags. If `--tag` sets one of them, it says which partitions are made."""
+"""Dagster's partition tags. If `--tag` sets one of these tags, it determines which partitions are materialized."""
 _DISPLAYED_TAGS: Final = (
     "comity/outcome",
     "comity/hold",
@@ -131,7 +131,7 @@ WaitOption = Annotated[
     "comity launch __ASSET_JOB --select released --key agent.pem --credential credential.bin"
     " --url http://127.0.0.1:3000 --wait 600",
 )
-def launch(  # options of a command
+def launch(  # each parameter is a CLI option
     at: CommonOptions,
     job: JobArgument,
     key: PersonKeyOption,
@@ -237,12 +237,15 @@ def _read_run_config(path: Path | None) -> dict[str, Any]:
 
 
 def _parse_headers(texts: list[str]) -> dict[str, str]:
-    """The headers of the environment and of the command line. The latter replace the former, in any case of letters."""
+    """Parse the HTTP headers from `COMITY_DAGSTER_HEADERS` and from `--header`.
+
+    A header from the command line overrides one from the environment. Header names are case-insensitive.
+    """
     headers: dict[str, str] = {}
     for text in (*os.environ.get(HEADERS_VARIABLE, "").splitlines(), *texts):
         name, separator, value = text.partition(":")
         if not separator and text.strip():
-            # The text may be a secret, so it is not shown.
+            # The text may contain a secret, so it is omitted from the message.
             raise ConfigError(
                 "A webserver header is missing its colon. Use the format NAME: VALUE in --header and"
                 f" {HEADERS_VARIABLE}."

@@ -1,4 +1,7 @@
-"""`comity offer`: offer or withdraw a table for pooled queries, review responses, and release withheld aggregates."""
+"""The `comity offer` command, which offers a table for pooled queries or withdraws an offer.
+
+The command also lets a site review its responses and release withheld aggregates.
+"""
 
 from __future__ import annotations
 
@@ -316,7 +319,7 @@ def _find_own_offer(at: CommonOptions, name: str) -> OfferEntry | None:
 
 
 def _list_dropped_restrictions(previous: OfferEntry, current: OfferEntry) -> list[str]:
-    """The options by which an earlier offer was stricter."""
+    """Return the command-line options that made the previous offer stricter than the current offer."""
     options = [
         f"--approval {quote_for_shell(name)}" for name in previous.approvals if name not in current.approvals
     ]
@@ -329,12 +332,12 @@ def _list_dropped_restrictions(previous: OfferEntry, current: OfferEntry) -> lis
 
 
 def _detect_local_time_zone() -> str:
-    """The name of this machine's time zone; UTC if it has none."""
+    """Return the name of this machine's time zone, or `UTC` if it can't be determined."""
     import zoneinfo
 
     setting = os.environ.get("TZ", "/etc/localtime").removeprefix(":")
     location = str(Path(setting).resolve()) if setting.startswith("/") else setting
-    # macOS may link into `zoneinfo.default`, and some Linux systems into `zoneinfo/posix`.
+    # The link may point into `zoneinfo.default` on macOS, or into `zoneinfo/posix` on some Linux systems.
     name = re.sub(r".*zoneinfo[^/]*/(posix/|right/)?", "", location)
     try:
         return "UTC" if name == "Etc/UTC" else zoneinfo.ZoneInfo(name).key
@@ -353,14 +356,17 @@ def _parse_value_mappings(texts: list[str]) -> dict[str, dict[str, str]]:
     values: dict[str, dict[str, str]] = {}
     for text in texts:
         name, pair = _split_option("--value", "NAME:YOURS=THEIRS, as in sex:F=female", "(.+?):(.*=.*)", text)
-        # The sign in a value such as >=65 divides nothing.
+        # The equals sign in a value such as `>=65` isn't a separator.
         local, shared = _split_option("--value", "NAME:YOURS=THEIRS", "(.*?)(?<![<>])=(.*)", pair)
         values.setdefault(name, {})[local] = shared
     return values
 
 
 def _resolve_offer_source(source: str) -> tuple[str, str]:
-    """The file of a governed asset is offered as that asset. Otherwise its rules would not apply."""
+    """Resolve the source of an offer to a file path and an asset name, either of which may be empty.
+
+    A file that belongs to a governed asset is offered as that asset. Otherwise, the asset's rules wouldn't apply.
+    """
     from comity.steps.storage.disk.asset_folder import read_materialization_record
 
     path = Path(source).absolute()

@@ -1,4 +1,7 @@
-"""`comity pool`: asks all sites one question, and prints or writes the pooled answer; `--tables` and `--explain`."""
+"""The `comity pool` command, which sends one query to all sites and prints or saves the pooled result.
+
+This module also implements `--tables` and `--explain`.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ if TYPE_CHECKING:
     from comity.steps.pooling.requester import PoolOptions, PoolResult
 
 PRINTED_ROWS_MAX: Final = 200
-"""Rows that are printed if the result also goes to a file."""
+"""The maximum number of rows that are printed when the result is also written to a file."""
 
 app = create_command_group()
 
@@ -168,7 +171,7 @@ def pool(
     """
     from comity.node.client import pool_client
 
-    # Arrow imports NumPy, whose idle threads would spin.
+    # Arrow imports NumPy, whose idle OpenBLAS threads would otherwise busy-wait.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     client = _create_client(at)
     if tables or not any((sql, describe, by, columns)):
@@ -298,7 +301,7 @@ def _convert_result_to_dict(outcome: PoolResult) -> dict[str, Any]:
         "sites": {site: response.state for site, response in outcome.sites.items()},
         "cuts": outcome.cut_dates,
         "columns": outcome.result.table.column_names,
-        # Decimals and dates become strings, and a number that is not finite becomes null.
+        # The JSON round trip converts decimals and dates to strings, and nonfinite numbers to null.
         "rows": msgspec.json.decode(msgspec.json.encode(outcome.result.table.to_pylist())),
         "notes": list(outcome.result.notes),
     }

@@ -1,4 +1,7 @@
-"""`comity preview start`, `accept` and `end`: a pull request's credential, its passed code, and its removal."""
+"""The `comity preview` commands: `start`, `accept`, and `end`.
+
+They issue a credential for a pull request's preview, record that its code has passed, and remove the preview.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,9 @@ app = create_command_group(
 )
 
 HOURS_MAX: Final = 72
-"""Hours for which a preview can work at most: a weekend, and the day after it. Then it has to be started again."""
+"""The maximum lifetime of a preview, which covers a weekend and the following day. After that, the preview must be
+started again.
+"""
 NameArgument = Annotated[str, declare_argument("NAME", "The name of the preview, such as pr-12.")]
 
 

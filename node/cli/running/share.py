@@ -1,4 +1,4 @@
-"""`comity share`: gives partners the versions of an asset through the node, lists the shares, or stops one."""
+"""Implements `comity share`, which shares an asset with partners through the node, and lists or stops shares."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 app = create_command_group()
 
 COLUMNS_SHOWN_MAX: Final = 20
-"""The most column names that are printed for one share. `--json` has all of them."""
+"""The maximum number of column names printed for one share. The `--json` output includes all of them."""
 
 
 @register_command(
@@ -91,7 +91,7 @@ def share(
 
 
 def _format_incoming(home: NodeDirectory) -> Iterator[str]:
-    """List the assets that partners share with this organization, or have stopped sharing."""
+    """Yield output lines that list the assets that partners share with this organization, or have stopped sharing."""
     from comity.node.core.partner_listings import index_share_terms
     from comity.node.node_dir.share_state import read_partner_shares, update_partner_shared_assets
 

@@ -1,4 +1,6 @@
-"""The parts that all commands share. They import nothing heavy, so `comity --help` is quick.
+"""Helpers shared by all CLI commands.
 
-`commands` makes a command, `options` has its shared options, `output` prints, and `errors` ends it with a status.
+These modules avoid slow imports so that `comity --help` stays fast. `node/cli/terminal/commands.py` registers commands,
+`node/cli/terminal/options.py` declares their shared options, `node/cli/terminal/output.py` prints their results, and
+`node/cli/terminal/errors.py` converts errors to exit statuses.
 """

@@ -1,4 +1,4 @@
-"""The list of commands in `comity --help`, and the hints for words that are not commands."""
+"""Defines the command list shown by `comity --help`, and suggests alternatives for unknown commands."""
 
 from __future__ import annotations
 
@@ -66,7 +66,9 @@ GROUPS: Final = {
         "worker": "Manage node access tokens for other hosts and users.",
     },
 }
-"""Each command with its line, which has to fit a terminal of 80 columns. Help and the manual keep this order."""
+"""The one-line summary of each command, by group. Each summary must fit an 80-column terminal. The help output and the
+manual list commands in this order.
+"""
 
 COMMON_COMMANDS: Final = GROUPS["Common commands"]
 """The commands that `comity --help` shows."""
@@ -91,14 +93,14 @@ _SYNONYMS: Final = {
     "version": ("--version",),
     "explain": ("why",),
 }
-"""Words that people know from other tools, and the commands for them."""
+"""Maps space-separated terms that users know from other tools to the equivalent Comity commands."""
 
 
 def suggest_commands(word: str, commands: Collection[str]) -> list[str]:
-    """Return the commands that somebody may mean by a word that is not a command.
+    """Return the commands that the user may have meant by the unknown command `word`.
 
     Args:
-        commands: all commands and groups, without `comity`: `node`, `node status`.
+        commands: all command and group names without the `comity` prefix, such as `node` and `node status`.
     """
     from difflib import get_close_matches
 

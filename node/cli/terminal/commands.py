@@ -1,4 +1,4 @@
-"""Makes commands and groups with Typer: their help, their shared options, and the report of their errors."""
+"""Registers CLI commands and groups with Typer, adding their help text, shared options, and error reporting."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ HELP_ALL: Final = "comity.help_all"
 NODE_EXTRA_PACKAGES: Final = frozenset(
     {"hypercorn", "libp2p", "multiaddr", "prometheus_client", "starlette", "structlog", "trio"}
 )
-"""Packages of the extra `node` that Comity alone does not install."""
+"""The packages that are installed only with the `node` extra."""
 
 
 def create_command_group(name: str = "", text: str = "") -> typer.Typer:
-    """A group of commands. If it has no name, its commands join the group that it is added to."""
+    """Create a Typer command group. The commands of an unnamed group are merged into its parent group."""
     return typer.Typer(
         name=name,
         help=text,
@@ -50,13 +50,14 @@ def register_command(
     former_name: str = "",
     option_help: Mapping[str, str] | None = None,
 ) -> Callable[[Callable[P, None]], Callable[P, None]]:
-    """Add a command to a group. Errors of the command become a message and an exit status.
+    """Return a decorator that adds a command to `group` and converts its errors to a message and an exit status.
 
     Args:
-        examples: command lines, for its help.
-        statuses: what its exit status says, for its help.
-        in_each: whether the command answers people for each coalition, if several could be meant.
-        former: an earlier name of the command. It still works, but is not listed in help.
+        examples: example command lines to show in the help.
+        statuses: the help text that explains the command's exit statuses.
+        per_coalition: whether to repeat the command for each coalition if the choice is ambiguous, except with
+            `--json`.
+        former_name: an earlier name of the command. It still works, but is not listed in help.
         option_help: command-specific help for shared options, keyed by the name of the field in `at`.
     """
     examples_text = "\n\n".join(f"[cyan]{line}[/cyan]" for line in examples)
@@ -89,9 +90,9 @@ class _CommandWithAliases(TyperCommand):
 
 
 def stub_unused_commands(group: typer.Typer, argv: Sequence[str]) -> None:
-    """Leave only the name and the help of the commands that a command line does not name.
+    """Replace the callback of every command that does not appear in `argv` with a stub, keeping its name and help.
 
-    Typer would otherwise build the options of all commands at every start.
+    This speeds up startup, because Typer would otherwise build the options of every command on each invocation.
     """
     for command_info in group.registered_commands:
         if command_info.name not in (None, *argv):
@@ -110,16 +111,16 @@ _SHARED_OPTIONS: Final = {
     options.__name__: (options, dict(inspect.signature(options, eval_str=True).parameters))
     for options in (CommonOptions, SigningOptions, ListOptions)
 }
-"""The classes that the parameter `at` of a command may have, with their options."""
+"""The classes allowed for a command's `at` parameter, each with its options, keyed by class name."""
 _USAGE_ERROR: Any = typer.BadParameter.__mro__[1]
-"""The exception for a wrong option. Its module depends on the release of Typer."""
+"""The exception class for usage errors. It is looked up indirectly because its module depends on the Typer version."""
 
 
 class RootCommandGroup(TyperGroup):
-    """All commands. With `--json` a wrong option is reported as JSON, like any other error."""
+    """The top-level `comity` command group. With `--json`, it reports usage errors as JSON, like any other error."""
 
     def invoke(self, ctx: Any) -> Any:
-        """Run a command. If an option has a wrong value, say in our own words which values are possible."""
+        """Run a command, replacing Typer's message for an invalid option value with one that states the allowed values."""
         try:
             return super().invoke(ctx)
         except typer.BadParameter as exc:
@@ -128,12 +129,12 @@ class RootCommandGroup(TyperGroup):
             raise
 
     def list_commands(self, ctx: Any) -> list[str]:
-        """Name the commands in the order of their groups."""
+        """Return the command names in the order in which the help groups list them."""
         grouped = [name for group in GROUPS.values() for name in group]
         return list(dict.fromkeys([*grouped, *super().list_commands(ctx)]))
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        """Print the help, with each command in its group. A former name is in no group."""
+        """Print the help with each command under its group heading. Former command names are not listed."""
         for title, group in GROUPS.items():
             for name, line in group.items():
                 subcommand: Any = self.commands[name]
@@ -153,7 +154,7 @@ class RootCommandGroup(TyperGroup):
                 subcommand.hidden = False
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Find the command. If there is none of that name, the error names the commands that may be meant."""
+        """Find the command specified in `args`. If it does not exist, add suggestions to the usage error."""
         try:
             return super().resolve_command(ctx, args)
         except _USAGE_ERROR as exc:
@@ -171,7 +172,7 @@ class RootCommandGroup(TyperGroup):
         args: Sequence[str] | None = None,
         prog_name: str | None = None,
         complete_var: str | None = None,
-        standalone_mode: bool = True,  # noqa: FBT001  Typer's own signature
+        standalone_mode: bool = True,  # noqa: FBT001  overrides Typer's signature
         windows_expand_args: bool = True,  # noqa: FBT001
         **extra: Any,
     ) -> Any:
@@ -203,8 +204,8 @@ class RootCommandGroup(TyperGroup):
 
 
 def _describe_number_range(parameter: Any) -> str:
-    """Say which numbers an option takes; empty if it takes no numbers."""
-    # Earlier releases of Typer keep the limits in the parameter's type.
+    """Describe the range of numbers that an option accepts, or return an empty string if it has no lower limit."""
+    # Older versions of Typer store the limits on the parameter's type.
     limits = parameter if hasattr(parameter, "max") else getattr(parameter, "type", None)
     minimum, maximum = getattr(limits, "min", None), getattr(limits, "max", None)
     if minimum is None:
@@ -216,7 +217,7 @@ def _describe_number_range(parameter: Any) -> str:
 
 
 def _hide_flag_metavars(command: Any) -> None:
-    """Have help show a flag without the type that its parser gives it."""
+    """Hide the value placeholder that help would show next to each flag of a command and its subcommands."""
     for parameter in command.get_params(typer.Context(command)):
         if getattr(parameter, "is_flag", False) and parameter.metavar is None:
             parameter.metavar = ""
@@ -225,7 +226,10 @@ def _hide_flag_metavars(command: Any) -> None:
 
 
 def _wrap_for_each_coalition(command: Callable[P, None]) -> Callable[P, None]:
-    """Make a reading command answer for each coalition, if several could be meant. With `--json` it needs one."""
+    """Wrap a read-only command so that it runs once per coalition if the choice of coalition is ambiguous.
+
+    With `--json`, the command is not repeated, so the user must choose a coalition.
+    """
     function: Callable[..., None] = command
 
     @functools.wraps(function)
@@ -256,7 +260,7 @@ def _replace_help(parameter: inspect.Parameter, text: str) -> inspect.Parameter:
 
 
 def _wrap_command(command: Callable[P, None], option_help: Mapping[str, str]) -> Callable[P, None]:
-    """Wrap a command: its errors become a message and an exit status, and its parameter `at` becomes options."""
+    """Wrap a command to expand its `at` parameter into CLI options and to report errors with an exit status."""
     function: Callable[..., None] = command
     no_shared_options = (None, dict[str, inspect.Parameter]())
     options_class, options = _SHARED_OPTIONS.get(str(function.__annotations__.get("at")), no_shared_options)
@@ -280,11 +284,11 @@ def _wrap_command(command: Callable[P, None], option_help: Mapping[str, str]) ->
             install = "pip install '/path/to/comity[node]'"
             exit_with_error(ConfigError(f"{problem}. {remedy}", command=install), as_json=as_json)
         except BrokenPipeError:
-            # The program that reads the output has closed it, as `head` does.
+            # The program reading the output has closed the pipe, as `head` does.
             sys.stderr.close()
             raise typer.Exit(OK) from None
         except OSError as exc:
-            # Any command may meet a folder of another user or a full disk, wherever it reads or writes.
+            # Any read or write in any command can hit another user's directory or a full disk.
             reason = exc.strerror or str(exc)
             exit_with_error(
                 ConfigError(f"{exc.filename}: {reason}" if exc.filename else reason), as_json=as_json
@@ -296,7 +300,7 @@ def _wrap_command(command: Callable[P, None], option_help: Mapping[str, str]) ->
         parameters = [*(option for option in declared if option.name != "at"), *options.values()]
         wrapper.__signature__ = inspect.Signature(parameters)
         wrapper.__annotations__ = {option.name: option.annotation for option in parameters}
-    # Help breaks lines at the width of the terminal, not as the source does.
+    # Unwrap the paragraphs so that help is wrapped to the terminal width instead of at the source's line breaks.
     paragraphs = inspect.cleandoc(command.__doc__ or "").split("\n\n")
     wrapper.__doc__ = "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
     return cast("Callable[P, None]", wrapper)

@@ -17,10 +17,10 @@ from comity.protocol.errors import ComityError, ConfigError, StoreError
 
 
 def run_for_each_coalition(home: NodeDirectory, command: Callable[[str], None]) -> None:
-    """Run a command with the id of each coalition that the organization takes part in. The worst status counts.
+    """Call `command` with the ID of each of the organization's active coalitions, and exit with the worst status.
 
     Raises:
-        ComityError: no coalition knows what the command asks for, or only one that is out could.
+        `ComityError`: if every coalition either lacks the requested item or is unavailable.
     """
     by_directory = list_all_coalitions(home)
     memberships = list(by_directory.values())

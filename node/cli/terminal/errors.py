@@ -1,4 +1,4 @@
-"""The exit statuses of commands, and how an error becomes a message and a status."""
+"""Defines the CLI's exit statuses, and converts errors to a message and an exit status."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from comity.protocol.errors import (
 
 OK: Final = 0
 NEGATIVE: Final = 1
-"""It was refused, or the answer is no."""
+"""The request was refused, or the result of a check is negative."""
 USAGE: Final = 2
-"""An option, a file or a setting is wrong."""
+"""An option, file, or setting is invalid."""
 UNREACHABLE: Final = 3
-"""The node does not answer."""
+"""The node is not responding."""
 DEFERRED: Final = 75
-"""Not decided yet: `sysexits.h` calls 75 a temporary failure."""
+"""The decision is still pending. In `sysexits.h`, 75 means a temporary failure."""
 INTERRUPTED: Final = 130
 EXIT_STATUS_MEANINGS: Final = {
     OK: ("success", ""),
@@ -67,7 +67,7 @@ EXIT_STATUS_MEANINGS: Final = {
     ),
     INTERRUPTED: ("interrupted", "The command was interrupted with Ctrl-C."),
 }
-"""Each exit status with its meaning, and with examples for the manual."""
+"""The meaning of each exit status, with examples for the manual."""
 EXIT_STATUS_HELP: Final = "[bold]Exit status:[/bold] {}.".format(
     "; ".join(f"{status} {EXIT_STATUS_MEANINGS[status][0]}" for status in (OK, NEGATIVE, USAGE, UNREACHABLE))
 )
@@ -75,7 +75,7 @@ EXIT_STATUS_HELP: Final = "[bold]Exit status:[/bold] {}.".format(
 
 @contextmanager
 def prefix_errors_with_path(file: Path) -> Generator[None, None, None]:
-    """Begin the message of a `ConfigError` with the name of the file."""
+    """Prefix the message of any `ConfigError` raised in the `with` block with the path `file`."""
     try:
         yield
     except ConfigError as exc:
@@ -86,7 +86,7 @@ def prefix_errors_with_path(file: Path) -> Generator[None, None, None]:
 
 
 def flush_and_confirm(question: str) -> bool:
-    """Ask the person at the terminal. Keys that were typed before the question are no answer."""
+    """Ask the user a yes/no question, first discarding earlier keystrokes so that they can't count as the answer."""
     with suppress(ImportError, OSError, ValueError):
         import termios
 
@@ -96,13 +96,13 @@ def flush_and_confirm(question: str) -> bool:
 
 
 def require_confirmation(question: str, *, flush_input: bool = False) -> None:
-    """Ask the person at the terminal, and end the command unless the answer is yes."""
+    """Ask the user a yes/no question, and exit with status 1 unless the answer is yes."""
     if not (flush_and_confirm if flush_input else typer.confirm)(question):
         raise typer.Exit(NEGATIVE)
 
 
 def exit_with_error(exc: ComityError, *, as_json: bool) -> NoReturn:
-    """Print an error to the error output, and for programs also to the output, and end."""
+    """Print an error to stderr and exit with the matching status. With `as_json`, also print it to stdout as JSON."""
     code, message, hint = describe_error(exc)
     message, hint = invocation.add_command_options(message), invocation.add_command_options(hint)
     if as_json:
@@ -117,7 +117,7 @@ def exit_with_error(exc: ComityError, *, as_json: bool) -> NoReturn:
 
 
 def describe_error(exc: ComityError) -> tuple[str, str, str]:
-    """Return code, message and hint of an error."""
+    """Return an error's code, message, and hint."""
     from comity.node.client import NodeError
 
     if isinstance(exc, NodeError | RequestRefusedError):

@@ -1,4 +1,4 @@
-"""Counts, ids, times, assets and causes, as all commands write them for people."""
+"""Formats counts, IDs, times, assets, and causes consistently in the human-readable output of all commands."""
 
 from __future__ import annotations
 
@@ -14,41 +14,41 @@ if TYPE_CHECKING:
 
 
 def format_count(number: int, noun: str) -> str:
-    """A number of things in words: `1 row`, `2 rows`."""
+    """Format a number with a singular or plural noun, such as `1 row` or `2 rows`."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def format_asset_partition(asset: str, partition: str) -> str:
-    """Return an asset with its partition, as commands take them: `orders@2026-12-01`."""
+    """Format an asset and its partition in the syntax that commands accept, such as `orders@2026-12-01`."""
     return f"{asset}@{quote_if_needed(partition)}" if partition else asset
 
 
 def shorten_id(record_id: str) -> str:
-    """Return the beginning of an id, which is enough to tell records apart."""
+    """Return the first 16 characters of a record ID, which are enough to distinguish records."""
     return record_id[:16]
 
 
 def format_time(seconds: int) -> str:
-    """Return a time for people, in UTC."""
+    """Format Unix seconds as a readable UTC time, or return `-` for 0."""
     from comity.protocol.serialization.toml_values import format_utc_timestamp
 
     return format_utc_timestamp(seconds) if seconds else "-"
 
 
 def format_time_to_minute(seconds: int) -> str:
-    """Return a time for a cell of a table, in UTC, without its seconds. `--since` and `--before` take it."""
+    """Format Unix seconds as a UTC time without seconds, for a table cell. `--since` and `--before` accept this format."""
     return f"{format_time(seconds)[:16]}Z" if seconds else "-"
 
 
 def shorten_asset_name(asset: str, own_member: str) -> str:
-    """Return an asset as commands take it: without the domain if the member `own` writes it, and if that is clear."""
+    """Strip the domain `own_member` from an asset ID, unless the remainder would be ambiguous as a command argument."""
     name = asset.removeprefix(f"{own_member}/")
     first = split_asset_name(escape_invisible(name))[0]
     return asset if "." in first or "*" in first else name
 
 
 def format_reason(reason: ReasonEntry) -> str:
-    """Return a cause, a need or an obligation of an answer as text for people."""
+    """Format a cause, need, or obligation from an API response as human-readable text."""
     from comity.node.client.step_schemas import CodedReason
     from comity.node.messages.reason_text import describe_reason
 
@@ -58,14 +58,17 @@ def format_reason(reason: ReasonEntry) -> str:
 
 
 def format_code_statement(row: CodeStatement) -> str:
-    """Return what a statement says about code. The word of CI is never shown as a person's review."""
+    """Describe who wrote or reviewed code, according to a signed code statement.
+
+    A review reported by CI is labeled as CI's claim, so it is never shown as a person's own review.
+    """
     if row["claim"] == "reviewed" and row["kind"] == "automation":
         return f"reviewed on the Git host as revision {quote_if_needed(row['revision'])}, according to CI ({row['by']})"
     return f"{'written' if row['claim'] == 'authored' else 'reviewed'} by {row['by']}"
 
 
 def print_facts(out: Console, facts: list[RequestFact]) -> None:
-    """Print labelled facts as the web page shows them. Texts that others chose are in quotes."""
+    """Print the labeled facts about a request as the web UI shows them, with quotes around user-supplied text."""
 
     def quote_name(text: str) -> str:
         return shown if (shown := quote_if_needed(text)).startswith('"') else f'"{shown}"'

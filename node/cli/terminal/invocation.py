@@ -1,4 +1,8 @@
-"""Adds `--home` or `--coalition` to printed commands, finds a developer's node, and warns of unavailable coalitions."""
+"""Tracks the running CLI command and the node directory that it uses.
+
+This state is used to add `--home` or `--coalition` to suggested commands, to fall back to the local development node,
+and to warn about unavailable coalitions.
+"""
 
 from __future__ import annotations
 
@@ -25,17 +29,17 @@ if TYPE_CHECKING:
 _SELF_REPORTING_COMMANDS: Final = frozenset(
     {"coalition join", "config check", "node doctor", "node start", "node status"}
 )
-"""Commands that say by themselves which coalition is out."""
+"""The commands that report unavailable coalitions themselves, and so need no additional warning."""
 
 
 @dataclass(slots=True)
 class RunningCommand:
-    """One command.
+    """The state of the current CLI invocation.
 
     Attributes:
-        names: its first word, and its first two words.
-        home: the home that it works with, once it has looked for one.
-        warned: the coalitions that it has named as out.
+        names: the possible command names, which are the first argument and the first two arguments.
+        home: the node directory that the command uses, once it has been resolved.
+        warned: the unavailable coalitions that the user has already been warned about.
     """
 
     names: frozenset[str] = frozenset()
@@ -49,7 +53,7 @@ class RunningCommand:
 
 
 class VerbatimText(str):
-    """A line with texts of users, in which nothing is completed."""
+    """A line that contains user-supplied text, so no options may be added to commands that appear in it."""
 
     __slots__ = ()
 
@@ -66,7 +70,10 @@ def get_running_command() -> RunningCommand:
 
 
 def add_command_options(text: str) -> str:
-    """Complete the commands in a text. Comments in rules stay as they are."""
+    """Add `--home` or `--coalition` to the `comity` commands in `text` that need it in order to run as printed.
+
+    `VerbatimText` lines and comment lines from policy rules are returned unchanged.
+    """
     if isinstance(text, VerbatimText) or "comity " not in text or text.lstrip().startswith(("//", "#")):
         return text
     running_command = get_running_command()
@@ -78,7 +85,11 @@ def add_command_options(text: str) -> str:
 
 
 def _get_coalition_argument(home: NodeDirectory | None) -> str:
-    """The word that chooses the coalition; a placeholder if none is meant; empty if no word is needed."""
+    """Return the `--coalition` value to include in suggested commands.
+
+    The result is the placeholder `NAME` if no coalition has been chosen, or an empty string if the option is not
+    needed.
+    """
     from comity.node.client.coalition_choice import filter_active_coalitions, get_coalition_label
     from comity.node.node_dir.node_directory import find_node_directory
 
@@ -102,7 +113,10 @@ def _get_coalition_argument(home: NodeDirectory | None) -> str:
 
 
 def find_local_node_directory(explicit_home: Path | None) -> Path | None:
-    """The home of the local node of the current folder, if the command only reads and there is no other home."""
+    """Return the directory of the current project's local development node, or `None` if it should not be used.
+
+    The local node is used only if the command is read-only and no other node directory is specified or initialized.
+    """
     from comity.node.node_dir.node_directory import HOME_VARIABLE, find_node_directory
 
     is_explicit = explicit_home is not None or HOME_VARIABLE in os.environ
@@ -118,7 +132,7 @@ def find_local_node_directory(explicit_home: Path | None) -> Path | None:
 
 
 def collect_coalition_warnings(home: NodeDirectory) -> list[str]:
-    """Return a warning for each coalition that is out, once in each command."""
+    """Return a warning for each unavailable coalition that the running command has not warned about yet."""
     running_command = get_running_command()
     if not home.has_multiple_coalitions or not running_command.names.isdisjoint(_SELF_REPORTING_COMMANDS):
         return []

@@ -1,4 +1,8 @@
-"""Rebuilds the step of an asset's newest version, so that `policy publish` and `prune --snapshots` can judge it now."""
+"""Rebuilds the step request that produced an asset's latest version.
+
+`comity policy publish` and `comity node prune --snapshots` use the request to predict how the step would be decided
+today.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def fetch_latest_lineage(client: NodeClient, asset: str) -> list[LineageVersion]:
-    """The version that was made last, of any partition, and then its ancestors."""
+    """Return an asset's most recently created version across all partitions, followed by that version's ancestors."""
     try:
         response: Any = client.get_lineage(asset)
     except NotFoundError:

@@ -1,4 +1,4 @@
-"""Filters and pages the `list` commands (`--asset`, `--before`, `--limit`), and says which entries are left out."""
+"""Applies filtering and pagination (`--asset`, `--before`, `--limit`, and so on) to the CLI's `list` commands."""
 
 from __future__ import annotations
 
@@ -27,11 +27,13 @@ _STATES_BY_LABEL: Final = {
 }
 """The API value for each status that lists display under a different name. `--outcome` accepts both."""
 REQUESTS_MAX: Final = 50
-"""Requests for one page, if few entries match: 100,000 records that are looked through, in some seconds."""
+"""The maximum number of follow-up requests for one page when few entries match. This many requests scan 100,000
+records, which takes a few seconds.
+"""
 
 
 def build_list_filter(at: ListOptions) -> ListFilter:
-    """The entries that a command was asked for."""
+    """Convert a list command's options to the filter that is sent to the node."""
     from comity.node.client.list_filters import ListFilter
 
     return ListFilter(
@@ -49,7 +51,7 @@ def build_list_filter(at: ListOptions) -> ListFilter:
 
 
 def resolve_asset_pattern(at: ListOptions) -> str:
-    """The pattern of whole asset ids that a list was asked for; empty for all assets."""
+    """Expand `--asset` to a pattern over fully qualified asset IDs, or return an empty string if it is not set."""
     if not at.asset:
         return ""
 
@@ -63,12 +65,13 @@ def resolve_asset_pattern(at: ListOptions) -> str:
 
 
 def fetch_page(at: ListOptions, name: ListName) -> ListPage:
-    """The entries of a list that a command was asked for, at most one page."""
+    """Fetch one page of the list `name` from the node, filtered by the command's options."""
     selection = build_list_filter(at)
     reader = at.load_signing_context().create_reader_client()
     page = reader.get_list_page(name, selection)
     for _ in range(REQUESTS_MAX):
-        # The node looks through a part of its records at a time, so that votes do not wait.
+        # The node scans only some of its records per request so that it doesn't delay votes. A page can therefore be
+        # empty even though more entries match.
         if page.rows or not page.next:
             break
         page = reader.get_list_page(name, replace(selection, before=page.next))
@@ -78,7 +81,7 @@ def fetch_page(at: ListOptions, name: ListName) -> ListPage:
 
 
 def _check_filter_names(at: ListOptions, name: ListName, selection: ListFilter) -> list[str]:
-    """Warnings about options that match no entry because nothing here has that name."""
+    """Return a warning for each list filter that refers to an unknown member, asset, class, or person."""
     if selection == replace(selection, asset="", data_class="", person="", member=""):
         return []
     from comity.attestation.policy.releases import is_class_within
@@ -102,15 +105,16 @@ def _check_filter_names(at: ListOptions, name: ListName, selection: ListFilter) 
 
 
 def show_list(page: ListPage, at: ListOptions, print_text: Callable[[Console], None]) -> None:
-    """Print a list, and say which entries are not in it."""
+    """Print one page of a list, followed by a line that reports any omitted entries."""
     print_output(page.rows, at.as_json, print_text)
     print_list_footer(page, at)
 
 
 def print_list_footer(page: ListPage, at: ListOptions) -> None:
-    """Say in one line how many entries were left out. With `--json` the error output says it.
+    """Print how many older entries are not on this page and how to get them. With `--json`, print to stderr.
 
-    If the options match no entry, the line repeats them, so that nobody takes the list for empty.
+    If no entry matches, print the active filters instead, so that the user doesn't conclude that the whole list is
+    empty.
     """
     from comity.node.client.list_filters import REMAINING_COUNT_MAX
 
@@ -130,7 +134,7 @@ def print_list_footer(page: ListPage, at: ListOptions) -> None:
 
 
 def _format_filter_options(at: ListOptions) -> list[str]:
-    """The options that choose entries, as somebody would type them."""
+    """Return the list filters that are set, formatted as shell-quoted command-line options."""
     options = {
         "--since": at.since,
         "--before": at.before,
@@ -150,5 +154,5 @@ def show_page_as_table(
     format_row: Callable[[Any], Sequence[object]],
     empty_message: str,
 ) -> None:
-    """Print a list: as JSON, or as a table with a row for each entry."""
+    """Print one page of a list, either as JSON or as a table with one row per entry."""
     show_list(page, at, lambda out: print_table(out, columns, map(format_row, page.rows), empty_message))

@@ -1,4 +1,4 @@
-"""The options and arguments that several commands share, and the home that they choose."""
+"""Declares the options and arguments that several commands share, and loads the node directory they select."""
 
 from __future__ import annotations
 
@@ -18,24 +18,27 @@ if TYPE_CHECKING:
 
 
 def declare_option(metavar: str, text: str, *names: str) -> Any:
-    """Declare an option with a value. `names` are its name, which defaults to the parameter's, and hidden aliases."""
+    """Declare a CLI option that takes a value.
+
+    The first of `names` is the option's name, which defaults to the parameter's name. The others are hidden aliases.
+    """
     return typer.Option(*names, metavar=metavar, help=text)
 
 
 def declare_number_option(
     minimum: float, maximum: float, text: str, *names: str, metavar: str | None = None
 ) -> Any:
-    """An option whose value is a number from `least` to `most`."""
+    """Declare a CLI option whose value is a number between `minimum` and `maximum`."""
     return typer.Option(*names, min=minimum, max=maximum, metavar=metavar, help=text)
 
 
 def declare_flag(name: str, text: str, *, former_name: str = "") -> Any:
-    """Declare an option without a value. `former` is an earlier name that still works, but is not shown in help."""
+    """Declare a CLI option without a value. `former_name` is an alias that works but is not shown in help."""
     return typer.Option(name, *filter(None, [former_name]), help=text)
 
 
 def declare_argument(metavar: str, text: str) -> Any:
-    """A value without the name of an option."""
+    """Declare a positional CLI argument."""
     return typer.Argument(metavar=metavar, help=text)
 
 
@@ -185,7 +188,10 @@ DraftTaxonomyOption = Annotated[
 def load_signing_context(
     home: Path | None, passphrase_file: Path | None = None, coalition: str = ""
 ) -> SigningContext:
-    """The home that a command works with."""
+    """Resolve the node directory for the running command and return a signing context for it.
+
+    This also prints a warning for each unavailable coalition.
+    """
     from comity.node.signing.context import SigningContext
 
     local_directory = invocation.find_local_node_directory(home)
@@ -202,7 +208,7 @@ def load_signing_context(
 
 @dataclass(frozen=True, slots=True)
 class CommonOptions:
-    """The options of most commands. A command that has them takes them together, as its parameter `at`."""
+    """The CLI options that most commands share. A command receives them together in its `at` parameter."""
 
     home: HomeOption = None
     as_json: JsonOption = False
@@ -210,29 +216,29 @@ class CommonOptions:
 
     @property
     def is_interactive(self) -> bool:
-        """Whether a person is there to answer a question."""
+        """Whether the command can prompt the user, which requires a terminal and no `--json`."""
         return not self.as_json and sys.stdin.isatty()
 
     def load_signing_context(self, passphrase_file: Path | None = None) -> SigningContext:
-        """The home that the command works with."""
+        """Return a signing context for the node directory and coalition that these options select."""
         return load_signing_context(self.home, passphrase_file, self.coalition)
 
 
 @dataclass(frozen=True, slots=True)
 class SigningOptions(CommonOptions):
-    """The options of a command that signs with the organization's key."""
+    """The CLI options of a command that signs with the organization key."""
 
     organization_key: OrganizationKeyOption = None
     passphrase_file: PassphraseOption = None
 
     def load_signing_context(self, passphrase_file: Path | None = None) -> SigningContext:
-        """The home that the command works with, and the passphrase of its keys."""
+        """Return a signing context for the selected node directory, using `--passphrase-file` to unlock its keys."""
         return load_signing_context(self.home, passphrase_file or self.passphrase_file, self.coalition)
 
 
 @dataclass(frozen=True, slots=True)
 class ListOptions(CommonOptions):
-    """The options of a command that lists entries. `listing.py` applies them."""
+    """The filter and pagination options of a list command, which `node/cli/terminal/listing.py` applies."""
 
     since: Annotated[
         str,
@@ -268,7 +274,11 @@ class ListOptions(CommonOptions):
 
 
 def require_unused_path(out: Path | None, *others: Path, force: bool) -> None:
-    """Refuse an existing file `out`, except with `force` or among `others`, which the command changes anyway."""
+    """Raise `ConfigError` if the output file `out` already exists.
+
+    Overwriting is allowed if `force` is set, or if `out` is one of `others`, the files that the command modifies
+    anyway.
+    """
     if out is None or force or out.resolve() in {path.resolve() for path in others}:
         return
     if out.exists():
@@ -278,8 +288,12 @@ def require_unused_path(out: Path | None, *others: Path, force: bool) -> None:
         )
 
 
-def should_use_closed_policy(closed: bool | None, *, as_json: bool) -> bool:  # noqa: FBT001  # the value of an option
-    """Whether to propose a closed policy. A script that names neither has exports that must go on running."""
+def should_use_closed_policy(closed: bool | None, *, as_json: bool) -> bool:  # noqa: FBT001  # the value of a CLI option
+    """Return whether to generate a closed (deny-by-default) policy, given the `--closed/--open` option.
+
+    If neither flag is passed, the policy is closed only in interactive use, because a script may rely on exports that
+    must keep running.
+    """
     if closed is not None:
         return closed
     return not as_json and sys.stdin.isatty()

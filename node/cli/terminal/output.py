@@ -1,4 +1,4 @@
-"""The output of commands: lines and tables for people, one JSON value for programs, and warnings."""
+"""Prints command output: text and tables for people, a single JSON value for programs, and warnings."""
 
 from __future__ import annotations
 
@@ -15,48 +15,50 @@ from comity.node.messages.escaping import escape_invisible, format_safe_json, re
 from comity.protocol.errors import ConfigError
 
 NON_TERMINAL_WIDTH: Final = 1_000
-"""Columns if the output is not a terminal, so that `grep` finds each cell of a table whole."""
+"""The line width when stdout is not a terminal. It is large so that table cells don't wrap and `grep` can match them.
+"""
 Json: TypeAlias = Any
 
 
 class Console:
-    """Prints lines for people. A record cannot begin another line or move the cursor, whatever it says.
+    """A printer for human-readable output that escapes control characters.
 
-    Commands in a line get the options that they need in this home.
+    Escaping prevents text from a record from starting a new line or moving the cursor. Suggested `comity` commands in
+    the output get any `--home` or `--coalition` option that they need.
     """
 
     def __init__(self) -> None:
         self.width = shutil.get_terminal_size().columns if sys.stdout.isatty() else NON_TERMINAL_WIDTH
 
     def print(self, *lines: str) -> None:
-        """Print lines, or an empty one. If the reader of the output has gone, the command ends unfinished."""
+        """Print `lines`, or a blank line if there are none. Exit with status 1 if the output pipe has been closed."""
         try:
             sys.stdout.write(
                 "\n".join(escape_invisible(invocation.add_command_options(line)) for line in lines) + "\n"
             )
             sys.stdout.flush()
         except BrokenPipeError:
-            # Python would try again at its exit.
+            # Redirect stdout, because Python would otherwise try to flush it again at exit.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             sys.exit(1)
 
 
-def print_output(value: Json, as_json: bool, print_text: Callable[[Console], None]) -> None:  # noqa: FBT001  the switch
-    """Print a value: as JSON in one line, or in words."""
+def print_output(value: Json, as_json: bool, print_text: Callable[[Console], None]) -> None:  # noqa: FBT001  the value of --json
+    """Print `value` as one line of JSON if `as_json` is set, and otherwise call `print_text` with a console."""
     if as_json:
         print_json(value)
         return
     print_text(Console())
 
 
-def show_lines(value: Json, as_json: bool, *lines: str) -> None:  # noqa: FBT001  the switch
-    """Print a value: as JSON in one line, or as these lines for people."""
+def show_lines(value: Json, as_json: bool, *lines: str) -> None:  # noqa: FBT001  the value of --json
+    """Print `value` as one line of JSON if `as_json` is set, and otherwise print the human-readable `lines`."""
     print_output(value, as_json, lambda out: out.print(*lines))
 
 
 def print_json(value: Json) -> None:
-    """Print one JSON value for programs. Assets have the names that people gave them, which every command takes."""
-    # Programs read JSON as UTF-8. Of the other encodings, only the part that is ASCII agrees with it.
+    """Print `value` as one line of JSON, converting asset IDs to the user-facing names that all commands accept."""
+    # Programs read JSON as UTF-8. Other encodings agree with UTF-8 only on ASCII, so escape everything else.
     is_utf8 = codecs.lookup(sys.stdout.encoding or "utf-8").name == "utf-8"
     encode = format_safe_json if is_utf8 else json.dumps
     sys.stdout.write(encode(restore_asset_names(value)) + "\n")
@@ -64,7 +66,7 @@ def print_json(value: Json) -> None:
 
 
 def print_to_stderr(text: str) -> None:
-    """Print a line to the error output, if the output belongs to a program that the command runs."""
+    """Print a message to stderr, for commands whose stdout belongs to a child process."""
     sys.stderr.write(f"comity: {escape_invisible(text)}\n")
     sys.stderr.flush()
 
@@ -76,7 +78,7 @@ def join_messages(messages: Sequence[str]) -> str:
 
 
 def print_warnings(warnings: Sequence[str], *, strict: bool) -> None:
-    """Print warnings to the error output. With `strict`, any warning raises `ConfigError` instead."""
+    """Print warnings to stderr. With `strict`, raise `ConfigError` instead if there are any warnings."""
     if warnings and strict:
         raise ConfigError(
             f"Nothing was signed, because --strict treats warnings as errors: {join_messages(warnings)}"
@@ -88,7 +90,7 @@ def print_warnings(warnings: Sequence[str], *, strict: bool) -> None:
 def print_table(
     out: Console, columns: Sequence[str], rows: Iterable[Sequence[object]], empty_message: str
 ) -> None:
-    """Print a table with headings, or a sentence if there are no rows."""
+    """Print a table with column headings, or print `empty_message` if there are no rows."""
     from comity.node.cli.terminal.table_layout import format_table
 
     cells = [[escape_invisible(str(cell)) for cell in row] for row in rows]
@@ -101,10 +103,10 @@ def print_table(
 
 def show_rows(
     rows: Sequence[Json],
-    as_json: bool,  # noqa: FBT001  the switch
+    as_json: bool,  # noqa: FBT001  the value of --json
     columns: Sequence[str],
     format_row: Callable[[Json], Sequence[object]],
     empty_message: str,
 ) -> None:
-    """Print a list: as JSON, or as a table with a row for each entry."""
+    """Print `rows` either as JSON or as a table with one row per entry."""
     print_output(rows, as_json, lambda out: print_table(out, columns, map(format_row, rows), empty_message))

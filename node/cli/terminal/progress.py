@@ -1,6 +1,6 @@
-"""The progress of a command that takes more than a moment: one line on the error output, removed at the end.
+"""Shows a temporary progress line on stderr while a slow command runs.
 
-It appears only on a terminal, and never with `--json`, so programs always read the same.
+The line appears only on a terminal and never with `--json`, so it doesn't affect output that programs read.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
 DISPLAY_DELAY_S: Final = 0.5
-"""Shorter work shows nothing, because a line that flashes cannot be read."""
+"""The delay before the line appears. Faster work shows no progress, because a line that only flashes is unreadable."""
 RESERVED_WIDTH: Final = 24
-"""Columns for the time and the rest of the line."""
+"""The number of columns reserved for the elapsed time and the other parts of the line besides the description."""
 
 
 class ProgressLine:
-    """Work in progress. The thread that does the work may call `told` as often as it likes.
+    """A one-line progress indicator. The thread doing the work can call `update` as often as it needs to.
 
     Args:
-        console: where to show the work; None shows nothing.
+        console: the console to draw on, or `None` to show nothing.
     """
 
     def __init__(self, text: str, console: Console | None) -> None:
@@ -38,7 +38,7 @@ class ProgressLine:
         self._is_finished = False
 
     def update(self, text: str, done: int = 0, total: int = 0) -> None:
-        """Set what is done now, and how many of how many if that is known."""
+        """Set the description of the current task and, if `total` is known, the number of items completed."""
         if self._console is None:
             return
         count_text = f": {done} of {total}" if total else ""
@@ -48,7 +48,7 @@ class ProgressLine:
                 self._progress.update(self._progress.task_ids[0], description=self._format_description())
 
     def start(self) -> None:
-        """Show the line, unless the work is over."""
+        """Start displaying the progress line, unless the work has already finished."""
         with self._lock:
             if self._console is None or self._is_finished:
                 return
@@ -67,7 +67,7 @@ class ProgressLine:
             self._progress.start()
 
     def stop(self) -> None:
-        """Remove the line."""
+        """Remove the progress line and mark the work as finished."""
         with self._lock:
             self._is_finished = True
             if self._progress is not None:
@@ -82,10 +82,10 @@ class ProgressLine:
 def show_progress(
     text: str, *, as_json: bool, console: Console | None = None
 ) -> Generator[ProgressLine, None, None]:
-    """Show the work inside, after half a second.
+    """Show a progress line while the `with` block runs, if the block takes longer than half a second.
 
     Args:
-        console: a terminal. Default: the error output, if it is a terminal.
+        console: the terminal to draw on. Defaults to stderr if stderr is a terminal.
     """
     progress_line = ProgressLine(text, None if as_json else console or _create_stderr_console())
     timer = threading.Timer(DISPLAY_DELAY_S, progress_line.start)
@@ -99,7 +99,10 @@ def show_progress(
 
 
 def _create_stderr_console() -> Console | None:
-    """Return a console if the error output is a terminal. Environment variables can make Rich take a file for one."""
+    """Return a Rich console for stderr, or `None` if stderr is not a terminal or is a dumb terminal.
+
+    This checks `isatty` directly, because environment variables can make Rich treat a file as a terminal.
+    """
     if not sys.stderr.isatty():
         return None
     from rich.console import Console

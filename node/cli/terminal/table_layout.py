@@ -1,4 +1,4 @@
-"""The layout of tables: it wraps cells between words and at slashes, so that names and ids stay whole."""
+"""Lays out text tables, wrapping cells only at spaces and slashes so that names and IDs stay intact."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _INDENT: Final = 2
 
 
 def format_table(rows: Sequence[Sequence[str]], width: int) -> Iterator[str]:
-    """The lines of a table whose first row has the headings.
+    """Yield the lines of a table that fits in `width` characters. The first of `rows` contains the headings.
 
-    The column with the longest texts wraps first. If the columns do not fit beside each other even then, the last ones
-    continue on a line below. Only a word that is longer than a line makes a longer line.
+    The widest column wraps first. If the columns still don't fit side by side, the last columns continue on an indented
+    line below. A line exceeds `width` only if it contains a single word that is too long.
     """
     columns = list(zip(*rows, strict=True))
     min_widths = [
@@ -45,7 +45,7 @@ def format_table(rows: Sequence[Sequence[str]], width: int) -> Iterator[str]:
 
 
 def _shrink_columns(widths: list[int], min_widths: list[int], group: list[int], available_width: int) -> None:
-    """Make the widest columns of a group narrower until the group fits."""
+    """Reduce `widths` in place, widest column first, until the columns in `group` fit in `available_width`."""
     excess = sum(widths[column] + _GAP for column in group) - _GAP - available_width
     for index in sorted(group, key=lambda column: -widths[column]):
         reduction = min(max(excess, 0), widths[index] - min_widths[index])
@@ -54,7 +54,7 @@ def _shrink_columns(widths: list[int], min_widths: list[int], group: list[int], 
 
 
 def _wrap_cell(cell: str, width: int) -> list[str]:
-    """The lines of a cell. Blanks at a break are left out."""
+    """Split a table cell into lines of at most `width` characters where possible, dropping spaces at line breaks."""
     if cell_len(cell) <= width:
         return [cell]
     lines = [""]

@@ -1,4 +1,4 @@
-"""Parses the dates and times of `--since`, `--before`, `--until` and `--at`, and the period of a report."""
+"""Parses the dates and times passed to `--since`, `--before`, `--until`, and `--at`, including report periods."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ UntilOption = Annotated[
 
 
 def parse_time_option(name: str, text: str) -> int:
-    """Return the time that an option names, in seconds since 1970; 0 if the text is empty.
+    """Parse the value of the option `name` as an ISO date or time, and return Unix seconds (0 if `text` is empty).
 
     Raises:
-        ConfigError: the text is not a time.
+        `ConfigError`: if `text` is not a valid date or time.
     """
     if not text:
         return 0
@@ -36,7 +36,7 @@ def parse_time_option(name: str, text: str) -> int:
 
 
 def parse_period(since: str, until: str, now: int) -> tuple[int, int]:
-    """Return the first second of a period, and the one after its last."""
+    """Parse `--since` and `--until` into a start (inclusive) and an end (exclusive), in Unix seconds."""
     is_day = len(until) <= len("2026-11-30")
     begin = parse_time_option("--since", since)
     end = parse_time_option("--until", until) + (DAY_S if is_day else 1) if until else now + 1

@@ -1,1 +1,1 @@
-"""Files intents, and joins the decisions of their coalitions into one answer. Explains a step without asking."""
+"""Submits intents, combines their coalitions' decisions into one response, and predicts decisions without a vote."""

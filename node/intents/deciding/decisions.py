@@ -1,34 +1,36 @@
-"""Submits a step to one or several coalitions and returns its answer; narrows permits to what all of them allow.
+"""Submits a step to one or more coalitions, returns the decision, and narrows permits to what all of them allow.
 
-Each coalition that decides on a step gets an intent for its share. The step gets the meet of their answers: an output
-is permitted if all of its deciders permit it, with the columns that all allow and the obligations of each.
+Each coalition that decides on a step receives an intent for its part of the step. The step receives the joint decision,
+which is the intersection of their responses. An output is permitted if every coalition that decides on it permits it,
+with only the columns that all of them allow, and with the obligations of each.
 
-Theory of operation
--------------------
+Theory of operation:
 
-1. `submit` drafts all intents before it files the first. A step that one coalition cannot take leaves no trace.
-2. Each intent is stored with the ids of all. `together` reads this link, so any of the ids stands for the step.
-3. Each coalition decides by itself, and learns nothing of the others. So its permit may allow more than the meet.
-4. `answer` computes the meet anew at each call, by `joint_decision`. It is never stored, so it is never stale.
-5. `answer` also writes, even for a request that only asks. If the step goes on, a permit that allows more than the
-   meet is replaced by a narrower one. If the step is refused, its undecided intents are withdrawn. A second call
-   finds nothing left to write.
-6. Work begins only after `require_permitted`, which calls `answer`. From then on each coalition checks the work
-   against its own permit, and that permit holds the limits of all.
+1. `submit_step` drafts all intents before it stores any, so a step that one coalition cannot accept leaves no trace.
+2. Each intent is stored with the IDs of all of the step's intents. `list_linked_intents` reads these links, so any of
+   the IDs identifies the step.
+3. Each coalition decides independently and learns nothing about the others, so its permit may allow more than the joint
+   decision.
+4. `resolve_step_decision` recomputes the joint decision on every call, using `node/intents/deciding/joint_decision.py`.
+   The result is never stored, so it is never stale.
+5. `resolve_step_decision` also writes, even when it serves a status query. If the step may proceed, any permit that
+   allows more than the joint decision is replaced with a narrower one. If the step is refused, its undecided intents
+   are withdrawn. A second call finds nothing left to write.
+6. Work starts only after `require_permitted`, which calls `resolve_step_decision`. From then on, each coalition checks
+   the work against its own permit, which includes the limits of all coalitions.
 
-Crash points
-------------
+Crash points:
 
-All of this runs in the thread of the cores, so no other request comes between two writes. But each coalition has its
-own store, and no transaction covers two. The node can stop:
+All of this runs in the thread that owns the cores, so no other request is handled between two writes. However, each
+coalition has its own store, and no transaction spans two stores. The node can crash at these points:
 
-- between two intents. The stored one links to a missing one, so `answer` fails and nothing can begin. The step asks
-  again, and `submit` files the missing intent and renews the links.
-- between two narrower permits. Nothing has begun, and `require_permitted` writes the other permit before a start.
-- between two withdrawals. People are asked to approve in vain, until the next call of `answer`.
+- Between storing two intents. The stored intent links to a missing one, so `resolve_step_decision` fails and no work
+  can start. When the step retries, `submit_step` stores the missing intent and updates the links.
+- Between narrowing two permits. No work has started, and `require_permitted` writes the other permit before any does.
+- Between two withdrawals. People are asked for unnecessary approvals until the next call to `resolve_step_decision`.
 
-At its start, the node withdraws the intents that these cases leave undecided
-(`comity.node.maintenance.coalition_store_repair`). That module also repairs a crash during the work.
+On startup, `comity.node.maintenance.coalition_store_repair` withdraws the intents that these cases leave undecided.
+That module also recovers from a crash during execution.
 
 Spec: docs/spec/crossing.md sections 3 and 4.
 """
@@ -82,14 +84,17 @@ from comity.protocol.decision_inputs.execution_modes import get_execution_mode
 from comity.protocol.serialization.verified import VerifiedRecord
 
 LinkedIntents: TypeAlias = Sequence[tuple[CoalitionCore, bytes]]
-"""The intents of one step, each with the core of its coalition, as `together` finds them."""
+"""The IDs of one step's intents, each paired with the core of its coalition, as returned by `list_linked_intents`."""
 
 
 def submit_step(core: CoalitionCore, request: StepRequest, defaults: StepDefaults) -> StepResponse:
-    """File the intents of a step, or find those that it resumes. If one cannot be drafted, none is filed.
+    """Submit or resume a step's intent in each coalition that decides on it, and return the current decision.
+
+    If any intent cannot be drafted, none is submitted.
 
     Raises:
-        Refused: as `drafted`; `member_left`, `restore_unconfirmed`, `store_set_back`.
+        `RequestRefusedError`: any error from `draft_step_intents`, or `member_left`, `restore_unconfirmed`, or
+            `store_set_back`.
     """
     request = add_filter_list_inputs(core, request)
     if not is_step_in_audit_mode(core, request):
@@ -104,7 +109,7 @@ def submit_step(core: CoalitionCore, request: StepRequest, defaults: StepDefault
     if request.follows:
         register_second_intent(core, request, drafts)
     submitted = _submit_linked_intents(resume_second_intent_drafts(core, request, defaults, drafts))
-    # Asks are limited. So a permit that has lapsed is not asked for again while another coalition defers.
+    # The number of vote requests is limited, so don't renew a lapsed permit while another coalition is still deferring.
     if not any(step_responses.get_tracked_intent(*linked).is_waiting() for linked in submitted):
         for coalition, intent in submitted:
             intent_submission.renew_permit_if_lapsed(coalition, intent, request.context)
@@ -121,7 +126,10 @@ def _require_member(core: CoalitionCore) -> None:
 
 
 def _build_ungoverned_response(core: CoalitionCore, request: StepRequest) -> StepResponse:
-    """The answer to a step that gets no intent. If it makes nothing, its governed inputs are still verified."""
+    """Build the response for a step that needs no intent.
+
+    If the step has no outputs, the response lists its governed inputs so that they are still verified.
+    """
     if request.outputs:
         return step_responses.UNGOVERNED_RESPONSE
     inputs_by_coalition = {
@@ -142,7 +150,7 @@ def _build_ungoverned_response(core: CoalitionCore, request: StepRequest) -> Ste
 def _predict_obligations(
     core: CoalitionCore, request: StepRequest, defaults: StepDefaults
 ) -> Iterator[Obligation]:
-    """The obligations that this organization's own votes on a step would have now."""
+    """Yield the obligations that this organization's own votes would currently attach to a step."""
     for part in draft_step_intents(core, request, defaults):
         evaluation = evaluate_vote_request(build_draft_evaluation_context(part.core, part.chosen.draft))
         if not isinstance(evaluation, EvaluationFault):
@@ -151,13 +159,16 @@ def _predict_obligations(
 
 
 def _submit_linked_intents(drafts: Sequence[CoalitionDraft]) -> LinkedIntents:
-    """File the intents of a step, each with the ids of all. Without these it would count as decided alone."""
+    """Submit a step's intents, storing the IDs of all of them with each one.
+
+    Without these links, each intent would be treated as the step's only decision.
+    """
     resumptions = [
         (part, intent_submission.find_resumable_intent(part.core, part.chosen.draft, part.request))
         for part in drafts
     ]
     ids = [resumed or part.chosen.draft.intent.id for part, resumed in resumptions]
-    # New intents come first, so that a crash leaves no resumed intent with a link to nothing.
+    # Store new intents first, so that a crash cannot leave a resumed intent linked to a missing one.
     for part, resumed in sorted(resumptions, key=lambda pair: pair[1] is not None):
         intent_submission.submit_or_resume_intent(
             part.core, part.request, part.chosen, resumed, ids if len(ids) > 1 else ()
@@ -166,7 +177,7 @@ def _submit_linked_intents(drafts: Sequence[CoalitionDraft]) -> LinkedIntents:
 
 
 def withdraw_undecided(linked: LinkedIntents) -> None:
-    """Withdraw the intents of a step that are undecided, so that nobody is asked to approve them."""
+    """Withdraw a step's undecided intents, so that nobody is asked to approve them."""
     for coalition, intent in linked:
         tracked = coalition.requester.get_tracked_intent(intent)
         if tracked is not None and tracked.status in UNDECIDED_STATUSES:
@@ -174,10 +185,13 @@ def withdraw_undecided(linked: LinkedIntents) -> None:
 
 
 def resolve_step_decision(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> StepResponse:
-    """The answer to a step, from the standing of all of its intents. It may write, as the module describes.
+    """Compute a step's current decision from the status of its intents in all coalitions.
+
+    This may write records: it narrows permits to the joint decision, and withdraws the undecided intents of a refused
+    step.
 
     Raises:
-        Refused: this node has no such intent.
+        `RequestRefusedError`: if this node has no such intent.
     """
     linked = [
         (coalition_core, step_responses.get_tracked_intent(coalition_core, intent_id))
@@ -192,7 +206,7 @@ def resolve_step_decision(core: CoalitionCore, intent: bytes, *, by_asset: bool 
         )
         for coalition_core, tracked in linked
     ]
-    # One answer is its own meet.
+    # With only one coalition, there is nothing to combine.
     combined = (
         responses[0].response if len(responses) == 1 else _apply_joint_decision(responses, by_asset=by_asset)
     )
@@ -205,9 +219,10 @@ def resolve_step_decision(core: CoalitionCore, intent: bytes, *, by_asset: bool 
 
 
 def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDecision]) -> StepResponse:
-    """The answer with the outputs that any of their coalitions seals or salts, and the inputs that need keys.
+    """Add to a step's response the outputs that must be sealed, salted, or shared, and the inputs that need keys.
 
-    For a closed export, it also names the inputs that are closed exports in any coalition.
+    An output is sealed or salted if any of its coalitions requires it. For a closed export, the response also lists the
+    inputs that are closed exports in any coalition.
     """
     outputs, inputs, step = set[str](), set[str](), list[PermittedIntent]()
     all_inputs: list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]] = []
@@ -237,7 +252,7 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
 
 
 def _list_shared_outputs(combined: StepResponse, core: CoalitionCore) -> list[str]:
-    """The outputs that are shared. Partners get no version of a preview, a sample or a dry run."""
+    """Return a step's outputs that are shared with partners, or an empty list for a preview, sample, or dry run."""
     if combined.apart or combined.way != "staged":
         return []
     return sorted(
@@ -248,7 +263,10 @@ def _list_shared_outputs(combined: StepResponse, core: CoalitionCore) -> list[st
 
 
 def _apply_joint_decision(responses: Sequence[CoalitionDecision], *, by_asset: bool) -> StepResponse:
-    """The meet of several answers, after the records of each coalition were brought in line with it."""
+    """Combine the responses of several coalitions, and update each coalition's records to match the result.
+
+    Permits that allow more than the joint decision are narrowed, and a refused step's undecided intents are withdrawn.
+    """
     combined = joint_decision.combine_coalition_decisions(responses, by_asset=by_asset)
     if combined.outcome == "refuse":
         withdraw_undecided([(part.core, part.tracked.intent.id) for part in responses])
@@ -263,7 +281,10 @@ def _apply_joint_decision(responses: Sequence[CoalitionDecision], *, by_asset: b
 
 
 def _list_inputs_to_verify(responses: Sequence[CoalitionDecision]) -> list[str]:
-    """The inputs that the intents rest on, and those that cross a border and are not made by the step itself."""
+    """Return the input assets that a step must verify before it reads them.
+
+    These are the inputs of its intents, plus the cross-coalition inputs that the step does not produce itself.
+    """
     governed_inputs, crossed, outputs = set[str](), set[str](), set[str]()
     for decision in responses:
         intent = decision.tracked.intent
@@ -276,10 +297,11 @@ def _list_inputs_to_verify(responses: Sequence[CoalitionDecision]) -> list[str]:
 
 
 def find_intents_for_output(linked: LinkedIntents, asset: str) -> LinkedIntents:
-    """The intents of a step that have an asset among their outputs; the first intent if none has.
+    """Return the intents of a step that list `asset` as an output, or the first intent if none does.
 
     Raises:
-        Refused: `governance_missing`: a coalition of the step is not open, so it could not record the work.
+        `RequestRefusedError`: `governance_missing` if one of the step's coalitions is unavailable and so could not
+            record the work.
     """
     deciders: list[tuple[CoalitionCore, bytes]] = []
     for coalition, intent in linked:
@@ -295,10 +317,12 @@ def find_intents_for_output(linked: LinkedIntents, asset: str) -> LinkedIntents:
 
 
 def require_permitted(linked: LinkedIntents, asset_partition: OutputKey) -> None:
-    """Check that all coalitions of a step permit an output, and narrow their permits. One permit speaks for itself.
+    """Check that every coalition of a step permits an output, and narrow their permits to the joint decision.
+
+    Nothing is checked for a step with only one coalition, because its permit is already the complete decision.
 
     Raises:
-        Refused: `not_permitted`, `not_found`.
+        `RequestRefusedError`: `not_permitted` or `not_found`.
     """
     if len(linked) > 1 and asset_partition not in joint_decision.collect_output_keys(
         resolve_step_decision(*linked[0]).outputs
@@ -310,7 +334,10 @@ def require_permitted(linked: LinkedIntents, asset_partition: OutputKey) -> None
 
 
 def _list_governed_inputs(core: CoalitionCore, request: StepRequest) -> list[str]:
-    """The whole ids of a step's governed inputs. Nothing vouches for those that are in audit mode."""
+    """Return the fully qualified IDs of a step's governed inputs.
+
+    Inputs in audit mode are excluded, because no record guarantees their content.
+    """
     governance, audit_mode = core.record_set.get_governance(), core.read_audit_mode()
     names = {resolve_asset_id(core, entry.asset) for entry in request.inputs}
     if governance is None:

@@ -1,7 +1,7 @@
-"""Predicts this node's decision on a step, and what would lift a deferral, for `comity intent explain`.
+"""Predicts this node's decision on a step, and what would unblock a deferral, for `comity intent explain`.
 
-The explanation is the meet of what each coalition of the step would decide. Nothing is filed, stored or sent. The
-intent is marked as an explanation, so it is never the same record as a filed one.
+The prediction is the intersection of what each of the step's coalitions would decide. Nothing is submitted, stored, or
+sent. The drafted intent is flagged as an explanation, so it is never the same record as a submitted intent.
 """
 
 from __future__ import annotations
@@ -93,9 +93,12 @@ from comity.protocol.limits import STATE_ENTRIES_MAX
 from comity.protocol.serialization.identifiers import sha256
 
 ORCHESTRATOR: Final = "explain"
-"""The orchestrator that an intent names if it is only explained. Policy does not see it."""
+"""The orchestrator name in an intent that is only being explained. Policies cannot see this value."""
 GOVERNED_STEP_TIER: Final = 1
-"""The tier of a governed step, whose process is measured: software evidence (docs/spec/evidence.md section 3)."""
+"""The default tier of a governed step, whose measured process provides software evidence.
+
+See docs/spec/evidence.md section 3.
+"""
 _PLACEHOLDER_ID: Final = sha256(b"")
 _DEFERRAL_ERROR_CODES: Final = frozenset({"input_without_lineage", "crossing_not_agreed"})
 
@@ -109,16 +112,18 @@ def explain_step(
     *,
     assume_missing_inputs: bool = False,
 ) -> ExplainResponse:
-    """Explain a step. `core` may be a copy under a draft of policies.
+    """Predict the decision on a step without submitting it, and explain what would unblock a deferral.
 
     Args:
-        reachable: the members that could vote now, this node's own among them.
-        tier: the tier of the context to assume. None: the tier that the form's own evidence gives. If the form has no
-            evidence, it is the tier of a governed step, because nothing is measured here.
-        supposes_inputs: whether inputs that were not made yet are supposed. By default, the step waits for them.
+        core: The coalition's core, or a copy of it that uses draft policies.
+        reachable: The members that could vote now, including this node's organization.
+        tier: The trust tier to assume. If `None`, the tier follows from the request's evidence. A request without
+            evidence gets the default tier of a governed step, because no code is measured here.
+        assume_missing_inputs: Whether to assume that inputs exist even if they have not been materialized. By default,
+            the step is deferred until they exist.
 
     Raises:
-        Refused: the step cannot become an intent.
+        `RequestRefusedError`: if no intent can be drafted for the step.
     """
 
     def explain_in_coalition(
@@ -162,7 +167,7 @@ def explain_step(
         requests,
         [explain_in_coalition(decider, coalition_request) for decider, coalition_request in requests.items()],
     )
-    # A trial of a draft says what its rules would decide.
+    # Skip this check for draft policies, because a trial of a draft reports only what its rules would decide.
     if response.outcome in PERMITTED_OUTCOMES and core in core.coalitions:
         try:
             require_step_filter_lists_current(
@@ -174,9 +179,9 @@ def explain_step(
 
 
 def add_candidate_input_partitions(request: StepRequest) -> StepRequest:
-    """The step with every input slot that an explanation may read.
+    """Return a copy of a step request that lists every input partition that an explanation might read.
 
-    If an input names no partition, it may stand for any partition of the outputs.
+    An input without a partition could refer to any partition that the step writes.
     """
     partitions = sorted({output.partition for output in request.outputs if output.partition})
     unpartitioned = [entry for entry in request.inputs if not entry.partition and not entry.sidecar]
@@ -185,10 +190,10 @@ def add_candidate_input_partitions(request: StepRequest) -> StepRequest:
 
 
 def _infer_input_partitions(core: CoalitionCore, request: StepRequest) -> StepRequest:
-    """The step with its inputs as an orchestrator would name them.
+    """Return a copy of a step request with its input partitions filled in as an orchestrator would specify them.
 
-    If an input names no partition and its asset has some, the step reads the partitions of its outputs that are known
-    here, or else all partitions.
+    If an input specifies no partition but its asset is partitioned, the step reads the known partitions that match its
+    output partitions. If none match, it reads all partitions.
     """
     written = {output.partition for output in request.outputs}
     realm = predict_environment(core, request.credential, request.ticket)
@@ -211,14 +216,15 @@ def build_hypothetical_context(
     assumed_inputs: Mapping[str, GovernanceState | None],
     tier: int | None = None,
 ) -> tuple[EvaluationContext, ChosenDraft]:
-    """The case of a step that is not filed, and the way in which it would work.
+    """Build the evaluation context for a step without submitting it, and choose the execution mode it would use.
 
     Args:
-        supposed: inputs that count as made, by their whole asset ids. None: in the state that policy gives them.
-        tier: as for `explain_step`.
+        assumed_inputs: Inputs to treat as materialized, as a mapping from fully qualified asset ID to governance state.
+            A value of `None` means the state that the policy assigns.
+        tier: The trust tier to assume, as in `explain_step`.
 
     Raises:
-        Refused: the step cannot become an intent.
+        `RequestRefusedError`: if no intent can be drafted for the step.
     """
     if tier is None:
         tier = 0 if request.context is not None else GOVERNED_STEP_TIER
@@ -241,7 +247,7 @@ def build_hypothetical_context(
                 context.intent, body=msgspec.structs.replace(context.intent.body, classes=classes)
             ),
         )
-    # An agent signs a ticket with each call. The ticket of a call that only explains is not kept.
+    # An agent signs a ticket with every call, but the ticket of an explain-only call is not stored, so assume one.
     granted = replace(
         build_dry_run_assumptions(core, request.context, tier),
         ticket=request.orchestrator == extracts.ORCHESTRATOR,
@@ -251,7 +257,7 @@ def build_hypothetical_context(
 
 
 def find_missing_input_partitions(core: CoalitionCore, request: StepRequest) -> dict[str, list[str]]:
-    """The governed inputs of a step that have no version yet: the missing partitions, by whole asset id."""
+    """Return the partitions of a step's governed inputs that have no version yet, keyed by fully qualified asset ID."""
     slots = [(entry.asset, entry.partition) for entry in request.inputs]
     realm = predict_environment(core, request.credential, request.ticket)
     missing: dict[str, list[str]] = {}
@@ -265,7 +271,10 @@ def find_missing_input_partitions(core: CoalitionCore, request: StepRequest) -> 
 def _build_assumed_input_state(
     core: CoalitionCore, context: EvaluationContext, asset: str
 ) -> GovernanceState:
-    """The state of an input that was not made yet: its writer owns it, and it has the classes that policy gives it."""
+    """Build the governance state to assume for an input that has not been materialized yet.
+
+    The input is owned by its writer and has the classes that the policy assigns to it.
+    """
     governance = context.governance
     propagates_classes = governance.edition >= Edition.THIRD
     return GovernanceState(
@@ -285,7 +294,10 @@ def _build_assumed_input_state(
 
 
 def _build_assumed_input(core: CoalitionCore, asset: str, state: GovernanceState) -> VerifiedInput:
-    """An input as if it had been made under a permit. Its record is neither kept nor sent, and names no permit."""
+    """Build a placeholder input that behaves as if it had been materialized under a permit.
+
+    Its record is never stored or sent, and refers to no real permit.
+    """
     body = MaterializationRecord(
         salt=NO_SALT,
         intent=_PLACEHOLDER_ID,
@@ -312,9 +324,9 @@ def _build_assumed_input(core: CoalitionCore, asset: str, state: GovernanceState
 def list_counting_warnings(
     context: EvaluationContext, group: PartitionGroup, obligations: Sequence[Obligation]
 ) -> list[str]:
-    """Warn if an output probably has counts in a column, or persons, and the obligations count rows instead.
+    """Return warnings for obligations that count rows although an output seems to have a count or person ID column.
 
-    The columns are those of the intent, and those that the policies list for the asset.
+    The columns checked are those in the intent and those that the policies list for the asset.
     """
     policy_columns = [
         column for rule in context.governance.list_asset_rules(group.asset) for column in rule.columns
@@ -334,7 +346,7 @@ def list_counting_warnings(
 
 @dataclass(frozen=True, slots=True)
 class ReachabilityLimits:
-    """The limits on what the reachable members could decide, if each of them judges as this node does."""
+    """How unreachable members would limit a decision, assuming that the reachable members vote as this node does."""
 
     causes: tuple[CodedReason, ...] = ()
     needs: tuple[CodedReason, ...] = ()
@@ -420,7 +432,11 @@ def _predict_permitted_outputs(
 def compute_reachability_limits(
     core: CoalitionCore, evaluation: Evaluation, reachable: frozenset[str]
 ) -> ReachabilityLimits:
-    """Without a reachable quorum, a step is held. A permitted step is deferred if a live owner is unreachable."""
+    """Determine how unreachable members would change a step's predicted outcome.
+
+    The step is held if no quorum is reachable. An otherwise permitted step is deferred if an owner whose consent is
+    required is unreachable.
+    """
     epoch = core.record_set.epoch
     present = reachable & set(epoch.members)
     if len(present) < epoch.quorum:
@@ -450,7 +466,7 @@ def compute_reachability_limits(
 def _combine_explanations(
     requests: Mapping[CoalitionCore, StepRequest], responses: Sequence[ExplainResponse]
 ) -> ExplainResponse:
-    """The meet of the explanations of a step's shares."""
+    """Combine the predictions of a step's coalitions into one response that allows only what all of them allow."""
     if len(responses) <= 1:
         return responses[0] if responses else ExplainResponse(outcome="ungoverned")
     requested_outputs = [
@@ -460,7 +476,7 @@ def _combine_explanations(
     outputs = list(
         intersect_permitted_outputs(requested_outputs, [part.outputs for part in responses]).values()
     )
-    # Each coalition that defers needs one of its lifts.
+    # Each coalition that defers needs one of its own remedies to unblock the step.
     remedies = [part.lifts[0] for part in responses if part.lifts]
     can_unblock = bool(remedies) and all(
         part.lifts or part.outcome in PERMITTED_OUTCOMES for part in responses

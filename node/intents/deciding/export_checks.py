@@ -1,4 +1,4 @@
-"""Looks at a step's outputs before it asks: warns of open exports, and stops one that seems to leave ungoverned."""
+"""Checks a step's outputs before a vote: warns about open exports, and blocks apparent exports that have no policy."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from comity.node.intents.drafting.drafts import is_governed
 
 
 def list_possible_exports(core: CoalitionCore, request: StepRequest) -> list[str]:
-    """The whole ids of the outputs that are exports or seem to be."""
+    """Return the fully qualified IDs of a step's outputs that are exports or appear to be exports."""
     export_hints = {resolve_asset_id(core, output.asset): output.sign for output in request.outputs}
     return sorted(
         asset for asset, export_hint in export_hints.items() if is_possible_export(core, asset, export_hint)
@@ -29,7 +29,7 @@ def list_possible_exports(core: CoalitionCore, request: StepRequest) -> list[str
 
 
 def iter_open_export_warnings(core: CoalitionCore, request: StepRequest) -> Iterator[str]:
-    """Warn of the outputs that are `outgoing`, and for which no coalition has `keep`."""
+    """Yield warnings about a step's `outgoing` outputs that have no allowlist (`keep`) in any coalition."""
     governing = [
         (other, current_governance)
         for other in core.coalitions.list_active_cores()
@@ -59,9 +59,11 @@ def iter_open_export_warnings(core: CoalitionCore, request: StepRequest) -> Iter
 
 
 def block_ungoverned_exports(core: CoalitionCore, request: StepRequest) -> list[CodedReason]:
-    """The causes for which a step must not run although no policy covers it, and a note of each for the review.
+    """Return the causes that block an ungoverned step whose outputs look like exports but have no policy entry.
 
-    A governed step is stopped by its permit instead. Only the organization's own coalition, or its only one, stops.
+    Each such output is also saved for the export review. Governed steps are skipped, because their permits block them
+    instead. Only a closed policy in the organization's single-member coalition, or in its only coalition, can block a
+    step.
     """
     present = core.coalitions.list_active_cores()
     closed_coalition = next(

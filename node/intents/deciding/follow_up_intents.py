@@ -1,7 +1,8 @@
-"""The second intent of a step that has found copies of classed columns in its outputs.
+"""Handles the follow-up intent that a step submits after it finds copies of classified columns in its outputs.
 
-A record's state equals that of its permit, so a further class needs a further decision. The second intent names the
-copies, and the same input versions as the first. If it is deferred, a rerun of the step continues it.
+A record's governance state must equal that of its permit, so adding a class requires another decision. The follow-up
+intent lists the copied columns and the same input versions as the original intent. If it is deferred, a rerun of the
+step resumes it.
 
 Spec: docs/spec/lineage.md section 6.1.
 """
@@ -28,10 +29,12 @@ from comity.node.intents.drafting.drafts import CoalitionStepRequest
 def register_second_intent(
     core: CoalitionCore, request: StepRequest, drafts: Sequence[CoalitionDraft]
 ) -> None:
-    """Check that some drafts are for the work of the intent that they follow, and note their copies with that intent.
+    """Check that follow-up drafts match the work of the original intent, and store their copied columns with it.
+
+    A step submits a follow-up intent when it finds copies of classified columns in its outputs.
 
     Raises:
-        Refused: `not_found`, `permit_of_another_run`, `form_invalid`, `input_without_lineage`.
+        `RequestRefusedError`: `not_found`, `permit_of_another_run`, `form_invalid`, or `input_without_lineage`.
     """
     original_intents = list_linked_intents(core, parse_hex_id(request.follows, "follows"))
     groups = [
@@ -85,7 +88,11 @@ def _build_rerun_error(message: str) -> RequestRefusedError:
 def resume_second_intent_drafts(
     core: CoalitionCore, request: StepRequest, defaults: StepDefaults, drafts: Sequence[CoalitionDraft]
 ) -> Sequence[CoalitionDraft]:
-    """The drafts of the open second intent of an equal step, if there is one; otherwise the step's own drafts."""
+    """Return drafts that resume an identical step's open follow-up intent, or `drafts` unchanged if there is none.
+
+    A follow-up intent additionally declares the copies of classified columns that the earlier step found in its
+    outputs.
+    """
     latest = drafts
     while len(copies := _find_discovered_column_copies(latest[0])) > len(latest[0].request.column_copies):
         latest = draft_step_intents(core, replace(request, column_copies=copies), defaults)
@@ -99,7 +106,10 @@ def resume_second_intent_drafts(
 
 
 def _find_discovered_column_copies(coalition_draft: CoalitionDraft) -> list[ColumnCopy]:
-    """The copies that an equal step has found under today's policies. Another policy may call such a column plain."""
+    """Return the copies of classified columns that an identical step found in its outputs under the current policies.
+
+    Results from other policies are ignored, because a different policy may not classify those columns.
+    """
     core = coalition_draft.core
     for row in core.store.list_intents(dedup=coalition_draft.chosen.draft.dedup):
         copies = decode_intent_state(row.state).later_copies if row.status == "permitted" else []

@@ -1,4 +1,4 @@
-"""Files a step's intent in one coalition or resumes an equal one, renews lapsed permits, and withdraws intents."""
+"""Submits a step's intent in one coalition or resumes an identical one, renews permits, and withdraws intents."""
 
 from __future__ import annotations
 
@@ -52,13 +52,13 @@ from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 RENEWAL_BATCH_MAX: Final = 64
-"""Intents of one run that are asked for again together at most, after their permits ran out."""
+"""Maximum number of intents from one run whose lapsed permits are renewed together."""
 
 
 def renew_permit_if_lapsed(core: CoalitionCore, intent: bytes, context: StepMeasurement | None) -> None:
-    """Ask again for an intent whose permit can no longer be used, and for those of its run whose permits ran out.
+    """Request a new vote if an intent's permit is no longer usable, and do the same for other intents in its run.
 
-    If the context has a device, the ask follows its evidence.
+    If the step's execution context has attestation hardware, the vote is requested later, when its evidence arrives.
     """
     if not has_device_evidence(core, context) and has_lapsed_permit(core, intent):
         for lapsed in (intent, *_find_lapsed_intents_in_run(core, intent)):
@@ -66,12 +66,12 @@ def renew_permit_if_lapsed(core: CoalitionCore, intent: bytes, context: StepMeas
 
 
 def _renew_evidence(core: CoalitionCore, intent: bytes, context: StepMeasurement | None) -> None:
-    """Give a resumed intent the evidence of the context that asks now, which may have other packages."""
+    """Update a resumed intent with evidence from the process that now requests it, whose packages may differ."""
     tracked = core.requester.get_tracked_intent(intent)
     if tracked is None or context is None or has_device_evidence(core, context):
         return
     will_request_votes = tracked.status != "permitted" or has_lapsed_permit(core, intent)
-    # If it was never asked for, it may wait for the device of a process that has failed.
+    # An intent that has never had a vote request may be waiting for hardware evidence from a process that has failed.
     if (
         not tracked.request_count
         or has_different_evidence(core, tracked, context)
@@ -88,11 +88,11 @@ def submit_or_resume_intent(
     resumed_intent: bytes | None,
     together_with: Sequence[bytes],
 ) -> bytes:
-    """File the draft of a step, unless the step resumes an intent. Returns the id of its intent.
+    """Submit a step's drafted intent or resume an existing intent, and return the intent's ID.
 
     Args:
-        known: the intent that it resumes, as `resumable` finds it.
-        together_with: the intents of the step in all of its coalitions, if there are several.
+        resumed_intent: The intent to resume, as returned by `find_resumable_intent`, or `None` to submit the draft.
+        together_with: The step's intents in all of its coalitions, if there is more than one.
     """
     intent_draft, linked = chosen.draft, [intent.hex() for intent in together_with]
     if resumed_intent is not None:
@@ -105,7 +105,7 @@ def submit_or_resume_intent(
         return resumed_intent
     origins = request.crossed.items() if isinstance(request, CoalitionStepRequest) else ()
     crossed = {origin.hex(): list(slots) for origin, slots in origins}
-    # Only the ticket is noted: evidence names its intent and is found by that.
+    # Store only the ticket's ID. Evidence refers to its intent, so it can be looked up by the intent's ID.
     ticket = next((r.id for r in intent_draft.attached_records if r.header.kind == "launch_ticket"), b"")
     row = IntentRow(
         intent=intent_draft.intent.id,
@@ -118,7 +118,8 @@ def submit_or_resume_intent(
         ).encode(),
         updated=core.clock.now(),
     )
-    # In one batch: a row is useless without its intent, and nobody would pursue an intent without its row.
+    # Use one batch, because the row is useless without its intent, and an intent without its row would never be
+    # processed.
     with core.store.open_batch():
         core.store.save_intent(row)
         if request.sources is not None and request.orchestrator != ORCHESTRATOR:
@@ -135,14 +136,14 @@ def submit_or_resume_intent(
 
 
 def _retry_vote_after_clock_skew(core: CoalitionCore, intent: bytes) -> None:
-    """Ask at once if a member gave no vote because of a clock. Somebody may have set that since."""
+    """Request votes again immediately if a member declined to vote because of clock skew, which may since be fixed."""
     tracked = core.requester.get_tracked_intent(intent)
     if tracked is not None and tracked.is_waiting() and "clock" in tracked.declined.values():
         core.retry_vote_request(intent)
 
 
 def _lacks_vouchers(core: CoalitionCore, intent_draft: IntentDraft) -> bool:
-    """Whether a voucher can be collected that the node does not hold yet."""
+    """Check whether a drafted intent could use a voucher that the node has not collected yet."""
     if not intent_draft.vouchable:
         return False
     vouchers = iter_valid_vouchers(core.record_set, core.identity.member, core.clock.now())
@@ -154,11 +155,15 @@ def _lacks_vouchers(core: CoalitionCore, intent_draft: IntentDraft) -> bool:
 def find_resumable_intent(
     core: CoalitionCore, intent_draft: IntentDraft, request: StepRequest
 ) -> bytes | None:
-    """The intent that a step resumes: that of the work which it continues, its own, or else an open and equal one.
+    """Return the ID of an existing intent that a step should resume instead of submitting a new one, or `None`.
 
-    Equal intents have the same slots, code, configuration and inputs. A permitted intent is open until its slots are
-    filled. A permit is for one run, so it is skipped if another run has begun, or was answered with it and still runs.
-    An intent is also skipped if the step's ticket does not cover it, or if new reviews may permit more outputs.
+    In order of preference, this is the intent of the unfinished work that the step continues, the step's own earlier
+    intent, or an identical open intent. Intents are identical if they have the same output versions, code,
+    configuration, and inputs. A permitted intent stays open until its output versions have been written.
+
+    A permit is valid for only one run, so an intent is skipped if another run has started work under it, or has
+    received it and is still running. An intent is also skipped if the step's ticket does not cover it, or if new code
+    reviews might permit more outputs.
     """
     open_intent = _find_unfinished_intent(core, intent_draft, request)
     if open_intent is not None:
@@ -167,7 +172,7 @@ def find_resumable_intent(
     for row in (row for dedup in dedup_keys for row in core.store.list_intents(dedup=dedup)):
         is_same_step = row.run == get_original_run_id(request) and row.step == request.step
         if not is_same_step and row.status in FINAL_STATUSES:
-            # A schedule may have been refused the same very often.
+            # Skip these rows before loading them, because a schedule may have had the same intent refused many times.
             continue
         tracked = core.requester.get_tracked_intent(row.intent)
         if tracked is None or tracked.status == "withdrawn":
@@ -187,7 +192,7 @@ def find_resumable_intent(
         if tracked.status in FINAL_STATUSES:
             continue
         if tracked.is_too_old(core.clock.now()):
-            # Its next ask would only end it.
+            # The next vote request would only cause this intent to expire.
             continue
         permit, runs = tracked.permit, {request.run, *request.resumes}
         if permit is None or not is_started_by_other_run(
@@ -200,9 +205,10 @@ def find_resumable_intent(
 def _could_new_reviews_permit_more(
     core: CoalitionCore, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit] | None
 ) -> bool:
-    """Whether a permit leaves out outputs whose code has statements. A review may arrive in several records.
+    """Check whether a new intent might be permitted more outputs because their code now has review records.
 
-    An intent with an approval is kept, because a new intent would need another.
+    A review may arrive in several records. The result is false for an intent that has an approval, because a new intent
+    would need another approval.
     """
     if permit is None or any(
         record.header.outcome == "approved" for record in core.record_set.list_by_subject(intent.id)
@@ -216,9 +222,9 @@ def _could_new_reviews_permit_more(
 
 
 def _has_covering_ticket(core: CoalitionCore, intent_draft: IntentDraft, other: AnyRecord) -> bool:
-    """Whether a run could ask by itself for what another run has asked for. Its own launch ticket has to cover that.
+    """Check whether a run's own launch ticket would authorize the same intent that another run has submitted.
 
-    Otherwise a copied or narrower ticket would be as good as the one that was signed for the other run.
+    Without this check, a copied or narrower ticket would grant as much as the ticket that was signed for the other run.
     """
     own, others = intent_draft.intent.header.subject, other.header.subject
     if own == others:
@@ -244,15 +250,15 @@ def _has_covering_ticket(core: CoalitionCore, intent_draft: IntentDraft, other: 
 def _find_unfinished_intent(
     core: CoalitionCore, intent_draft: IntentDraft, request: StepRequest
 ) -> bytes | None:
-    """The intent under which the work that a step continues was begun last; None if that work is done.
+    """Return the most recently started intent whose work a step continues, or `None` if that work is finished.
 
-    The intent has the same code, authority and purpose. If somebody executes another person's run again, that run gets
-    an intent of its own.
+    The intent must have the same code, credential, and purpose. If someone re-executes another person's run, the new
+    run therefore gets its own intent.
     """
     if not request.goes_on:
         return None
     work_key = _compute_work_key(decode_body(intent_draft.intent))
-    # Other ids belong to no run, and the store could not look for them.
+    # An ID with non-printable characters cannot belong to a run, and the store could not query for it.
     runs = [run[:RUN_ID_CHARS_MAX] for run in request.goes_on if run.isprintable()]
     intents = [row.intent for run in runs for row in core.store.list_intents(run=run, step=request.step)]
     intents += [row.intent for run in runs for row in core.store.list_run_rows(run) if row.intent]
@@ -279,15 +285,15 @@ def _compute_work_key(intent: Any) -> tuple[object, ...]:
 
 
 def _allow_run_to_start(core: CoalitionCore, intent: bytes, run: str) -> None:
-    """Remember that a run was answered with an intent that names another run."""
+    """Record that a run was given an intent that another run submitted, so that it may start the intent's work."""
     if not can_run_start_intent(core, intent, run):
         core.store.save_run(RunRow(run[:RUN_ID_CHARS_MAX], intent, updated=core.clock.now()))
 
 
 def can_run_start_intent(core: CoalitionCore, intent: bytes, run: str) -> bool:
-    """Whether a run may begin the work of an intent: the run that it names, or one that has asked for the same.
+    """Check whether a run may start an intent's work, because it submitted that intent or an identical request.
 
-    Knowing the id of an intent is not enough to take its permit away from the run that waits for it.
+    Knowing an intent's ID is not enough to take its permit from the run that is waiting for it.
     """
     intent_record = core.record_set.get(intent, Intent)
     if intent_record is not None and intent_record.body.run.run in ("", run[:RUN_ID_CHARS_MAX]):
@@ -295,7 +301,7 @@ def can_run_start_intent(core: CoalitionCore, intent: bytes, run: str) -> bool:
     try:
         run.encode()
     except UnicodeEncodeError:
-        # No record could hold this id, so no run with it has asked.
+        # This ID cannot be stored in a record, so no run with this ID has submitted a request.
         return False
     return any(row.intent == intent for row in core.store.list_run_rows(run[:RUN_ID_CHARS_MAX]))
 
@@ -303,13 +309,13 @@ def can_run_start_intent(core: CoalitionCore, intent: bytes, run: str) -> bool:
 def is_started_by_other_run(
     permit_records: Iterable[AnyRecord], permit: bytes, runs: Collection[str]
 ) -> bool:
-    """Whether the records about a permit show that a run which is not among `runs` has begun its work."""
+    """Check whether the records about a permit show that a run outside `runs` has started work under it."""
     starts = (r.body for r in permit_records if isinstance(r.body, Start))
     return any(start.permit == permit and start.run.run not in runs for start in starts)
 
 
 def has_lapsed_permit(core: CoalitionCore, intent: bytes) -> bool:
-    """Whether a permit has to be asked for again, because it ran out or can no longer be used."""
+    """Check whether an intent needs a new vote because its permit has expired or is no longer usable."""
     tracked = core.requester.get_tracked_intent(intent)
     if tracked is None or (permit := tracked.current_permit) is None:
         return False
@@ -317,9 +323,10 @@ def has_lapsed_permit(core: CoalitionCore, intent: bytes) -> bool:
 
 
 def _find_lapsed_intents_in_run(core: CoalitionCore, intent: bytes) -> list[bytes]:
-    """The intents of the same run whose permits ran out, too, before their work began.
+    """Return the other intents in the same run whose permits lapsed before their work started.
 
-    If a run is late, all of its steps are late. They are asked for together, and each finds its permit.
+    When a run is late, all of its steps are late. Renewing their permits together means that each step finds a permit
+    ready.
     """
     row = core.store.get_intent(intent)
     others = core.store.list_intents(run=row.run) if row is not None else []
@@ -335,7 +342,10 @@ def _find_lapsed_intents_in_run(core: CoalitionCore, intent: bytes) -> list[byte
 
 
 def has_work_started(core: CoalitionCore, intent: bytes) -> bool:
-    """Whether work has begun under the permit of an intent. The rest of it is asked for when it is needed."""
+    """Check whether work has started under an intent's permit.
+
+    A new permit for the remaining work is requested only when it is needed.
+    """
     tracked = core.requester.get_tracked_intent(intent)
     permit = tracked.permit if tracked is not None else None
     return permit is not None and any(
@@ -344,12 +354,12 @@ def has_work_started(core: CoalitionCore, intent: bytes) -> bool:
 
 
 def withdraw_intent(core: CoalitionCore, intent: bytes) -> WithdrawalResponse:
-    """Take back an undecided intent of this node, and tell every member.
+    """Withdraw one of this node's undecided intents, and notify every member.
 
-    No member asks its people to approve it any more, and approvals that were given have no effect.
+    Members stop asking their people to approve the intent, and approvals that were already given have no effect.
 
     Raises:
-        Refused: `not_found`, or `intent_decided`: nothing is left to wait for.
+        `RequestRefusedError`: `not_found` if the intent is unknown, or `intent_decided` if it is no longer pending.
     """
     tracked = core.requester.get_tracked_intent(intent)
     if tracked is None:
@@ -366,7 +376,8 @@ def withdraw_intent(core: CoalitionCore, intent: bytes) -> WithdrawalResponse:
     record = core.identity.signing_identity.create_record(
         "revocation", revocation, core.clock.now(), subject=(intent,)
     )
-    # In one batch: otherwise the next process could take up the intent again, or partners would be shown it for ever.
+    # Use one batch. Otherwise, after a crash, the node could resume the intent, or partners could see it as pending
+    # forever.
     with core.store.open_batch(durable=True):
         core.dispatch_requester_event(IntentWithdrawn(intent))
         core.publish([record])

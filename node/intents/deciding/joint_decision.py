@@ -1,4 +1,6 @@
-"""Joins the answers of the coalitions that decide on one step. Nothing is written here; `decisions` acts on the result.
+"""Combines the responses of all coalitions that decide on one step into a joint decision.
+
+This module writes nothing. `node/intents/deciding/decisions.py` acts on the result.
 
 Spec: docs/spec/crossing.md section 3.
 """
@@ -43,15 +45,18 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 
 T = TypeVar("T")
 OutputKey: TypeAlias = tuple[str, str]
-"""An asset and a partition."""
+"""An output of a step, identified as `(asset, partition)`."""
 QUORUM_GRACE_S: Final = 15
-"""How long permitted outputs wait for others whose coalition has no quorum in reach. A node restarts in less."""
+"""How long permitted outputs wait for other outputs whose coalition has no reachable quorum.
+
+A node restarts in less time than this.
+"""
 _VOTE_ORDER: Final = ("refuse", "defer", "restrict", "execute")
 
 
 @dataclass(frozen=True)
 class CoalitionDecision:
-    """The intent of a step in one coalition, with the answer of that coalition alone."""
+    """A step's intent in one coalition, together with the response from that coalition alone."""
 
     core: CoalitionCore
     tracked: TrackedIntent
@@ -59,13 +64,13 @@ class CoalitionDecision:
 
     @cached_property
     def requested_outputs(self) -> frozenset[OutputKey]:
-        """The outputs that the coalition decides on."""
+        """The `(asset, partition)` pairs of the outputs that this coalition decides on."""
         classes = self.tracked.intent.body.classes
         return frozenset((group.asset, item.partition) for group in classes for item in group.items)
 
     @property
     def undecided_outputs(self) -> frozenset[OutputKey]:
-        """The outputs that the coalition has neither permitted nor refused yet."""
+        """The `(asset, partition)` pairs of the outputs that this coalition has neither permitted nor refused yet."""
         return (
             self.requested_outputs
             if self.response.outcome in PENDING_OUTCOMES
@@ -74,7 +79,7 @@ class CoalitionDecision:
 
     @property
     def is_decision_imminent(self) -> bool:
-        """Whether its votes may come soon."""
+        """Whether this coalition's votes may arrive soon, because voting is under way or was only recently held up."""
         is_recent = self.core.clock.now() < self.tracked.intent.header.at + QUORUM_GRACE_S
         return self.tracked.status == "asking" or (self.tracked.status == "held" and is_recent)
 
@@ -84,7 +89,10 @@ def collect_output_keys(outputs: Iterable[PermittedOutput | PartitionReference])
 
 
 def combine_coalition_decisions(decisions: Sequence[CoalitionDecision], *, by_asset: bool) -> StepResponse:
-    """The meet of the answers. It names the first intent, or the one that waits or was refused, and no permit."""
+    """Combine the coalitions' responses to a step into one response that allows only what all of them allow.
+
+    The result identifies the first intent, or the intent that is pending or was refused. It does not identify a permit.
+    """
     responses = [part.response for part in decisions]
     permitted, waiting = _find_permitted_and_pending_outputs(decisions)
     outcome = _compute_joint_outcome(decisions, permitted, waiting)
@@ -118,7 +126,10 @@ def combine_coalition_decisions(decisions: Sequence[CoalitionDecision], *, by_as
 def _find_permitted_and_pending_outputs(
     decisions: Sequence[CoalitionDecision],
 ) -> tuple[dict[OutputKey, PermittedOutput], set[OutputKey]]:
-    """The outputs that all of their deciders permit, and those that one leaves open and none has refused."""
+    """Return the outputs that all of their coalitions permit, and the outputs that are still pending.
+
+    An output is pending if at least one coalition has not decided on it and none has refused it.
+    """
     permitted = intersect_permitted_outputs(
         [part.requested_outputs for part in decisions], [part.response.outputs for part in decisions]
     )
@@ -130,7 +141,8 @@ def _find_permitted_and_pending_outputs(
             - collect_output_keys(decision.response.outputs)
         )
         waiting -= refused
-    # An output needs the outputs that it is made from. Its coalition cannot know that another one has left one out.
+    # An output needs the outputs that it is derived from, and its coalition cannot know that another coalition excluded
+    # one of them.
     parents = _map_output_dependencies(decisions)
     while True:
         assets = {asset for asset, _ in permitted}
@@ -145,7 +157,7 @@ def _find_permitted_and_pending_outputs(
 
 
 def _map_output_dependencies(decisions: Sequence[CoalitionDecision]) -> dict[str, set[str]]:
-    """The outputs of a step that each of its outputs is made from, also across a border."""
+    """Map each output of a step to the other outputs that it is derived from, including across coalitions."""
     groups = [group for part in decisions for group in part.tracked.intent.body.classes]
     outputs = {(group.asset, item.partition, item.generation) for group in groups for item in group.items}
     parents: dict[str, set[str]] = {group.asset: set() for group in groups}
@@ -164,7 +176,11 @@ def _compute_joint_outcome(
     permitted: Mapping[OutputKey, PermittedOutput],
     waiting: set[OutputKey],
 ) -> StepOutcome:
-    """Wait for open outputs only if none is permitted, the step is indivisible, or votes may come soon."""
+    """Compute a step's overall outcome from its permitted and pending outputs.
+
+    The step waits for pending outputs only if no output is permitted, its outputs must be written together, or votes
+    may arrive soon.
+    """
     unsettled = {part.response.outcome for part in decisions} & PENDING_OUTCOMES
     is_indivisible = decisions[0].tracked.together
     is_worth_waiting = not permitted or is_indivisible or any(part.is_decision_imminent for part in decisions)
@@ -180,7 +196,7 @@ def _compute_joint_outcome(
 def _select_decisive_responses(
     responses: Sequence[StepResponse], outcome: StepOutcome
 ) -> Sequence[StepResponse]:
-    """The answers that have led to an outcome. Those that the node has only withdrawn come last."""
+    """Return the responses that led to an outcome, with those for intents that the node itself withdrew last."""
     decisive = [
         response
         for response in responses
@@ -192,22 +208,23 @@ def _select_decisive_responses(
 
 
 def _collect_decisive_causes(responses: Sequence[StepResponse], outcome: StepOutcome) -> list[CodedReason]:
-    """The causes of the coalitions whose answers have led to an outcome."""
+    """Return the causes from the coalitions whose responses led to an outcome."""
     causes = deduplicate_by_json(
         cause for response in _select_decisive_responses(responses, outcome) for cause in response.causes
     )
-    # The node itself withdraws the other intents of a step that is refused, or that goes on without them.
+    # Omit withdrawals, because the node itself withdraws the other intents of a step that is refused or proceeds
+    # without them.
     voted_causes = [cause for cause in causes if cause != WITHDRAWN_CAUSE]
     if outcome != "refuse":
         return voted_causes
     if any(response.outcome == "refuse" for response in responses):
         return voted_causes or causes
-    # No coalition refuses, but their permits have nothing in common.
+    # No coalition refused, but their permits have nothing in common.
     return [*(voted_causes or causes), convert_cause_to_reason(Cause(code="extent_empty"))]
 
 
 def _combine_member_votes(responses: Sequence[StepResponse]) -> dict[str, str]:
-    """For each member its lowest vote in any coalition. A missing vote is the lowest."""
+    """Return each member's most restrictive vote across all coalitions. A missing vote ranks below all others."""
 
     def rank_vote(vote: str) -> int:
         return _VOTE_ORDER.index(vote) if vote in _VOTE_ORDER else -1
@@ -217,14 +234,19 @@ def _combine_member_votes(responses: Sequence[StepResponse]) -> dict[str, str]:
 
 
 def deduplicate_by_json(values: Iterable[T]) -> list[T]:
-    """Forms in their order, each once. They are compared as JSON, because they cannot be hashed."""
+    """Remove duplicate values while preserving order, comparing them as JSON because they are not hashable."""
     return list({msgspec.json.encode(value): value for value in values}.values())
 
 
 def intersect_permitted_outputs(
     requested: Sequence[frozenset[OutputKey]], outputs: Sequence[Iterable[PermittedOutput]]
 ) -> dict[OutputKey, PermittedOutput]:
-    """The outputs that all coalitions permit, from the places that each decides on and the outputs that it permits."""
+    """Return the outputs that are permitted by every coalition that decides on them.
+
+    Args:
+        requested: For each coalition, the outputs that it decides on.
+        outputs: For each coalition, the outputs that it permits.
+    """
     permitted = [
         {(output.asset, output.partition): output for output in coalition_outputs}
         for coalition_outputs in outputs
@@ -234,7 +256,8 @@ def intersect_permitted_outputs(
     for output_key in dict.fromkeys(output_key for by_key in permitted for output_key in by_key):
         parts = [by_key[output_key] for by_key in permitted if output_key in by_key]
         if len(parts) == sum(output_key in output_keys for output_keys in requested):
-            # The items of one claim share their list of columns, and there may be thousands of each.
+            # Cache by list identity, because a claim's partitions share one list of columns and there may be thousands
+            # of both.
             claims = tuple(id(part.columns) for part in parts)
             if claims not in cache:
                 cache[claims] = _intersect_output_permissions(parts)
@@ -244,8 +267,9 @@ def intersect_permitted_outputs(
 
 
 def _intersect_output_permissions(parts: Sequence[PermittedOutput]) -> PermittedOutput | None:
-    """The meet of what several coalitions permit of one output; None if no column is left."""
-    # A list takes a name in any letter case, and a definition only as it is spelled there.
+    """Intersect what several coalitions permit for one output, or return `None` if no column remains."""
+    # Prefer the spelling from a definition, because definitions match names exactly while allowlists are
+    # case-insensitive.
     declaring = sorted((part for part in parts if part.columns), key=lambda part: part.has_allowlist)
     declared = declaring[0].columns if declaring else []
     export = merge_export_terms([part.export for part in parts if part.export is not None])
@@ -280,7 +304,7 @@ def _intersect_output_permissions(parts: Sequence[PermittedOutput]) -> Permitted
 def iter_narrowed_claims(
     decisions: Sequence[CoalitionDecision], outputs: Sequence[PermittedOutput]
 ) -> Iterator[tuple[CoalitionDecision, tuple[Claim, ...]]]:
-    """The permits that allow more than the meet, each with the claims that it has to have instead."""
+    """Yield each coalition whose permit allows more than the joint decision, with the claims it should have instead."""
     permitted = {(output.asset, output.partition): output for output in outputs}
     claimed = [
         (part, part.tracked.intent.body.classes, permit.body.claims)
@@ -291,7 +315,8 @@ def iter_narrowed_claims(
     for _, classes, claims in claimed:
         for claim in claims:
             asset = classes[claim.index].asset
-            # A class means something only beside its own state. Every record has to name a list, for withdrawals.
+            # An obligation that refers to a class is meaningful only with its own coalition's state, so it is not
+            # shared. Filter lists are the exception, because withdrawals rely on every record listing them.
             shared = tuple(
                 obligation
                 for obligation in claim.obligations
@@ -312,9 +337,10 @@ def _narrow_claim(
     permitted: Mapping[OutputKey, PermittedOutput],
     obligations: Mapping[str, tuple[Obligation, ...]],
 ) -> Claim:
-    """A claim with only the items and columns of the meet, and the obligations of all coalitions.
+    """Restrict a claim to the partitions and columns of the joint decision, and add all coalitions' obligations.
 
-    A claim without an item in the meet stays as it is. `decisions.require_permitted` lets nothing of it begin.
+    A claim with no partition in the joint decision is returned unchanged, because `decisions.require_permitted`
+    prevents any of its work from starting.
     """
     output_keys = {
         i: (group.asset, group.items[i].partition) for i in convert_ranges_to_indices(claim.extent.items)
@@ -323,7 +349,7 @@ def _narrow_claim(
     if not items:
         return claim
     output, names = permitted[output_keys[min(items)]], list(map(unescape_column_name, group.columns))
-    # An export without a list stores no table, so no claim on its columns is used.
+    # An export without an allowlist stores no table, so the claim's columns are never used.
     allowed_names = set(
         names if output.has_allowlist and not output.columns else output.filter_allowed_columns(names)
     )

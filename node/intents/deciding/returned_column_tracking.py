@@ -1,4 +1,7 @@
-"""Keeps the columns that a step has returned for an export, and which assets have readers. No record has them."""
+"""Stores the columns that a step returned for an export, and which assets have downstream readers.
+
+Signed records do not contain this information.
+"""
 
 from __future__ import annotations
 
@@ -30,18 +33,20 @@ from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX, NAME_BYTES_MAX
 from comity.protocol.serialization.identifiers import AssetId, matches_type
 
 STORED_INPUTS_MAX: Final = 64
-"""Inputs among which a review looks for the sources of a column."""
+"""Maximum number of inputs stored per asset. An export review searches these inputs for the sources of a column."""
 STORED_SOURCES_MAX: Final = 16
-"""Sources that a note keeps for one column. A review shows only the first few."""
+"""Maximum number of sources stored per column. An export review shows only the first few."""
 OWN_WRITES_MAX: Final = 32
-"""Calls that one note names."""
+"""Maximum number of calls stored per asset in which the step's code appears to write data directly."""
 
 
 def record_returned_columns(core: CoalitionCore, request: ReturnedColumns) -> ReturnedColumns:
-    """Replace the note of an asset that leaves or seems to. A column keeps its shape from the most rows.
+    """Store the columns that a step returned for an asset that is or may be an export, replacing the previous list.
+
+    Each column retains the profile that was computed from the most rows.
 
     Raises:
-        Refused: `form_invalid`.
+        `RequestRefusedError`: `form_invalid` if the asset name is invalid.
     """
     asset = resolve_asset_id(core, request.asset)
     if not matches_type(asset, AssetId):
@@ -105,7 +110,7 @@ def record_downstream_readers(core: CoalitionCore, request: StepRequest) -> None
         if not matches_type(asset, AssetId) or not is_internal_by_default(core, asset):
             continue
         returned_columns = find_returned_columns(core, asset) or ReturnedColumns(asset, [])
-        # A code location can withdraw only the readers that it has declared.
+        # A code location can retract only the readers that it declared, and not readers that the node observed.
         if (returned_columns.reader, reader) not in (
             (reader, reader),
             ("declared", "observed"),
@@ -115,7 +120,7 @@ def record_downstream_readers(core: CoalitionCore, request: StepRequest) -> None
 
 
 def is_possible_export(core: CoalitionCore, asset: str, export_hint: str) -> bool:
-    """Whether an asset is an export in any coalition, or may be one."""
+    """Check whether an asset is an export in any coalition, or might be one."""
     if is_likely_export_without_entry(core, asset, export_hint) or may_be_unclassified(core, asset):
         return True
     governances = (coalition.record_set.get_governance() for coalition in core.coalitions.list_active_cores())

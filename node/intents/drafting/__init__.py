@@ -1,1 +1,1 @@
-"""From a step to the draft of an intent for each coalition that decides on it. Nothing is filed yet."""
+"""Drafts an intent for each coalition that decides on a step. Nothing is submitted at this stage."""

@@ -1,4 +1,4 @@
-"""Writes the evidence of a step's context, and replaces it while the step waits.
+"""Signs attestation evidence about a step's execution context, and replaces the evidence while the step waits.
 
 Spec: docs/spec/evidence.md sections 2 and 4.
 """
@@ -31,13 +31,15 @@ def sign_attestation(
     key: bytes = b"",
     hardware_quote: bytes = b"",
 ) -> SignedRecord:
-    """Sign the evidence of a context. Without `quoted` it is a software measurement.
+    """Sign an attestation record that describes a step's execution context.
+
+    Without `hardware_quote`, the evidence is a software measurement.
 
     Args:
-        challenges: those that the evidence answers; by default the recent ones.
+        challenges: The challenges that the evidence responds to. Defaults to the recently received challenges.
 
     Raises:
-        Refused: `form_invalid`, `evidence_unwritable`.
+        `RequestRefusedError`: `form_invalid` or `evidence_unwritable`.
     """
     now, identity, measurement = (
         core.clock.now(),
@@ -49,7 +51,7 @@ def sign_attestation(
         challenges = core.challenges.ids if is_recent else ()
     tracked = core.requester.peek(intent)
     previous = tracked.get_attestation() if tracked is not None else None
-    # A later time says which evidence is the newer one.
+    # Use a strictly later timestamp, because the timestamp determines which evidence is newer.
     at = max(now, previous.header.at + 1) if previous is not None else now
     try:
         body = Attestation(
@@ -72,9 +74,9 @@ def sign_attestation(
 def replace_evidence(
     core: CoalitionCore, intent: bytes, evidence: SignedRecord, *, lapsed: bool = False
 ) -> None:
-    """Give an intent new evidence. The members are asked again if the context is another one.
+    """Attach new attestation evidence to an intent, and request a new vote if the execution context has changed.
 
-    A permit is also replaced if it has lapsed, or if it names the key of another process.
+    A new vote is also requested if the permit has lapsed or is bound to another process's key.
     """
     tracked = core.requester.get_tracked_intent(intent)
     if tracked is None:

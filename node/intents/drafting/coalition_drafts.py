@@ -1,4 +1,7 @@
-"""Drafts a step's share for each of its coalitions, in one execution mode and realm; skips steps in audit mode."""
+"""Drafts a step's intent for each of its coalitions, using the same execution mode and environment for all.
+
+Steps in audit mode are skipped.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ from comity.protocol.serialization.identifiers import sha256
 
 @dataclass(frozen=True, slots=True)
 class CoalitionDraft:
-    """The draft of a step for one coalition."""
+    """A step's drafted intent for one coalition, with the part of the request that it was built from."""
 
     core: CoalitionCore
     request: StepRequest
@@ -44,7 +47,7 @@ class CoalitionDraft:
 
 
 def is_step_in_audit_mode(core: CoalitionCore, request: StepRequest) -> bool:
-    """Whether a step runs as before: no coalition that governs it enforces its policy on it."""
+    """Check whether a step runs unchanged because every coalition that governs it has it in audit mode."""
     if not core.read_audit_mode().patterns:
         return False
     require_coalitions_available(core, request)
@@ -56,14 +59,14 @@ def is_step_in_audit_mode(core: CoalitionCore, request: StepRequest) -> bool:
 def split_step_request(
     cores: Sequence[CoalitionCore], request: StepRequest, defaults: StepDefaults, realm: str = ""
 ) -> Mapping[CoalitionCore, StepRequest]:
-    """The share of a step for each coalition that decides on it. Empty if there is nothing to decide.
+    """Split a step's request into one request per deciding coalition. The result is empty if none has to decide.
 
     Raises:
-        Refused: as `divided` and `build_coalition_requests`.
+        `RequestRefusedError`: for the same reasons as `split_step_by_coalition` and `build_coalition_requests`.
     """
     first, *others = cores
     if not others:
-        # There is no border, so the share is the step as it was given.
+        # With only one coalition, the request needs no splitting.
         return {first: request} if is_governed(first, request) and request.outputs else {}
     step = split_step_by_coalition(
         cores, request, realm or predict_environment(first, request.credential, request.ticket)
@@ -74,10 +77,13 @@ def split_step_request(
 def draft_step_intents(
     core: CoalitionCore, request: StepRequest, defaults: StepDefaults
 ) -> list[CoalitionDraft]:
-    """The drafts of a step, in the same way for all of its coalitions. Empty if there is nothing to decide.
+    """Draft a step's intent for each deciding coalition, all in the same execution mode.
+
+    The result is empty if no coalition has to decide.
 
     Raises:
-        Refused: as `shares` and `draft`; `way_not_possible`, `realm_mixed`.
+        `RequestRefusedError`: `way_not_possible`, `realm_mixed`, or any error from `split_step_request` or
+            `draft_intent`.
     """
     return draft_coalition_intents(split_request_with_common_mode(core, request, defaults), defaults)
 
@@ -123,7 +129,7 @@ def draft_coalition_intents(
         raise RequestRefusedError(
             "realm_mixed", message, 409, "To review them, run `comity credential list`."
         )
-    # An intent is found again only by a step that is equal in all of its coalitions.
+    # Use a joint key, so that an intent is resumed only by a step that is identical in all of its coalitions.
     joint_dedup = sha256(b"".join(coalition_draft.chosen.draft.dedup for coalition_draft in coalition_drafts))
     drafts = (
         replace(coalition_draft.chosen.draft, dedup=joint_dedup, legacy_dedup=joint_dedup)
@@ -141,7 +147,10 @@ def find_unavailable_inputs(
     realm: str,
     output_columns: frozenset[str] | None = None,
 ) -> list[tuple[str, str]]:
-    """The slots that a step waits for, as in `resolve_input_versions`: a coalition lacks them, and they cannot cross into it."""
+    """Return the `(asset, partition)` inputs that a step has to wait for.
+
+    These are the inputs for which some coalition has no usable version and cannot get one from another coalition.
+    """
     slots = list(slots)
     unavailable: dict[tuple[str, str], None] = {}
     for coalition in core.coalitions.list_active_cores():
@@ -159,5 +168,8 @@ def find_unavailable_inputs(
 def split_audit_mode_request(
     core: CoalitionCore, request: StepRequest, defaults: StepDefaults
 ) -> Mapping[CoalitionCore, StepRequest]:
-    """The step in audit mode as each coalition would judge it. If none would, the first one notes that."""
+    """Split a step in audit mode into the request that each coalition would evaluate.
+
+    If no coalition would evaluate the step, the whole request is assigned to `core`, which records that fact.
+    """
     return split_step_request(list(core.coalitions), request, defaults) or {core: request}

@@ -1,4 +1,8 @@
-"""Writes the classes and sources of columns into an intent: from definitions, found copies and older rows."""
+"""Adds annotations to an intent that state the classes and the source columns of its output columns.
+
+The annotations come from asset definitions, from detected copies of columns, and from rows retained from earlier
+versions.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +40,10 @@ from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.name_escaping import escape_column_name, unescape_column_name
 
 WILDCARD_SOURCES_MAX: Final = 256
-"""Classed columns that stand for `ALL_COLUMNS` in a note, so that an intent stays small. dbt's process finds
-a class that is lost by this, and refuses the model."""
+"""Maximum number of classified columns that `ALL_COLUMNS` expands to in an annotation, to keep intents small.
+
+If this limit causes a class to be lost, the dbt process detects the loss and refuses the model.
+"""
 
 
 def add_column_annotations(
@@ -47,17 +53,18 @@ def add_column_annotations(
     assumed_inputs: Sequence[VerifiedInput] = (),
     copies: Sequence[ColumnCopy] = (),
 ) -> tuple[PartitionGroup, ...]:
-    """The classes of an intent with the notes of their outputs. Records before the third edition cannot hold notes.
+    """Return an intent's partition groups, annotated with the classes and source columns of each output column.
 
-    Sources that have no class are left out. So the intent of a large dbt project stays small, and names few columns.
+    Sources that have no class are omitted, so the intent of a large dbt project stays small and names few columns. No
+    annotations are added before the third edition of the protocol, whose records are the first to support them.
 
     Args:
-        outputs: by whole asset id.
-        supposed: inputs that count as made, beside those of the classes.
-        copies: as `get_applicable_column_copies` gives them.
+        outputs: The step's outputs, keyed by fully qualified asset ID.
+        assumed_inputs: Inputs to treat as materialized, in addition to the inputs of the partition groups.
+        copies: The detected column copies, as returned by `get_applicable_column_copies`.
 
     Raises:
-        Refused: `form_invalid`, if a note names something that is not a class.
+        `RequestRefusedError`: `form_invalid` if an annotation contains an invalid class name.
     """
     governance = core.record_set.get_governance()
     if governance is None or governance.edition < Edition.THIRD:
@@ -84,7 +91,7 @@ def add_column_annotations(
             *get_policy_column_classes(governance, asset).values(),
         )
     annotated_groups: list[PartitionGroup] = []
-    # Parents come before the outputs that are made from them.
+    # Each output's parents come before it in this list.
     for group in partition_groups:
         output = outputs[group.asset]
         own_copies = [copy for copy in copies if copy.asset == group.asset]
@@ -119,21 +126,22 @@ def add_column_annotations(
 
 
 def get_applicable_column_copies(core: CoalitionCore, request: StepRequest) -> Sequence[ColumnCopy]:
-    """The copies of columns that a coalition takes into account: none before the fifth edition."""
+    """Return the copied columns that a step reported, or nothing if the coalition predates protocol edition 5."""
     return request.column_copies if core.record_set.edition >= Edition.FIFTH else ()
 
 
 def add_copy_sources_to_annotations(
     governance: Governance, annotation_specs: Iterable[ColumnAnnotationSpec], copies: Iterable[ColumnCopy]
 ) -> list[ColumnAnnotationSpec]:
-    """The notes of an output, in which each of its copies has its source, as if the definition declared it."""
+    """Return an output's column annotations with the source of each detected copy added, as if it were declared."""
     annotations = list(annotation_specs)
     for copy in copies:
         annotation = next(
             (annotation for annotation in annotations if annotation.name == copy.column),
             ColumnAnnotationSpec(copy.column),
         )
-        # No class follows into a column that a policy lists with another class, so the note states the classes.
+        # A column that a policy lists with another class inherits no classes, so the annotation has to state them
+        # explicitly.
         key = compute_column_key(escape_column_name(copy.column))
         is_listed = any(key in keys for keys in get_listed_column_classes(governance, copy.asset).values())
         classes = [name for name in copy.classes if name != REPLACED] if is_listed else []
@@ -152,7 +160,7 @@ def _iter_input_column_names(
     group: PartitionGroup,
     earlier_groups: Sequence[PartitionGroup],
 ) -> Iterator[str]:
-    """The names that columns of an output's inputs may have, through the outputs of the same intent, too."""
+    """Yield the possible column names of an output's inputs, including inputs of its parents in the same intent."""
     visited, pending = set[int](), [group]
     while pending:
         output = pending.pop()
@@ -178,10 +186,10 @@ def _add_classes_from_retained_rows(
     group: PartitionGroup,
     annotation_specs: Iterable[ColumnAnnotationSpec],
 ) -> list[ColumnAnnotationSpec]:
-    """Notes that also give each column the classes that it has in the versions whose rows may stay in the table."""
+    """Add to an output's column annotations the classes from earlier versions whose rows may remain in the table."""
     versions = {item.previous for item in group.items if item.previous is not None}
     if group.items[0].partition:
-        # One table has all partitions.
+        # All partitions are stored in the same table.
         versions.update(head.actuation for head in list_effective_heads(core, group.asset))
     older = {
         (state.column_classes, version.body.content.columns)
@@ -212,7 +220,7 @@ def _build_column_annotations(
             escape_column_name(annotation_spec.name),
             sorted(set(annotation_spec.classes) - {PLAIN}),
         )
-        # The column's own name needs no note.
+        # A source with the same name as the column needs no annotation.
         sources = {
             source
             for source in map(escape_column_name, annotation_spec.sources)
@@ -224,7 +232,7 @@ def _build_column_annotations(
             if ALL_COLUMNS_KEY in classified_keys or compute_matching_keys(source) & classified_keys
         )
         full_copies = [copy for copy in copies if copy.is_whole and copy.column == annotation_spec.name]
-        # Names of another coalition do not cross, unless an obligation has named them already.
+        # Column names from another coalition are not disclosed, unless an obligation has already named them.
         nameable_copies = (
             copy
             for copy in full_copies

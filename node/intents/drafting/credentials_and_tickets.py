@@ -1,7 +1,7 @@
-"""Finds the credential and the launch ticket under which a step is asked for.
+"""Finds the credential and the launch ticket that authorize a step's request.
 
-Both belong to one coalition. If several decide on a step, the same key needs a credential in each, and signs a ticket
-for each.
+Each credential and ticket belongs to one coalition. If several coalitions decide on a step, the same key needs a
+credential in each of them, and signs a separate ticket for each.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import VerifiedRecord
 
 PREVIEW_PREFIX: Final = "preview/"
-"""The beginning of the realm of each preview."""
+"""The prefix of every preview environment's name."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepDefaults:
-    """The values of the node's configuration for a step that does not name its own."""
+    """The purpose and credential from the node's settings, used for steps that don't specify their own."""
 
     purpose: str
     credential: bytes | None
 
 
 def get_coalition_defaults(core: CoalitionCore, defaults: StepDefaults) -> StepDefaults:
-    """The defaults for one of several coalitions, each of which has its own credential for automation."""
+    """Return the step defaults for one coalition, using its own automation credential if the node has several."""
     return (
         replace(defaults, credential=get_default_credential_id(core))
         if core.coalitions.has_multiple
@@ -57,9 +57,10 @@ def get_coalition_defaults(core: CoalitionCore, defaults: StepDefaults) -> StepD
 
 
 def predict_environment(core: CoalitionCore, credential: str, ticket: str) -> str:
-    """The realm in which a step with this credential or ticket will work, unless it does so in a less harmful way.
+    """Predict the environment in which a step with this credential or launch ticket will run.
 
-    A malformed credential or ticket is refused when the step is drafted. Until then, the usual realm is assumed.
+    The actual environment can differ if the step uses a lower-impact execution mode. A malformed credential or ticket
+    is refused later, when the intent is drafted, so this function assumes the default environment in that case.
     """
     if credential.startswith(PREVIEW_PREFIX):
         return credential
@@ -89,7 +90,7 @@ def _decode_tickets(text: str) -> list[SignedRecord]:
 
 
 def _select_ticket(core: CoalitionCore, text: str) -> SignedRecord | None:
-    """The ticket for a coalition among those of a run, or else the first."""
+    """Return the launch ticket for this coalition from a run's encoded tickets, falling back to the first ticket."""
     tickets = _decode_tickets(text) if text else []
     return min(tickets, key=lambda ticket: ticket.header.coalition != core.coalition, default=None)
 
@@ -100,10 +101,12 @@ def _get_ticket_credential_id(core: CoalitionCore, text: str) -> bytes | None:
 
 
 def verify_launch_ticket(core: CoalitionCore, text: str, run: RunReference) -> SignedRecord | None:
-    """The launch ticket of a run in one coalition, verified. None if it has only tickets for others of this node.
+    """Verify and return a run's launch ticket for one coalition.
+
+    Return `None` if the run has no ticket, or has tickets only for this node's other coalitions.
 
     Raises:
-        Refused: `ticket_unreadable`, `ticket_unverified`, `ticket_used`.
+        `RequestRefusedError`: `ticket_unreadable`, `ticket_unverified`, or `ticket_used`.
     """
     record = _select_ticket(core, text)
     if record is None or any(
@@ -142,10 +145,10 @@ def verify_launch_ticket(core: CoalitionCore, text: str, run: RunReference) -> S
 def resolve_step_credential(
     core: CoalitionCore, request: StepRequest, defaults: StepDefaults
 ) -> VerifiedRecord[Credential]:
-    """The credential that a step names, that of its ticket, or else the default.
+    """Return the credential that a step specifies, falling back to its ticket's credential and then the default.
 
     Raises:
-        Refused: `credential_missing`, `credential_unknown`, `restore_unconfirmed`.
+        `RequestRefusedError`: `credential_missing`, `credential_unknown`, or `restore_unconfirmed`.
     """
     credential_id = _get_ticket_credential_id(core, request.ticket)
     if request.credential:
@@ -184,9 +187,9 @@ def resolve_step_credential(
 
 
 def _find_counterpart_credential(core: CoalitionCore, credential: bytes) -> bytes:
-    """A credential of this coalition for the holder of one of another coalition: the same subject, key and realm.
+    """Map a credential from another coalition to one in this coalition with the same subject, key, and environment.
 
-    The credential for automation never takes its place, because it may allow what the holder may not.
+    The automation credential is never used as a substitute, because it may allow more than the holder is allowed to do.
     """
     source_core = core.coalitions.find_core_with_record(credential, core)
     original = source_core.record_set.get(credential, Credential) if source_core is not core else None
@@ -216,7 +219,10 @@ def _find_counterpart_credential(core: CoalitionCore, credential: bytes) -> byte
 
 
 def _format_issue_command(core: CoalitionCore, template: VerifiedRecord[Credential]) -> str:
-    """The command that gives the holder of a credential one in a coalition. Without a pattern it would cover all."""
+    """Return the command that issues a credential in a coalition to the holder of the `template` credential.
+
+    The command includes a pattern option, because a credential without a pattern would cover every asset.
+    """
     body, realm = template.body, get_credential_environment(template.body)
     arguments = [
         (
@@ -243,7 +249,10 @@ def _format_coalition_option(core: CoalitionCore) -> str:
 
 
 def _resolve_credential_reference(core: CoalitionCore, text: str) -> bytes:
-    """The credential with an id, or the one for a preview, such as `preview/pr-12`. A preview never gets another."""
+    """Resolve a credential ID or a preview name, such as `preview/pr-12`, to the ID of the credential to use.
+
+    A preview never falls back to any credential other than its own.
+    """
     if not text.startswith(PREVIEW_PREFIX):
         credential_id = parse_hex_id(text, "credential")
         return resolve_renewed_credential(

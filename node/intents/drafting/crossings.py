@@ -1,7 +1,8 @@
-"""Describes inputs that cross into another coalition, and refuses crossings without owners' consent or sealing.
+"""Describes a step's cross-coalition inputs, and refuses transfers that lack owner consent or required sealing.
 
-It writes the share of a step for each coalition that decides on it. All that a coalition learns of the others is here.
-A version that a coalition has no record of crosses as its governance state, without its name, content or lineage.
+This module builds the part of a step's request that each deciding coalition sees, so everything that a coalition learns
+about the others originates here. If a coalition has no record of a version, it receives only the version's governance
+state, and not its name, content, or lineage.
 
 Spec: docs/spec/crossing.md section 2.
 """
@@ -81,14 +82,16 @@ from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 ROUNDS_MAX: Final = 16
-"""Borders that the data of one step cross in a row, from one of its outputs to the next."""
+"""Maximum number of consecutive coalition boundaries that data can cross within one step, from one output to the next.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class _VersionBatch:
-    """Versions of one asset that are alike in all that crosses. `state` lacks the classes of columns.
+    """Versions of one asset that are identical in everything that is disclosed to another coalition.
 
-    If they come from a recognised coalition, `versions` are the ids of their records there.
+    Column classes are stored in `columns` and not in `state`. If the versions come from a recognized coalition,
+    `versions` contains the IDs of their records there.
     """
 
     slots: tuple[VersionSlot, ...]
@@ -102,10 +105,11 @@ class _VersionBatch:
 def build_coalition_requests(
     step: StepCoalitionPlan, defaults: StepDefaults
 ) -> dict[CoalitionCore, CoalitionStepRequest]:
-    """The share of each coalition that decides on a step.
+    """Split a step into one request for each coalition that decides on it, including its cross-coalition inputs.
 
     Raises:
-        Refused: `crossing_not_agreed`, `crossing_not_possible`, or the cause for which a version is no lineage.
+        `RequestRefusedError`: `crossing_not_agreed`, `crossing_not_possible`, or the cause that makes an input version
+            invalid as lineage.
     """
     purpose, is_known = resolve_common_purpose(step.deciders, step.request.purpose, defaults.purpose)
     values = {field.name: getattr(step.request, field.name) for field in fields(StepRequest)}
@@ -127,7 +131,7 @@ class _CrossingPlanner:
         self._inputs: dict[tuple[CoalitionCore, str], list[_VersionBatch]] = {}
         self._checked: set[tuple[CoalitionCore, str]] = set()
         self._parents: dict[str, _VersionBatch] = {}
-        """Outputs that cross into a coalition which does not decide on them, in the state that they will have."""
+        """The predicted state of each output that feeds into a coalition that does not decide on that output."""
 
     def build_coalition_request(
         self, core: CoalitionCore, full_request: CoalitionStepRequest
@@ -174,11 +178,11 @@ class _CrossingPlanner:
         )
 
     def _list_same_coalition_inputs(self, core: CoalitionCore, asset: str) -> list[InputSpec]:
-        """The slots of an input for which a coalition has to rely on its own records."""
+        """Return the partitions of an input that a coalition must verify against its own records."""
         slots = self._step.inputs[asset]
         if _is_governed_partner_asset(core, asset):
             return [entry for entry, _ in slots]
-        # Partitions that were never made are not missing, if others were.
+        # A partition that was never materialized doesn't count as missing if other partitions were materialized.
         has_versions = bool(self._step.list_input_versions(asset))
         return [
             entry
@@ -189,7 +193,7 @@ class _CrossingPlanner:
     def _list_cross_coalition_batches(
         self, core: CoalitionCore, asset: str, output: str
     ) -> list[_VersionBatch]:
-        """The versions of an input that cross into a coalition."""
+        """Return the versions of an input that a coalition has no record of, in batches of equivalent versions."""
         if _is_governed_partner_asset(core, asset):
             return []
         versions = [
@@ -211,7 +215,7 @@ class _CrossingPlanner:
         return self._inputs[core, asset]
 
     def _require_valid_input(self, version: InputVersion, output: str) -> None:
-        """Check a version in each coalition that has its record, and does not judge it for this output anyway."""
+        """Validate an input version in each coalition that has its record but does not evaluate `output` itself."""
         _, asset, partition, _ = version.slot
         target = self._step.outputs[output]
         for core in version.records.keys() - target.deciders:
@@ -225,7 +229,10 @@ class _CrossingPlanner:
     def update_predicted_outputs(
         self, requests: Mapping[CoalitionCore, CoalitionStepRequest], defaults: StepDefaults
     ) -> bool:
-        """Judge the outputs that cross, as the coalitions that decide on them will. Returns whether a state changed."""
+        """Predict the state of each output that feeds into another coalition, and return whether any state changed.
+
+        Each output is evaluated in the same way as its deciding coalitions will evaluate it.
+        """
         outputs = self._step.outputs
         edges = ((child, parent) for child in outputs.values() for parent in child.parents)
         crossing = {parent for child, parent in edges if not child.deciders <= outputs[parent].deciders}
@@ -252,13 +259,16 @@ def _require_lineage(core: CoalitionCore, version: VerifiedRecord[Materializatio
 
 
 def _is_governed_partner_asset(core: CoalitionCore, asset: str) -> bool:
-    """Whether another member has to vouch for an asset itself, because the coalition's policy covers it."""
+    """Check whether an asset is written by another member and covered by this coalition's policy.
+
+    That member has to provide the records for such an asset itself.
+    """
     is_partner_asset = core.record_set.epoch.find_asset_writer(asset) not in (None, core.identity.member)
     return is_partner_asset and require_governance(core).is_governed(asset)
 
 
 def _merge_equivalent_batches(equivalent: list[_VersionBatch]) -> Iterator[_VersionBatch]:
-    """Versions that are alike as one crossing, or as several if one voucher cannot cover them all."""
+    """Merge equivalent versions into one batch, or into several if a single voucher cannot cover them all."""
     batch_size = VOUCHER_VERSIONS_MAX if equivalent[0].vouched else len(equivalent)
     equivalent = sorted(equivalent, key=lambda batch: batch.slots)
     for chunk in (equivalent[at : at + batch_size] for at in range(0, len(equivalent), batch_size)):
@@ -269,7 +279,10 @@ def _merge_equivalent_batches(equivalent: list[_VersionBatch]) -> Iterator[_Vers
 def _build_version_batch(
     version: InputVersion, target_core: CoalitionCore, recognized: Sequence[CoalitionCore]
 ) -> _VersionBatch:
-    """A version with all that any coalition says of it. The first recognised coalition that has it is to vouch."""
+    """Build a single-version batch that merges a version's governance state from every coalition that has its record.
+
+    The first recognized coalition that has the version is chosen to provide the voucher.
+    """
     batches: list[_VersionBatch] = []
     source_core, vouched = next((core for core in recognized if core in version.records), None), None
     for core, state in version.get_governance_states().items():
@@ -287,7 +300,8 @@ def _build_version_batch(
         )
         if core is source_core:
             vouched = VouchedState(core.coalition, build_vouched_state(core.record_set, governance, source))
-            # Its columns cross as they are stated, in `_build_crossing`. Its owners have to agree by their own names.
+            # `_build_crossing` transfers the column classes as the voucher states them. The owners must consent under
+            # their own names.
             translated_classes = _translate_vouched_state(target_core, vouched).data_classes
             data = replace(
                 data, state=msgspec.structs.replace(state, data_classes=translated_classes), columns={}
@@ -318,7 +332,10 @@ def _create_voucher_checker(core: CoalitionCore) -> VoucherChecker:
 def _iter_vouchable_entries(
     core: CoalitionCore, asset: str, purpose: str, data: Iterable[_VersionBatch]
 ) -> Iterator[bytes]:
-    """The entries of the crossings that this node would vouch for. The core keeps the reasons of the others."""
+    """Yield the voucher entries for the cross-coalition inputs that this node would endorse.
+
+    For the remaining inputs, the reason for the objection is stored in the core.
+    """
     for batch in data:
         for source_core in core.coalitions.list_other_cores(core):
             if batch.vouched is not None and source_core.coalition == batch.vouched.coalition:
@@ -336,7 +353,7 @@ def _iter_vouchable_entries(
 def _predict_output_states(
     core: CoalitionCore, request: CoalitionStepRequest, defaults: StepDefaults
 ) -> Iterable[tuple[str, _VersionBatch]]:
-    """The outputs of a share as they will be if they get the approvals that they need."""
+    """Yield the predicted state of each output in a coalition's request, assuming it gets all required approvals."""
     context = build_draft_evaluation_context(core, draft_intent(core, request, defaults))
     evaluation = evaluate_vote_request(context)
     if not isinstance(evaluation, EvaluationFault) and any(
@@ -351,7 +368,7 @@ def _predict_output_states(
             503,
         )
     for group, group_evaluation in zip(context.intent.body.classes, evaluation.classes, strict=True):
-        # The weight changes with time, and an equal step has to find its intent again.
+        # Reset the weight, because it changes over time and an identical step must be able to find its earlier intent.
         state = msgspec.structs.replace(
             add_obligations_to_state(group_evaluation.state, group_evaluation.outcome.obligations), weight=0
         )
@@ -365,7 +382,7 @@ def _predict_output_states(
 
 
 def _group_column_keys_by_class(classified: ColumnsByLabel) -> dict[str, frozenset[bytes]]:
-    """The keys of the columns of each class, without the assets in which the classes were given."""
+    """Group column keys by class name, discarding the asset in which each class was assigned."""
     by_class: dict[str, frozenset[bytes]] = {}
     for (name, _), keys in classified.items():
         by_class[name] = by_class.get(name, frozenset[bytes]()) | keys
@@ -373,7 +390,7 @@ def _group_column_keys_by_class(classified: ColumnsByLabel) -> dict[str, frozens
 
 
 def _merge_across_coalitions(parts: Sequence[_VersionBatch]) -> _VersionBatch:
-    """The same data by the records of several coalitions: no owner, class or restriction of any gets lost."""
+    """Merge several coalitions' descriptions of the same data, preserving every owner, class, and restriction."""
     states = [part.state for part in parts]
     state = GovernanceState(
         tier=max(state.tier for state in states),
@@ -400,7 +417,11 @@ def _merge_across_coalitions(parts: Sequence[_VersionBatch]) -> _VersionBatch:
 
 
 def _compute_origin_id(core: CoalitionCore, data: _VersionBatch) -> bytes:
-    """The name of some versions in one coalition. Without this node's secret, or their ids, nobody can test a guess."""
+    """Compute the opaque ID by which a coalition refers to a batch of versions from another coalition.
+
+    Without this node's secret or the versions' record IDs, nobody can confirm a guess about which versions it refers
+    to.
+    """
     if data.vouched is not None:
         return compute_origin_digest(core.coalition, data.versions)
     return hmac.digest(
@@ -415,7 +436,10 @@ def _build_crossing(
     output_specs: Sequence[OutputSpec],
     notes: Sequence[ColumnAnnotationSpec],
 ) -> Crossing:
-    """The crossing of some data into an output: the classes of only those columns that the output can have."""
+    """Build the `Crossing` that describes a cross-coalition input to an output.
+
+    It includes the classes of only those columns that the output can contain.
+    """
     governance, declared = require_governance(core), collect_output_columns(core, output_specs)
     classified: ColumnsByLabel = defaultdict(set)
     state, vouched_keys = data.state, dict[str, frozenset[bytes]]()
@@ -452,7 +476,7 @@ def _build_crossing(
 def _require_owner_consent(
     core: CoalitionCore, asset: str, purpose: str, data: Sequence[_VersionBatch]
 ) -> None:
-    """Check that a coalition can read crossings, and that each owner outside of it has agreed to this one."""
+    """Check that a coalition supports cross-coalition inputs, and that every outside owner consents to the transfer."""
     if core.record_set.edition < Edition.THIRD:
         raise RequestRefusedError(
             "crossing_not_possible",
@@ -490,7 +514,7 @@ def _require_owner_consent(
 
 
 def _require_output_sealed(core: CoalitionCore, asset: str, data: Sequence[_VersionBatch]) -> None:
-    """Check that data which a recognised coalition seals enter only an asset that is sealed here, too."""
+    """Check that data that a recognized coalition seals flows only into an asset that this coalition also seals."""
     source_cores = {source_core.coalition: source_core for source_core in list_recognized_source_cores(core)}
     for batch, vouched in ((batch, batch.vouched) for batch in data if batch.vouched is not None):
         source_core = source_cores[vouched.coalition]
@@ -510,7 +534,10 @@ def _require_output_sealed(core: CoalitionCore, asset: str, data: Sequence[_Vers
 def _require_vouched_consent(
     core: CoalitionCore, owner: str, to: Destination, data: Sequence[_VersionBatch]
 ) -> None:
-    """Check that the owners behind a stand-in have agreed to a further crossing, by their coalition's vouchers."""
+    """Check that vouchers from a recognized coalition show that its data owners consent to an onward transfer.
+
+    `owner` is the placeholder owner that represents the members of that coalition.
+    """
     for batch in data:
         if owner not in batch.state.owners or is_placeholder_owner(owner, core.coalition):
             continue
@@ -525,7 +552,7 @@ def _require_vouched_consent(
             for coalition_core, ids in ids_by_coalition.items()
         ]
         if all(checker.list_nonconsenting_owners(ids, [owner], to) for checker, ids in checks):
-            # Data that are wrong or out of date lose their vouchers, too. That is then the cause to tell.
+            # Invalidated or outdated data also loses its vouchers, so report that as the cause if it applies.
             for version in versions:
                 _require_lineage(*version)
             voucher_problems = (checker.find_missing_voucher(ids, owner) for checker, ids in checks)

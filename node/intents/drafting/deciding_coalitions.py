@@ -1,7 +1,7 @@
-"""Finds the coalitions that decide on each output of a step, in a node that has several.
+"""Determines which coalitions decide on each output of a step, for a node that belongs to several.
 
-A coalition decides on an output if its policy covers the output or something that the output is made from. It also
-decides if another of its members owns some of these data, whatever their names are by now.
+A coalition decides on an output if its policy covers the output or anything that the output is derived from. It also
+decides if one of its other members owns some of that data, regardless of which assets the data has flowed into.
 
 Spec: docs/spec/crossing.md section 1.
 """
@@ -32,7 +32,7 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 @dataclass(frozen=True, slots=True)
 class InputVersion:
-    """The newest version of an input, with its record in each coalition that has one."""
+    """The latest version of an input, with its record in each coalition that has one."""
 
     records: dict[CoalitionCore, VerifiedRecord[MaterializationRecord]]
 
@@ -49,10 +49,11 @@ class InputVersion:
         }
 
     def map_owners_to_coalitions(self) -> dict[str, list[CoalitionCore]]:
-        """The other owners, each with the coalitions in which it is heard.
+        """Map each of the version's other owners to the coalitions in which that owner's consent is requested.
 
-        An owner is heard where it is a member, and only the records there say whether it has released its say. If it
-        is a member nowhere, it has agreed that its data cross into a coalition, and that one is heard in its place.
+        Consent is requested where the owner is a member, and only the records there show whether it has waived its
+        right to consent. An owner that is in none of these coalitions has agreed to transfer its data into one, and
+        that coalition decides on its behalf.
         """
         states, coalitions_by_owner = self.get_governance_states(), dict[str, list[CoalitionCore]]()
         for owner in sorted(
@@ -60,7 +61,7 @@ class InputVersion:
         ):
             member_in = [core for core in states if was_member(core.record_set.chain, owner)]
             if not member_in and any(is_placeholder_owner(owner, core.coalition) for core in states):
-                # The record in that coalition names the owners themselves.
+                # This placeholder represents a coalition whose own record lists the actual owners.
                 continue
             if not member_in and _is_represented_by_placeholder(owner, states):
                 continue
@@ -72,7 +73,10 @@ class InputVersion:
 
 
 def _is_represented_by_placeholder(owner: str, states: Mapping[CoalitionCore, GovernanceState]) -> bool:
-    """Whether only the organization's own coalition names an owner, and the others name the stand-in of its region."""
+    """Check whether coalitions with partners list an owner only through the placeholder for the owner's coalition.
+
+    In that case, only the organization's single-member coalition lists the owner by name.
+    """
     shared_owners = {
         name for core, state in states.items() if not core.is_sole_member for name in state.owners
     }
@@ -87,7 +91,7 @@ def _iter_other_owners(core: CoalitionCore, state: GovernanceState) -> Iterator[
 
 
 def _follow_successors(core: CoalitionCore, owner: str) -> CoalitionCore:
-    """The coalition that has taken the place of another, if an owner went along; otherwise the same."""
+    """Return the latest successor of a coalition that `owner` also joined, or the coalition itself if there is none."""
     successor = core.coalitions.find_successor(core)
     return (
         _follow_successors(successor, owner)
@@ -99,7 +103,7 @@ def _follow_successors(core: CoalitionCore, owner: str) -> CoalitionCore:
 def find_latest_input_version(
     cores: Iterable[CoalitionCore], asset: str, partition: str, realm: str
 ) -> InputVersion | None:
-    """The records that `find_latest_heads` names; None if no coalition has one."""
+    """Return the latest version of an asset partition across the given coalitions, or `None` if none has a record."""
     heads = find_latest_heads(cores, asset, partition, realm).items()
     records = {
         core: coalition_record
@@ -111,11 +115,11 @@ def find_latest_input_version(
 
 @dataclass(frozen=True, slots=True)
 class RequestedOutput:
-    """One asset that a step makes.
+    """One asset that a step materializes, with its dependencies and the coalitions that decide on it.
 
     Attributes:
-        inputs: the inputs of the step that it is made from, by their whole ids.
-        parents: the other outputs of the step that it is made from.
+        inputs: The fully qualified IDs of the step's inputs that the asset is derived from.
+        parents: The step's other outputs that the asset is derived from.
     """
 
     specs: list[OutputSpec]
@@ -126,12 +130,12 @@ class RequestedOutput:
 
 @dataclass(frozen=True, slots=True)
 class StepCoalitionPlan:
-    """A step, divided among the coalitions of a node.
+    """A step's inputs and outputs, with the coalitions that decide on each output.
 
     Attributes:
-        inputs: by asset, the slots that the step reads, each with its newest version if there is one.
-        outputs: by asset, each after its parents.
-        deciders: the coalitions with partners first. Empty if no policy covers the step.
+        inputs: For each input asset, the partitions that the step reads, each with its latest version if it has one.
+        outputs: The outputs, keyed by asset and ordered so that each comes after its parents.
+        deciders: The deciding coalitions, starting with those that have partners. Empty if no policy covers the step.
     """
 
     request: StepRequest
@@ -147,11 +151,11 @@ class StepCoalitionPlan:
 def split_step_by_coalition(
     cores: Sequence[CoalitionCore], request: StepRequest, realm: str
 ) -> StepCoalitionPlan:
-    """Divide a step among coalitions.
+    """Determine which of the node's coalitions decide on each output of a step.
 
     Raises:
-        Refused: `governance_missing`; `member_left`: a coalition would have to decide that the organization has left;
-            `owner_departed`; `intent_unwritable`: assets are made from each other.
+        `RequestRefusedError`: `member_left` if the organization has left a coalition that would have to decide,
+            `intent_unwritable` if the assets have a circular dependency, `governance_missing`, or `owner_departed`.
     """
     first = cores[0]
     require_coalitions_available(first, request)
@@ -191,7 +195,8 @@ def split_step_by_coalition(
             owner_coalitions[asset], present, f"has members that own data upstream of {asset}"
         )
         deciders[asset] = owner_coalitions[asset] | covering[asset].intersection(present)
-    # A governed step makes nothing without a record. The organization's own coalition takes what no policy covers.
+    # Every output of a governed step needs a record, so the organization's own coalition decides on outputs that no
+    # policy covers.
     fallbacks = [core for core in present if core.is_sole_member] + [
         core for core in present if core in covered
     ]
@@ -207,7 +212,7 @@ def split_step_by_coalition(
 def _add_replaced_versions_as_inputs(
     cores: Sequence[CoalitionCore], request: StepRequest, realm: str
 ) -> StepRequest:
-    """An adoption that is made from the versions that it replaces. Otherwise they would lose owners and classes."""
+    """Make an adoption depend on the versions that it replaces, so that their owners and classes are preserved."""
     slots = ((output, resolve_asset_id(cores[0], output.asset)) for output in request.outputs)
     known = [
         out
@@ -247,7 +252,7 @@ def _plan_outputs(
 def _find_governing_coalitions(
     cores: Iterable[CoalitionCore], asset: str, output: RequestedOutput
 ) -> set[CoalitionCore]:
-    """The coalitions whose policy covers an output or what it is made from, or in which another member writes it."""
+    """Return the coalitions whose policy covers an output or its upstream assets, or where a partner writes it."""
     return {
         core
         for core in cores
@@ -259,11 +264,12 @@ def _find_governing_coalitions(
 def _find_owner_coalitions(
     versions: Iterable[InputVersion], alliances: Sequence[CoalitionCore]
 ) -> set[CoalitionCore]:
-    """The coalitions in which the other owners of some versions are heard.
+    """Return the coalitions in which the other owners of the given versions must consent.
 
     Args:
-        above: the coalitions that govern all outputs. In these, a carrier reads its vouched versions like any other
-            member. Otherwise it could pool them only if the data of all regions crossed into its own.
+        alliances: The coalitions that govern all of the step's outputs. In these, a carrier reads its vouched versions
+            like any other member. Otherwise, it could combine them only if the data of all regions were transferred
+            into its own region.
     """
     owner_coalitions: set[CoalitionCore] = set()
     for version in versions:
@@ -288,11 +294,14 @@ def _find_owner_coalitions(
 
 
 def _is_released_to_alliance(version: InputVersion, region: CoalitionCore, alliance: CoalitionCore) -> bool:
-    """Whether a region lets all members above have a version. Otherwise its releases must hold for results, too."""
+    """Check whether a source coalition (region) allows every member of an alliance to have a version.
+
+    If it does not, the region's release rules must also apply to anything derived from the version.
+    """
     record, governance, now = version.records[region], require_governance(region), region.clock.now()
     return not any(bundle.policy.releases for bundle in governance.policies) or all(
         was_exported_to(alliance.record_set, version.records[alliance], member)
-        # A version that was approved by itself can still be declined or outdated.
+        # A version with a per-version approval can still be declined or become outdated.
         or not (
             (blockers := find_release_needs(region.record_set, governance, record, member, now))
             or blockers.each_version
@@ -302,7 +311,10 @@ def _is_released_to_alliance(version: InputVersion, region: CoalitionCore, allia
 
 
 def _require_unexpired_certificates(cores: Iterable[CoalitionCore]) -> None:
-    """An intent under a certificate that has ended would be refused even after the renewal. So the step waits."""
+    """Raise a retryable error if this node's certificate has expired in any of the given coalitions.
+
+    The step has to wait, because an intent signed under an expired certificate would be refused even after renewal.
+    """
     for core in cores:
         if (expires_at := get_certificate_expiry(core)) is not None and expires_at <= core.clock.now():
             message = (
@@ -318,7 +330,10 @@ def _require_unexpired_certificates(cores: Iterable[CoalitionCore]) -> None:
 
 
 def _require_not_removed(covering: Iterable[CoalitionCore]) -> None:
-    """Other members must not be able to take their rules off a step without anybody here noticing it."""
+    """Refuse a step that is governed by a coalition that has removed this organization.
+
+    Otherwise, other members could lift their rules from a step without anyone in this organization noticing.
+    """
     for core in covering:
         if core.coalitions.has_unconfirmed_dismissal(core):
             message = (

@@ -1,7 +1,8 @@
-"""Says whether a step is governed, picks its input versions and generations, and signs its intent without filing.
+"""Checks whether a step is governed, resolves its input and output versions, and signs its intent as a draft.
 
-The bridge names assets and hashes. The node adds what only it knows: the slots, the actuations of the inputs, the
-credential, and its signature. Signed policy says which assets are governed.
+The pipeline integration provides asset names and hashes. The node adds what only it knows: the version numbers of the
+outputs, the materialization records of the inputs, the credential, and its signature. Signed policies determine which
+assets are governed. Nothing is submitted here.
 """
 
 from __future__ import annotations
@@ -67,28 +68,36 @@ from comity.protocol.serialization.identifiers import PRODUCTION, sha256
 from comity.protocol.serialization.name_escaping import escape_column_name
 
 ATTEMPTS_MAX: Final = 100
-"""Attempts of one intent: the retries of a step in its run, and in the runs that execute that run again. Each attempt
-begins before its work. A start has no larger number."""
+"""Maximum number of attempts under one intent, counting a step's retries in its run and in re-executions of that run.
+
+Each attempt is recorded before its work begins. No start record has a higher attempt number.
+"""
 RUN_ID_CHARS_MAX: Final = 255
-"""Characters of a run's id that an intent and a start contain: as many as a short text holds."""
+"""Maximum number of characters of a run ID stored in an intent or start record, which is the limit for short strings.
+"""
 
 
 _PartitionGroupKey: TypeAlias = tuple[str, tuple[str, ...], str, bool, bool, bool]
-"""The common facts of the items of a class: asset, columns, media type, reversibility, outside effect, and whether
-the columns are an export's list."""
+"""The properties that all partitions in a partition group have in common.
+
+These are the asset, columns, media type, reversibility, external effect, and whether the columns are an export's
+allowlist.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class CoalitionStepRequest(StepRequest):
-    """The outputs of a step that concern one coalition, and the inputs that it has records of. See `build_coalition_requests`.
+    """The part of a step's request that one coalition sees: the outputs it decides on and the inputs it has records of.
+
+    `build_coalition_requests` builds these requests.
 
     Attributes:
-        crossings: by output, the data that it is made from and that only other coalitions have records of.
-        crossed: the versions behind each origin of the crossings. Only this node knows them.
-        vouchable: the entries of those crossings that this node would vouch for itself.
-        is_whole: whether the share has all outputs of the step.
-        way: the way that another coalition has chosen for the step; None if this one chooses.
-        purpose_known: whether a policy of another coalition names the purpose.
+        crossings: For each output, the inputs that only other coalitions have records of.
+        crossed: The versions behind the origin ID of each cross-coalition input. Only this node knows them.
+        vouchable: The voucher entries of the cross-coalition inputs that this node would endorse itself.
+        is_whole: Whether this request includes all of the step's outputs.
+        way: The execution mode that another coalition chose for the step, or `None` if this coalition chooses.
+        purpose_known: Whether a policy in another coalition defines the step's purpose.
     """
 
     crossings: Mapping[str, tuple[Crossing, ...]] = field(default_factory=dict[str, tuple[Crossing, ...]])
@@ -103,18 +112,21 @@ class CoalitionStepRequest(StepRequest):
 
 @dataclass(frozen=True, slots=True)
 class IntentDraft:
-    """An intent that is not filed yet, with the records that come with it."""
+    """A signed intent that has not been submitted yet, with the records that accompany it."""
 
     intent: SignedRecord
     attached_records: tuple[SignedRecord, ...]
     dedup: bytes
     legacy_dedup: bytes
-    """The same with the code as earlier releases of the bridge name it."""
+    """The deduplication key computed with the code digest that earlier releases of the pipeline integration used."""
     vouchable: frozenset[bytes] = frozenset()
 
 
 def resolve_output_asset_ids(core: CoalitionCore, request: StepRequest) -> dict[str, str]:
-    """The whole id of each name among a step's outputs. Thousands of partitions may share a name."""
+    """Map each distinct output name in a step to its fully qualified asset ID.
+
+    Each name is resolved only once, because thousands of partitions may share it.
+    """
     return {
         name: resolve_asset_id(core, name)
         for name in dict.fromkeys(output.asset for output in request.outputs)
@@ -122,12 +134,14 @@ def resolve_output_asset_ids(core: CoalitionCore, request: StepRequest) -> dict[
 
 
 def is_governed(core: CoalitionCore, request: StepRequest) -> bool:
-    """Whether signed policy covers an output or an input of a step: a step that reads a governed input is governed.
+    """Check whether a signed policy covers any output or input of a step.
 
-    A step that would make another member's asset is always governed, because only the asset's writer makes it.
+    A step that would materialize another member's asset is always governed, because only an asset's writer may
+    materialize it.
 
     Raises:
-        Refused: `governance_missing`, also if a coalition that is out has a say on the step.
+        `RequestRefusedError`: `governance_missing` if the policies are missing, or if an unavailable coalition governs
+            the step.
     """
     governance = require_governance(core)
     if isinstance(request, CoalitionStepRequest):
@@ -147,10 +161,10 @@ def is_governed(core: CoalitionCore, request: StepRequest) -> bool:
 
 
 def require_coalitions_available(core: CoalitionCore, request: StepRequest) -> None:
-    """Check that no coalition which is out has a say on a step, unless all that it makes is in audit mode.
+    """Check that no unavailable coalition governs a step, unless all of the step's outputs are in audit mode.
 
     Raises:
-        Refused: `governance_missing`.
+        `RequestRefusedError`: `governance_missing`.
     """
     if core.coalitions.unavailable:
         outputs = resolve_output_asset_ids(core, request).values()
@@ -161,9 +175,9 @@ def require_coalitions_available(core: CoalitionCore, request: StepRequest) -> N
 
 
 def is_covered_by_audit_mode(core: CoalitionCore, request: StepRequest) -> bool:
-    """Whether a step runs as before, and the node only records how it would have decided on the step.
+    """Check whether a step is in audit mode for one coalition, so that it runs unchanged and is only reported on.
 
-    Audit mode has to cover everything that the step makes, or else every governed asset that it makes or reads.
+    Audit mode must cover either all of the step's outputs, or every governed asset that the step writes or reads.
     """
     audit_mode = core.read_audit_mode()
     if not audit_mode.patterns or isinstance(request, CoalitionStepRequest):
@@ -180,15 +194,17 @@ def is_covered_by_audit_mode(core: CoalitionCore, request: StepRequest) -> bool:
 def resolve_input_versions(
     core: CoalitionCore, slots: Iterable[tuple[str, str]], realm: str, output_columns: frozenset[str] | None
 ) -> tuple[set[bytes], list[tuple[str, str]]]:
-    """The newest promoted actuations of `slots` (asset, partition) that a realm can see, and the missing slots.
+    """Find the latest committed version of each `(asset, partition)` input that is visible in an environment.
 
-    A step may read several partitions of an asset of which some were never made. Those are not missing: there is
-    nothing to read. If data without lineage lie there after all, they are refused when they are read.
-
-    A version that holds columns which policy withholds today is missing until it is made again.
+    A step may read several partitions of an asset, some of which were never materialized. Those don't count as missing,
+    because there is nothing to read. If they do contain data without lineage, that data is refused when it is read. A
+    version with columns that the current policy withholds counts as missing until it is rematerialized.
 
     Args:
-        kept: the columns that the step makes, as in `collect_output_columns`.
+        output_columns: The columns that the step writes, as returned by `collect_output_columns`.
+
+    Returns:
+        The IDs of the versions found, and the inputs that are missing.
     """
     governance = core.record_set.get_governance()
     by_asset: dict[str, set[bytes]] = {}
@@ -213,34 +229,35 @@ def find_missing_inputs(
     realm: str = PRODUCTION,
     output_columns: frozenset[str] | None = None,
 ) -> list[tuple[str, str]]:
-    """The missing slots, as in `resolve_input_versions`."""
+    """Return the `(asset, partition)` inputs that have no usable version, as `resolve_input_versions` defines it."""
     return resolve_input_versions(core, slots, realm, output_columns)[1]
 
 
 def collect_output_columns(core: CoalitionCore, outputs: Iterable[OutputSpec]) -> frozenset[str] | None:
-    """All columns that a step may make, as records hold them. None if an output may have any column."""
+    """Return all columns that a step may write, spelled as in records, or `None` if an output may have any column."""
     listed = [_get_declared_columns(core, equivalent[0]) for equivalent in _group_equivalent_outputs(outputs)]
     return frozenset(name for columns in listed for name in columns) if all(listed) else None
 
 
 def _group_equivalent_outputs(outputs: Iterable[OutputSpec]) -> Iterator[list[OutputSpec]]:
-    """Outputs in a row that have the same origins and belong to one class, such as the partitions of an asset."""
+    """Group consecutive outputs that have the same declarations and inputs, such as the partitions of one asset."""
     declarations = attrgetter("asset", "columns", "media_type", "reversible", "external_effect", "reads")
     return (list(equivalent) for _, equivalent in groupby(outputs, declarations))
 
 
 def get_original_run_id(request: StepRequest) -> str:
-    """The run that a step belongs to: the run that its own one continues, or else its own."""
+    """Return the ID of the run that a step's run continues, or the ID of the step's own run if it continues none."""
     return request.continues or request.run
 
 
 def draft_intent(
     core: CoalitionCore, request: StepRequest, defaults: StepDefaults, way: ExecutionMode = "staged"
 ) -> IntentDraft:
-    """Write the intent of a step, in one way.
+    """Build and sign a step's intent for one execution mode, without submitting it.
 
     Raises:
-        Refused: the step cannot become an intent: no credential, an input without lineage, an invalid ticket.
+        `RequestRefusedError`: if no intent can be built, for example because of a missing credential, an input without
+            lineage, or an invalid ticket.
     """
     run = _build_run_reference(core, request)
     ticket = verify_launch_ticket(core, request.ticket, run)
@@ -265,7 +282,7 @@ def draft_intent(
     digests = [sha256(encode(group)) for group in partition_groups]
 
     def compute_dedup_key(digest: bytes) -> bytes:
-        """Equal for intents that ask for the same work with this code."""
+        """Compute a hash that is equal for all intents that request the same work with the code digest `digest`."""
         key_fields = {
             "classes": digests,
             "code": digest,
@@ -283,15 +300,15 @@ def draft_intent(
         return sha256(encode(key_fields))
 
     dedup = compute_dedup_key(code)
-    # In version 0.1.0 the bridge named the code of the evidence, with files that nothing uses.
+    # Version 0.1.0 of the pipeline integration used the evidence's code digest, which includes unused files.
     legacy_dedup = (
         compute_dedup_key(parse_hex_id(request.context.code, "context.code"))
         if request.context is not None
         else dedup
     )
     now = core.clock.now()
-    # A withdrawn intent stays withdrawn. An equal one within the same second differs from it by its `expires`.
-    # So does a second intent in a coalition that learns nothing of its copies.
+    # A withdrawn intent stays withdrawn, so an identical intent drafted in the same second needs a different `expires`.
+    # The same applies to a follow-up intent in a coalition that learns nothing about its copied columns.
     withdrawn = sum(row.status == "withdrawn" for row in core.store.list_intents(dedup=dedup))
     body = Intent(
         salt=NO_SALT,
@@ -331,12 +348,17 @@ def draft_intent(
 
 
 def _must_hide_other_coalitions(core: CoalitionCore) -> bool:
-    """Whether this coalition has partners, and the node has further coalitions that they must not learn of."""
+    """Check whether this coalition has partners who must not learn about the node's other coalitions."""
     return core.coalitions.has_multiple and not core.is_sole_member
 
 
 def _build_run_reference(core: CoalitionCore, request: StepRequest) -> RunReference:
-    """The run as an intent names it. Refuses a run whose id does not show that it continues `form.continues`."""
+    """Build the reference to a step's run that its intent contains.
+
+    Raises:
+        `RequestRefusedError`: if the request claims to continue another run, but its run ID was not derived from that
+            run's ID.
+    """
     if request.continues and not is_continuation(request.run, request.continues):
         raise RequestRefusedError(
             "form_invalid",
@@ -346,7 +368,7 @@ def _build_run_reference(core: CoalitionCore, request: StepRequest) -> RunRefere
         )
     step, job = request.step, request.job
     if _must_hide_other_coalitions(core):
-        # Names of steps and jobs tell of other assets. Only voters who check a launch ticket need the job.
+        # Step and job names can reveal other assets. Voters need the job name only to check a launch ticket.
         step = "" if isinstance(request, CoalitionStepRequest) and not request.is_whole else step
         job = job if request.ticket or request.credential else ""
     return RunReference(
@@ -355,7 +377,10 @@ def _build_run_reference(core: CoalitionCore, request: StepRequest) -> RunRefere
 
 
 def compute_source_digests(core: CoalitionCore, request: StepRequest) -> dict[str, bytes]:
-    """The digest of each output's source, by whole asset id. Records before the fourth edition cannot name any."""
+    """Return the digest of each output's source code, keyed by fully qualified asset ID.
+
+    The result is empty before the fourth edition of the protocol, whose records are the first to support these digests.
+    """
     if request.sources is None or core.record_set.edition < Edition.FOURTH:
         return {}
     digests = request.sources.compute_digests(output.asset for output in request.outputs)
@@ -365,7 +390,7 @@ def compute_source_digests(core: CoalitionCore, request: StepRequest) -> dict[st
 def _build_partition_groups(
     core: CoalitionCore, request: StepRequest, realm: str
 ) -> tuple[PartitionGroup, ...]:
-    """One class per output asset with equal declarations; its items are the partitions."""
+    """Build an intent's partition groups, one for each set of an asset's partitions with identical declarations."""
     inputs = _require_input_versions(core, request, realm)
     dependencies, all_inputs = (
         _resolve_output_dependencies(core, request, inputs),
@@ -421,7 +446,7 @@ def _build_partition_groups(
 
 @dataclass(frozen=True, slots=True)
 class _OutputDependencies:
-    """The origins of an output: versions that exist, and assets that the same step makes first."""
+    """What an output is derived from: existing input versions, and assets that the same step materializes first."""
 
     inputs: tuple[bytes, ...]
     parents: frozenset[str]
@@ -430,9 +455,10 @@ class _OutputDependencies:
 def _resolve_output_dependencies(
     core: CoalitionCore, request: StepRequest, inputs: Iterable[bytes]
 ) -> dict[str, _OutputDependencies]:
-    """The origins of each asset for which the step names them. Other assets are made from all inputs of the step.
+    """Return the dependencies of each output asset for which a step declares them.
 
-    Records of the first edition cannot name them.
+    All other outputs depend on every input of the step. The result is empty in the first edition of the protocol, whose
+    records cannot express per-output dependencies.
     """
     outputs_with_reads = [
         output for output, *_ in _group_equivalent_outputs(request.outputs) if output.reads is not None
@@ -457,7 +483,11 @@ def _resolve_output_dependencies(
 def _sort_groups_topologically(
     group_keys: list[_PartitionGroupKey], dependencies: Mapping[str, _OutputDependencies]
 ) -> list[_PartitionGroupKey]:
-    """Order the classes of an intent. Raises `ValueError` if assets are made from each other."""
+    """Sort an intent's partition groups so that each asset comes after the assets that it is derived from.
+
+    Raises:
+        ValueError: if the assets have a circular dependency.
+    """
     if not dependencies:
         return group_keys
     parents_by_asset = {
@@ -474,9 +504,9 @@ def _sort_groups_topologically(
 
 
 def _get_declared_columns(core: CoalitionCore, output: OutputSpec) -> tuple[str, ...]:
-    """The columns that an output declares. If its definition declares none, signed policy may list them.
+    """Return the columns that an output declares, falling back to those that a signed policy lists for it.
 
-    An export has those of its list, whichever it declares.
+    An export with an allowlist always has the allowlist's columns, regardless of what it declares.
     """
     listed = get_column_allowlist(core, resolve_asset_id(core, output.asset), output.sign)
     if listed is not None:
@@ -509,9 +539,10 @@ def _build_partition_items(
     core: CoalitionCore, asset: str, partitions: list[str], realm: str
 ) -> tuple[OutputPartition, ...]:
     _validate_partition_keys(asset, partitions)
-    # Numbers go on after a rollback, and over all realms and coalitions: each generation has one version for ever.
-    # A copy of a store does not know what the original has made since. It goes on from the second in which it was
-    # copied, because no partition gets a new version every second for all of its life.
+    # Generation numbers keep increasing after a rollback and across all environments and coalitions, so each one
+    # permanently identifies one version. A copied store doesn't know what the original has written since, so it
+    # continues from the Unix time at which it was copied. This is safe because no partition gets a new version every
+    # second for its entire life.
     store_copied_at = max(other.store.copied_at for other in core.coalitions)
     latest = get_highest_generations(core.coalitions, asset, partitions)
     previous_versions = get_previous_versions(core, asset, partitions, realm)
@@ -526,7 +557,10 @@ def _build_partition_items(
 
 
 def _require_input_versions(core: CoalitionCore, request: StepRequest, realm: str) -> tuple[bytes, ...]:
-    """The newest promoted actuation of every governed input that a realm can see."""
+    """Return the ID of the latest committed version of each governed input, refusing the step if any is missing.
+
+    Only versions that are visible in the environment `realm` are considered.
+    """
     output_columns = collect_output_columns(core, request.outputs)
     newest, missing = resolve_input_versions(
         core, ((slot.asset, slot.partition) for slot in request.inputs), realm, output_columns
@@ -549,7 +583,11 @@ def _require_input_versions(core: CoalitionCore, request: StepRequest, realm: st
 
 
 def _get_second_intent_inputs(core: CoalitionCore, follows: str, newest: set[bytes]) -> set[bytes]:
-    """The versions that a step has read under an earlier intent, and those of the newest that it has made under it."""
+    """Return the input versions for a follow-up intent, which must match what the step has already read.
+
+    These are the inputs of the earlier intent `follows`, plus the versions in `newest` that were written under that
+    intent.
+    """
     first = core.record_set.get(
         dict(list_linked_intents(core, parse_hex_id(follows, "follows"))).get(core), Intent
     )
@@ -564,7 +602,10 @@ def _get_second_intent_inputs(core: CoalitionCore, follows: str, newest: set[byt
 
 
 def build_draft_evaluation_context(core: CoalitionCore, intent_draft: IntentDraft) -> EvaluationContext:
-    """The case of an ask that is never sent, from the records that this node holds and the vouchers that it expects."""
+    """Build the context for evaluating a drafted intent locally, without sending a vote request.
+
+    The context uses the records that this node has and the vouchers that it expects to collect.
+    """
     record_set, governance = core.record_set, require_governance(core)
     try:
         intent = verify_record(intent_draft.intent, record_set.directory).as_type(Intent)

@@ -1,8 +1,9 @@
-"""Chooses a step's execution mode (`dry_run`, `sampled`, `isolated` or `staged`), and says why.
+"""Chooses a step's execution mode (`dry_run`, `sampled`, `isolated`, or `staged`), and records the reason.
 
-The choice is the least harmful way that serves the intent and would be permitted.
-Signed policy says which ways serve a purpose. The credential says in which realms its holder may act. Within both, the
-node that asks chooses, by the records that it holds. Voters judge the chosen way like any other intent.
+The node chooses the lowest-impact mode that suits the step's purpose and would be permitted. Signed policies specify
+which modes suit each purpose, and the credential specifies the environments in which its holder may act. Within those
+limits, the requesting node chooses based on the records that it has. Voters evaluate the resulting intent like any
+other.
 
 Spec: docs/spec/governance.md section 4.
 """
@@ -53,9 +54,9 @@ _OUTCOME_ORDER: Final = ("refuse", "defer", "confirm", "restrict", "execute")
 
 @dataclass(frozen=True, slots=True)
 class ChosenDraft:
-    """The draft of an intent in the chosen way, and every way that was considered, the least harmful first.
+    """An intent drafted in the chosen execution mode, with the predicted outcome of every mode that was considered.
 
-    `tried` is empty if there was nothing to choose.
+    `trials` is ordered from lowest to highest impact, and is empty if there was no choice to make.
     """
 
     draft: IntentDraft
@@ -66,20 +67,21 @@ class ChosenDraft:
 def draft_in_lowest_impact_mode(
     core: CoalitionCore, request: StepRequest, defaults: StepDefaults, tier: int = 0
 ) -> ChosenDraft:
-    """Write the intent of a step in the least harmful way that serves it.
+    """Draft a step's intent in the lowest-impact execution mode that suits its purpose.
 
-    The choice is:
-    1. the least harmful way that would be permitted, whole or narrowed;
-    2. else the least harmful way that lacks only a person's approval;
-    3. else the most harmful way, whose refusal says the most.
+    The mode is chosen in this order:
 
-    A step that was asked for before keeps its way, so nothing becomes more harmful while it runs.
+    1. The lowest-impact mode that would be permitted, fully or with restrictions.
+    2. The lowest-impact mode that lacks only a person's approval.
+    3. The highest-impact mode, because its refusal is the most informative.
+
+    A step that was submitted before retains its mode, so its impact never increases while it runs.
 
     Args:
-        tier: the tier of the context to assume. 0: the tier that the form's own evidence gives.
+        tier: The trust tier to assume, or 0 to use the tier that follows from the request's evidence.
 
     Raises:
-        Refused: as `draft`.
+        `RequestRefusedError`: for the same reasons as `draft_intent`.
     """
     if isinstance(request, CoalitionStepRequest) and request.way is not None:
         return ChosenDraft(draft_intent(core, request, defaults, request.way), request.way)
@@ -108,10 +110,13 @@ def draft_in_lowest_impact_mode(
 def choose_common_execution_mode(
     requests: Mapping[CoalitionCore, StepRequest], defaults: StepDefaults
 ) -> ExecutionMode:
-    """The one way in which a step works that several coalitions decide on, chosen as in `draft_in_lowest_impact_mode`.
+    """Choose a single execution mode for a step that several coalitions decide on.
+
+    The order of preference is the same as in `draft_in_lowest_impact_mode`.
 
     Raises:
-        Refused: `way_not_possible`, or as `draft`.
+        `RequestRefusedError`: `way_not_possible` if the policies have no mode in common, or any error from
+            `draft_intent`.
     """
     mode_sets = [
         list_allowed_execution_modes(c, request, defaults)
@@ -166,12 +171,12 @@ def _draft_in_each_mode(
     defaults: StepDefaults,
     execution_modes: Sequence[ExecutionMode],
 ) -> tuple[dict[ExecutionMode, IntentDraft], dict[ExecutionMode, ExecutionModePrediction]]:
-    """The draft of each way, and the ways that have no draft because an input is missing there.
+    """Draft an intent in each execution mode, and report separately the modes in which an input is missing.
 
-    A version that was made apart in one way is an input in that way alone.
+    A version that was written in isolation under one mode is available as an input only in that mode.
 
     Raises:
-        Refused: as `draft`; also if an input is missing in every way.
+        `RequestRefusedError`: if an input is missing in every mode, or for any other error from `draft_intent`.
     """
     drafts: dict[ExecutionMode, IntentDraft] = {}
     missing_input_trials: dict[ExecutionMode, ExecutionModePrediction] = {}
@@ -190,7 +195,7 @@ def _draft_in_each_mode(
 def _list_modes_by_policy(
     core: CoalitionCore, request: StepRequest, defaults: StepDefaults
 ) -> list[frozenset[str]]:
-    """The ways for the purpose of a step, by each policy that names some."""
+    """Return the execution modes allowed for a step's purpose, as one set for each policy that specifies any."""
     purpose = resolve_purpose(core, request.purpose or defaults.purpose)
     return [
         frozenset(entry.ways)
@@ -203,9 +208,9 @@ def _list_modes_by_policy(
 def list_allowed_execution_modes(
     core: CoalitionCore, request: StepRequest, defaults: StepDefaults
 ) -> tuple[ExecutionMode, ...]:
-    """The ways that the purpose admits and that the step can do, the least harmful first.
+    """Return the execution modes that a step's purpose allows and the step supports, lowest impact first.
 
-    If several policies name ways for a purpose, only the ways that all of them name are admitted.
+    If several policies specify modes for the purpose, only the modes that all of them list are allowed.
     """
     purpose, mode_sets = (
         resolve_purpose(core, request.purpose or defaults.purpose),
@@ -218,7 +223,7 @@ def list_allowed_execution_modes(
         for execution_mode in mode_sets[0]
         if all(execution_mode in allowed for allowed in mode_sets)
     }
-    # A step with an external effect has it in every way: a dry run would send the message, too.
+    # An external effect happens in every mode. For example, a dry run would also send the step's message.
     can_isolate = all(output.isolates and not output.external_effect for output in request.outputs)
     unsupported = () if all(output.samples for output in request.outputs) else ("sampled",)
     execution_modes = sort_modes_by_impact(
@@ -255,7 +260,10 @@ def _choose_execution_mode(
 def _predict_mode_outcome(
     core: CoalitionCore, execution_mode: ExecutionMode, intent_draft: IntentDraft, assumptions: AssumedNeeds
 ) -> ExecutionModePrediction:
-    """Predict this node's own vote on one way. If the way lacks only a person's word, the outcome is `confirm`."""
+    """Predict this node's own vote on a step in one execution mode.
+
+    The outcome is `confirm` if only a person's approval or code review is missing.
+    """
     evaluation = evaluate_vote_request(
         replace(build_draft_evaluation_context(core, intent_draft), assumed_needs=assumptions)
     )
@@ -275,7 +283,7 @@ def _predict_mode_outcome(
 
 
 def compute_step_outcome(evaluation: Evaluation) -> Literal["execute", "restrict", "defer", "refuse"]:
-    """The outcome for the whole step. It is `restrict` if only a part of the outputs may be made."""
+    """Return the overall outcome of a step's evaluation, which is `restrict` if only some output may be written."""
     modes = [group_evaluation.outcome.mode for group_evaluation in evaluation.classes]
     if all(mode is OutcomeKind.EXECUTE for mode in modes):
         return "execute"

@@ -1,4 +1,4 @@
-"""Adds the lists by which rules leave out rows to a step's inputs, and refuses the step if a list may be stale."""
+"""Adds the filter lists that a step's rules apply to its inputs, and refuses the step if a list may be stale."""
 
 from __future__ import annotations
 
@@ -39,11 +39,16 @@ from comity.protocol.serialization.encoding import decode, encode
 
 
 def add_filter_list_inputs(core: CoalitionCore, request: StepRequest) -> StepRequest:
-    """A step that also reads the lists of its outputs. So it waits for a list, and its record names the version."""
+    """Return a copy of a step request whose inputs include the filter lists that apply to its outputs.
+
+    This makes the step wait until each list exists, and makes its record reference the version of the list that it
+    used.
+    """
     names = _find_filter_lists_by_output(core, request)
     if not names:
         return request
-    # An answer is made from the rows that the lists of its extract have left.
+    # A site response is computed from the rows that remain after its extract was filtered, so it depends on the same
+    # lists.
     names |= {
         asset: sorted(set[str]().union(*names.values())) for asset in names if is_site_response_asset(asset)
     }
@@ -63,7 +68,10 @@ def add_filter_list_inputs(core: CoalitionCore, request: StepRequest) -> StepReq
 
 
 def _find_filter_lists_by_output(core: CoalitionCore, request: StepRequest) -> dict[str, list[str]]:
-    """The lists that rules can apply to each output of a step. Empty if no policy has such rules."""
+    """Map each output of a step to the filter lists that rules can apply to it.
+
+    The result is empty if no policy has a rule with a filter list.
+    """
     policies = (
         policy
         for coalition_core in core.coalitions.list_cores_with_replacement(core)
@@ -82,7 +90,7 @@ def _find_asset_filter_lists(bundles: Iterable[CompiledPolicy], asset: str) -> l
 
 
 def find_filter_list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obligation]:
-    """The obligations with a list that the rules of a policy can put on an asset."""
+    """Return the filter list obligations that a policy's rules can place on an asset."""
     rule = bundle.find_asset_rule(asset)
     demands = (
         _index_list_rules_by_pattern(encode(bundle.policy)).get(rule.pattern, []) if rule is not None else []
@@ -96,7 +104,7 @@ def find_filter_list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obl
 
 @lru_cache(maxsize=16)
 def _index_list_rules_by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, ParsedRule]]]:
-    """The lists that a policy can ask for, each with its rule, by the pattern of each entry."""
+    """Map each entry's asset pattern in an encoded policy to its filter list obligations and their rules."""
     policy, lists = decode(encoded, Policy, BODY_BYTES_MAX), dict[str, list[tuple[Obligation, ParsedRule]]]()
     for demand in list_rule_obligations(policy.rules, PolicyNames.from_policy(policy, None)):
         name = demand.obligation.parameters.get("list")
@@ -106,7 +114,10 @@ def _index_list_rules_by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligat
 
 
 def find_filter_list_version(core: CoalitionCore, intent: bytes, name: str) -> CoalitionVersion | None:
-    """The version of a list that a step reads, in any of its coalitions; None if there is not exactly one."""
+    """Return the version of a filter list that a step reads in any of its coalitions.
+
+    Return `None` unless the step reads exactly one, unpartitioned version.
+    """
     asset, by_partition = resolve_asset_id(core, name), dict[str, CoalitionVersion]()
     for coalition_core, intent_id in list_linked_intents(core, intent):
         intent_record = coalition_core.record_set.get(intent_id, Intent)
@@ -119,10 +130,12 @@ def find_filter_list_version(core: CoalitionCore, intent: bytes, name: str) -> C
 
 
 def require_withdrawal_period_support(core: CoalitionCore) -> None:
-    """Refuse data under a list with a period in a coalition whose voters would admit what is made from them for ever.
+    """Refuse data that is subject to a withdrawal period if the coalition does not support such periods.
+
+    That coalition's voters would accept anything derived from the data indefinitely.
 
     Raises:
-        Refused: `crossing_not_possible`.
+        `RequestRefusedError`: `crossing_not_possible`.
     """
     if core.record_set.edition < Edition.FOURTH:
         text = (
@@ -135,13 +148,13 @@ def require_withdrawal_period_support(core: CoalitionCore) -> None:
 def require_step_filter_lists_current(
     core: CoalitionCore, request: StepRequest, obligations: Iterable[Obligation | CodedReason]
 ) -> None:
-    """Refuse a step if a list waits that its obligations name, or that was applied to its inputs.
+    """Refuse a step if a filter list in its obligations, or a list applied to its inputs, may be stale.
 
     Args:
-        obligations: those that its permit would have. They are only read if a list may wait.
+        obligations: The obligations that the step's permit would have. They are iterated only if a list may be stale.
 
     Raises:
-        Refused: as `require_current_filter_lists`.
+        `RequestRefusedError`: for the same reasons as `require_current_filter_lists`.
     """
     names, is_restored = (
         _find_filter_lists_by_output(core, request),
@@ -165,5 +178,5 @@ def require_step_filter_lists_current(
         get_filter_list_ids(core, (*applied, *obligations)),
         set(resolve_output_asset_ids(core, request).values()),
     )
-    # The step that makes a list again may read a table to which the list was applied.
+    # Exempt the step that rematerializes a list, because it may read a table to which that list was applied.
     require_current_filter_lists(core, lists - outputs if len(outputs) == 1 else lists, realm)

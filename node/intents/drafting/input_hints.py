@@ -1,4 +1,4 @@
-"""Words the advice for an input without lineage: materialize it, adopt it, or end its audit mode."""
+"""Builds hints for inputs that have no lineage: materialize them, adopt them, or end their audit mode."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from comity.node.messages.escaping import quote_for_shell
 
 
 def format_audit_mode_hint(core: CoalitionCore, asset: str) -> str:
-    """Say what to do about an input whose versions have no lineage, because it is in audit mode. Empty if not."""
+    """Return advice for an input that has no lineage because it is in audit mode, or `""` if it is not in audit mode."""
     if not core.read_audit_mode().covers(asset):
         return ""
     name = quote_for_shell(format_local_asset_name(core, asset))
@@ -26,7 +26,10 @@ def format_audit_mode_hint(core: CoalitionCore, asset: str) -> str:
 def format_missing_input_hint(
     core: CoalitionCore, asset: str, realm: str, partition: str = "", others: Iterable[str] = ()
 ) -> str:
-    """Say what to do about inputs that are not known here. The message before this hint names them."""
+    """Return advice on how to fix inputs that this node has no record of.
+
+    The hint follows an error message that lists those inputs.
+    """
     audit_hint = format_audit_mode_hint(core, asset)
     if audit_hint:
         return audit_hint

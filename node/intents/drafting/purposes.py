@@ -1,4 +1,4 @@
-"""Chooses a step's default purpose, and refuses a purpose that is missing, malformed or unknown to the policies."""
+"""Chooses a step's default purpose, and refuses purposes that are missing, malformed, or not defined by a policy."""
 
 from __future__ import annotations
 
@@ -15,15 +15,19 @@ from comity.protocol.serialization.identifiers import Code
 
 
 def resolve_purpose(core: CoalitionCore, requested: str) -> str:
-    """The purpose that a step or its node names, or else the only one that policies name; empty if there is none."""
+    """Return the requested purpose or, if there is none, the only purpose that the policies define.
+
+    Return an empty string if no purpose was requested and the policies don't define exactly one.
+    """
     known = _list_policy_purposes(core)
     return requested or (next(iter(known)) if len(known) == 1 else "")
 
 
 def resolve_common_purpose(cores: Sequence[CoalitionCore], requested: str, default: str) -> tuple[str, bool]:
-    """The one purpose of a step in all coalitions that decide on it, and whether a policy of one of them names it.
+    """Return the purpose that a step uses in all of its deciding coalitions, and whether any policy defines it.
 
-    The node's default is for its own work. It gives way to the only purpose of a coalition that does not know it.
+    The node's default purpose is meant for its own work, so it is overridden by the only purpose of a coalition that
+    doesn't recognize the default.
     """
     known = [_list_policy_purposes(core) for core in cores]
     sole_purposes = (next(iter(names)) for names in known if len(names) == 1)
@@ -39,15 +43,17 @@ def _list_policy_purposes(core: CoalitionCore) -> set[str]:
 def validate_purpose(
     core: CoalitionCore, purpose: str, credential: Credential, *, is_known: bool = False
 ) -> None:
-    """Check that a purpose is one that policies know, or the credential. A misspelt one would lift their restrictions.
+    """Check that a step's purpose is defined by a policy or listed in its credential.
 
-    Coalitions that judge by the first edition keep the purposes that they have used without listing them.
+    A misspelled purpose would otherwise bypass the restrictions on the intended purpose. Coalitions on the first
+    edition of the protocol may continue to use purposes that they never listed.
 
     Args:
-        is_known: whether another coalition of the step names it. That is enough for a coalition of one.
+        is_known: Whether another of the step's coalitions defines the purpose, which is sufficient for a single-member
+            coalition.
 
     Raises:
-        Refused: `purpose_missing`, `form_invalid`, `purpose_unknown`.
+        `RequestRefusedError`: `purpose_missing`, `form_invalid`, or `purpose_unknown`.
     """
     if not purpose:
         raise RequestRefusedError(

@@ -1,1 +1,1 @@
-"""The work under a permit: reading inputs, starting, recording versions, reports on them, and copies for partners."""
+"""Handles execution under a permit: reading inputs, starting work, recording and reporting versions, and copying them."""

@@ -1,7 +1,7 @@
-"""Allows and records copies for partners, names the results that stores must keep, and notes wildcard publishing.
+"""Authorizes and records copies for partners, lists versions that stores must retain, and tracks wildcard copies.
 
-The node keeps a note in its home of each asset that only a wildcard publishes, until it is published by its name.
-`comity node doctor` reads the notes (`node/maintenance/doctor_node_dir.py`).
+For each asset that is published only through a wildcard, the node stores a file in its directory until the asset is
+published by name. `comity node doctor` reads these files in `node/maintenance/doctor_node_dir.py`.
 """
 
 from __future__ import annotations
@@ -68,14 +68,16 @@ from comity.protocol.serialization.verified import VerifiedRecord, has_body_type
 def authorize_copy(
     core: CoalitionCore, version_id: bytes, release_request: ReleaseRequest, *, through_node: bool = False
 ) -> ReleaseResponse:
-    """Whether a member, or everybody else, may get a copy of a version of this organization now.
+    """Decide whether a member, or all other members, may now receive a copy of one of this organization's versions.
 
-    The version must be valid under today's rules, policy must release it, and its approvers and owners must agree
-    (`access_checks/condition_table.py`). Otherwise the answer is no, with causes. Only `form.copying` records an allowed copy.
-    With `through_node`, its record says that the member fetches it from this node.
+    The version must be valid under the current rules, the policy must release it, and its approvers and owners must
+    agree (see `access_checks/condition_table.py`). Otherwise, the response is negative and lists the causes. An allowed
+    copy is recorded only if `release_request.copying` is set. With `through_node`, the record states that the member
+    downloads the copy from this node.
 
     Raises:
-        Refused: `not_found`: no own version; `form_invalid`: no member of the only coalition; `governance_missing`.
+        `RequestRefusedError`: `not_found` if this organization has no such version, `form_invalid` if the recipient is
+            not a member of the node's only coalition, or `governance_missing`.
     """
     core = core.coalitions.find_core_with_record(version_id, core)
     version, _ = _get_own_version(core, version_id)
@@ -112,7 +114,7 @@ def authorize_copy(
         None,
     )
     if release_request.copying and previous is not None:
-        # The store also learns whether the copy of the previous version is out of date.
+        # Also tell the store whether its copy of the previous version is out of date.
         return replace(
             response,
             old=describe_out_of_date_version(
@@ -123,7 +125,10 @@ def authorize_copy(
 
 
 def _allow_copy(grant: AccessGrant[Literal["copy"]], *, copying: bool, through_node: bool) -> ReleaseResponse:
-    """Allow a copy. If it is about to be made, its record is stored first, and its sidecar comes with the answer."""
+    """Build the response that allows a copy of a version.
+
+    If the copy is about to be made, its record is stored first, and the response includes its sidecar.
+    """
     request = grant.request
     (requested,), receiver = request.versions, request.receiver
     ((core, version),) = list_shareable_records(*requested, receiver)
@@ -144,7 +149,7 @@ def _allow_copy(grant: AccessGrant[Literal["copy"]], *, copying: bool, through_n
         )
         to_notify = set(version.header.governance.owners if version.header.governance else ())
         if any(uses_per_version_approval(coalition.record_set) for coalition in core.coalitions):
-            # A recipient reads the version that it got last, so it has to know of the copy.
+            # A recipient reads the last version that it received, so it has to be notified of the copy.
             to_notify.update(find_release_blockers(core, version, receiver))
         core.publish([copy], to_notify & core.record_set.epoch.members.keys(), durable=bool(request.results))
         record = copy.id
@@ -154,10 +159,11 @@ def _allow_copy(grant: AccessGrant[Literal["copy"]], *, copying: bool, through_n
 def _refuse_copy(
     request: AccessRequest[Literal["copy"]], unmet: Sequence[UnmetCondition], *, copying: bool
 ) -> ReleaseResponse:
-    """Answer with the causes, and with an earlier release if there is one. An attempt to copy is noted.
+    """Build the response that denies a copy, with the causes and the ID of any earlier release.
 
-    If a version needs its own approval, the attempt also signs that it waits, once for each recipient. If the version
-    can never leave, that is the only cause.
+    An attempt to copy is recorded. If the version needs per-version approval, the attempt also signs a record, once per
+    recipient, that the version is awaiting approval. If the version can never be exported, that is the only cause
+    reported.
     """
     ((core, version),) = request.versions
     records = [
@@ -173,9 +179,10 @@ def _refuse_copy(
 
 
 def _record_awaiting_approval(request: AccessRequest[Literal["copy"]]) -> None:
-    """Record that a result waits in a store: in the coalitions that approve each version, and in the recipient's.
+    """Publish a record stating that a version is waiting in its store for per-version approval.
 
-    The recipient's own coalition may have no `each_version`. By this record, its steps go on reading the last copy.
+    The record is written in the coalitions that require the approval, and in the recipient's coalition, which may not
+    use `each_version` itself. The record lets the recipient's steps continue to read the last copy.
     """
     receiver = request.receiver
     for result in request.results:
@@ -197,7 +204,10 @@ def _record_awaiting_approval(request: AccessRequest[Literal["copy"]]) -> None:
 
 
 def iter_versions_to_retain(core: CoalitionCore) -> Iterator[list[RetainedVersions] | None]:
-    """The versions to keep of each partition with results. Yields None between partitions, so that others get turns."""
+    """Compute the versions that stores must retain for each partition that is subject to per-version approval.
+
+    This generator yields `None` after each partition so that other tasks can run, and yields the complete list last.
+    """
     partitions: list[RetainedVersions] = []
     heads = (
         (coalition, head)
@@ -216,10 +226,10 @@ def iter_versions_to_retain(core: CoalitionCore) -> Iterator[list[RetainedVersio
 
 
 def _find_versions_to_retain(core: CoalitionCore, asset: str, partition: str, realm: str) -> RetainedVersions:
-    """The digests of one partition's results that a store has to keep, and the copies that are approved.
+    """Return the digests of the versions of a partition that its store must retain, and the approved copies.
 
-    A result is a version that needs its own approval to leave. Each recipient's last copy is kept, and so are newer
-    results that may still leave. A result that is out of date is never kept.
+    This applies to versions that need per-version approval before export. Each recipient's last copy is retained, as
+    are newer versions that may still be exported. Out-of-date versions are never retained.
     """
     results = [
         result
@@ -233,7 +243,7 @@ def _find_versions_to_retain(core: CoalitionCore, asset: str, partition: str, re
     ]
     results.sort(key=lambda result: -result.version.body.generation)
     digests = {result.version.id: result.version.body.content.digest.hex() for result in results}
-    # A result of several coalitions is named once, by any of its ids.
+    # A version with records in several coalitions is listed only once, under any one of its IDs.
     ready = {
         (result.recipient, result.version.body.generation): result.version.id
         for result in results
@@ -246,10 +256,10 @@ def _find_versions_to_retain(core: CoalitionCore, asset: str, partition: str, re
 def refuse_if_version_approval_required(
     core: CoalitionCore, intent: Intent, permit: Permit, asset: str, partition: str
 ) -> None:
-    """Refuse (`store_without_copies`) an output that a partner may get only after the approval of each version.
+    """Refuse an output with `store_without_copies` if partners may receive it only after per-version approval.
 
-    Call it only for a store in which Comity cannot hold a version back. Two outputs are exempt: an adoption, which
-    only records existing data, and an extract for a query, which is no table of a store.
+    Call this only for a store in which Comity cannot hold a version back for approval. Adoptions are exempt because
+    they only record existing data, and query extracts are exempt because they are not tables in a store.
     """
     if get_extract_source(asset) or (intent.run.orchestrator, intent.run.step) == ADOPTION:
         return
@@ -276,7 +286,14 @@ def refuse_if_version_approval_required(
 def update_wildcard_copy(
     core: CoalitionCore, home: NodeDirectory, version_id: bytes, request: PublicationRequest
 ) -> GovernanceSummary:
-    """Note an asset if a wildcard publishes it, or else drop its note. Raises: Refused: `not_found`: no own version."""
+    """Store or remove the marker showing that an asset was published through a wildcard.
+
+    Returns:
+        The governance state of the published version.
+
+    Raises:
+        `RequestRefusedError`: `not_found` if this organization has no such version.
+    """
     version, state = _get_own_version(core.coalitions.find_core_with_record(version_id, core), version_id)
     asset = version.body.asset
     path = home.wildcard_copies / f"{sha256(asset.encode()).hex()[:32]}.json"

@@ -1,6 +1,6 @@
-"""Clears and records each range of files that a partner fetches, and prepares the requests of own steps.
+"""Authorizes and records partners' downloads of shared files, and prepares this node's own download requests.
 
-Functions of the core. Neither node keeps a state of a transfer, so a transfer can go on at any offset.
+Neither node stores any transfer state, so a download can resume at any offset.
 
 Spec: docs/spec/sharing.md.
 """
@@ -37,16 +37,19 @@ from comity.protocol.exchange.file_ranges import FileRangeHeader, FileRangeReque
 from comity.protocol.limits import FILE_RANGE_BYTES, INT_MAX, KEYS_MAX
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 
-# At the writer
+# The writer's side
 
 
 def authorize_file_download(
     core: CoalitionCore, files: SharedFileStore, member: str, request: FileRangeRequest
 ) -> tuple[FileRangeHeader, list[Path]]:
-    """The files of which a member's node gets a range now. They are on record as given when this returns.
+    """Authorize a member's request to download a range of shared files, and return the files' sizes and paths.
+
+    The transfer has been recorded by the time this function returns.
 
     Raises:
-        Refused: as `authorize_reader`; `version_replaced` or `shared_file_missing`: the first file is not here.
+        `RequestRefusedError`: any error from `authorize_reader`, or `version_replaced` or `shared_file_missing` if this
+            node does not have the first file.
     """
     active_permit = permitted_reads.require_partner_permit(core, request.permit, "fetch")
     if active_permit.intent.member != member:
@@ -83,7 +86,7 @@ def _build_missing_file_error(core: CoalitionCore, record: VersionRecord, member
         " so the writer must materialize a new version"
     )
     if is_subject_to_version_approval(core, record, member):
-        # A retry does not get a version that waits.
+        # Use the last copied version, because retrying would not get the reader a version that is awaiting approval.
         newest = (find_last_copied_version(core, record, member) or record).body.generation
         text += " and have it approved"
     if newest > version.generation:
@@ -92,7 +95,10 @@ def _build_missing_file_error(core: CoalitionCore, record: VersionRecord, member
 
 
 def _record_download(grant: AccessGrant[Literal["fetch"]]) -> None:
-    """Record each version once for the permit. Its first fetch also counts as the member's copy."""
+    """Record that a member downloaded the given versions, once per version and permit.
+
+    A member's first download of a version is also recorded as that member's copy.
+    """
     request = grant.request
     ((core, intent, permit),), member = request.permits, request.receiver
     share_release = ShareRelease(
@@ -124,7 +130,7 @@ def _collect_member_owners(core: CoalitionCore, versions: Sequence[VersionRecord
     return owners & core.record_set.epoch.members.keys()
 
 
-# At the reader
+# The reader's side
 
 
 class OutgoingFileRequest(NamedTuple):
@@ -141,13 +147,13 @@ def _require_permits(core: CoalitionCore, intent: bytes) -> list[CoalitionPermit
 
 
 def list_partner_files(core: CoalitionCore, intent: bytes, name: str) -> list[PartnerFile]:
-    """The versions of a partner's asset that the permitted outputs of an own step read."""
+    """Return the files of a partner's asset that a local step needs for its permitted outputs, one per partition."""
     asset, by_partition = resolve_asset_id(core, name), dict[str, PartnerFile]()
     for coalition, intent_record, permit in _require_permits(core, intent):
         for origin, version in iter_permitted_inputs(
             coalition, intent_record, list_permitted_groups(intent_record.body, permit.body.claims)
         ):
-            # A partner's version that has crossed is an input in its own coalition, too.
+            # Skip cross-coalition inputs, because a partner's version is also listed as an input in its own coalition.
             if (origin, version.body.asset) == (coalition, asset):
                 body = version.body
                 size, salted = (body.shared or body.content).size, body.content.salted and body.shared is None
@@ -163,10 +169,12 @@ def list_partner_files(core: CoalitionCore, intent: bytes, name: str) -> list[Pa
 
 
 def build_file_request(core: CoalitionCore, request: FetchRangeRequest) -> OutgoingFileRequest:
-    """The request to the writer of some inputs of an own step. The writer checks that the permit names them.
+    """Build the request that asks a partner's node for the files of some of a local step's inputs.
+
+    The partner's node checks that the permit covers those inputs.
 
     Raises:
-        Refused: as `authorize_or_request_new_vote`; `form_invalid`, `not_found`.
+        `RequestRefusedError`: `form_invalid`, `not_found`, or any error from `authorize_or_request_new_vote`.
     """
     if not 1 <= len(request.versions) <= KEYS_MAX:
         raise RequestRefusedError(
@@ -177,7 +185,7 @@ def build_file_request(core: CoalitionCore, request: FetchRangeRequest) -> Outgo
     ids = tuple(parse_hex_id(version, "versions") for version in request.versions)
     permits = _require_permits(core, parse_hex_id(request.intent, "intent"))
     if not request.offset:
-        # The writer clears each range. This node also knows the step's permits in other coalitions.
+        # The writer checks access for each range, but only this node knows the step's permits in other coalitions.
         permitted_reads.authorize_or_request_new_vote(AccessRequest("own_key", core, permits=permits))
     for active_permit in permits:
         version = active_permit.core.record_set.get(ids[0], MaterializationRecord)
@@ -196,7 +204,10 @@ def build_file_request(core: CoalitionCore, request: FetchRangeRequest) -> Outgo
 
 
 def renew_rejected_permit(lapsed: CoalitionPermit) -> None:
-    """Ask the members again, because a writer has refused a permit as lapsed. Its clock may be ahead of this node's."""
+    """Request a new vote after a partner's node rejected a permit as expired.
+
+    The partner's clock may be ahead of this node's clock.
+    """
     tracked = lapsed.core.requester.get_tracked_intent(lapsed.intent.id)
     current_permit = tracked.current_permit if tracked is not None else None
     if current_permit is not None and current_permit.id == lapsed.permit.id:

@@ -1,6 +1,6 @@
-"""Compares the pseudonym keys of a step's inputs, and refuses queries that could unmask people or miss a list.
+"""Checks the pseudonym keys of a step's inputs, and refuses queries that could unmask people or bypass a filter list.
 
-It says for each output of a permitted step what was done to the values of its inputs.
+For each output of a permitted step, it reports how the values in the output's inputs were already masked.
 
 Spec: docs/spec/execution.md section 12.2.
 """
@@ -64,7 +64,10 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def get_key_environment(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
-    """The realm whose keys a step gets. Work that is kept `APART`, such as a dry run, uses its credential's realm."""
+    """Return the environment whose pseudonymization keys a step receives.
+
+    A step whose results are isolated by its execution mode, such as a dry run, uses its credential's environment.
+    """
     credential = (
         core.record_set.get(intent.body.credential, Credential)
         if intent.header.realm in ISOLATED_ENVIRONMENTS
@@ -74,11 +77,12 @@ def get_key_environment(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> 
 
 
 class InputMaskingAnalyzer:
-    """Finds the columns in one step's inputs whose values were replaced, and compares their keys with the step's.
+    """An analyzer that finds the masked columns in a step's inputs and compares their keys with the step's keys.
 
     Args:
-        core: the coalition that holds `intent`.
-        key_of: the id of the step's key of a kind, in hex; empty if the node has none.
+        core: The coalition that has the record of `intent`.
+        get_key_id: Returns the hex ID of the step's key of a given kind, or an empty string if the node has no such
+            key.
     """
 
     def __init__(
@@ -103,11 +107,12 @@ class InputMaskingAnalyzer:
         self._is_agent_step = intent.body.run.orchestrator == ORCHESTRATOR
 
     def find_upstream_masking(self) -> tuple[dict[str, UpstreamMasking], list[str]]:
-        """For each output, the input columns that were masked before; and warnings of pseudonyms that may not join.
+        """Return the already masked input columns for each output, and warnings about pseudonyms that may not join.
 
         Raises:
-            Refused: `pseudonyms_differ`: inputs that should join have different keys. `table_unusable`: a queried
-                table could show who is behind a pseudonym or in a list, or the newest list cannot be applied to it.
+            `RequestRefusedError`: `pseudonyms_differ` if inputs that should be joinable have different keys.
+                `table_unusable` if a queried table could reveal who is behind a pseudonym or on a filter list, or if
+                the latest list cannot be applied to the table.
         """
         if not self._needs_lineage_trace():
             return {}, []
@@ -118,7 +123,8 @@ class InputMaskingAnalyzer:
         for asset in self._obligations:
             if get_extract_source(asset):
                 by_output[asset] = self._analyze_extract_source(asset)
-            # The runner sees the values of an agent's tables. An adoption reads the versions that it replaces.
+            # Skip agent steps, whose runner sees the tables' values, and adoptions, which read the versions that they
+            # replace.
             elif not self._is_agent_step and not is_adoption:
                 by_output[asset], warning = self._analyze_table_inputs(asset)
                 warnings[warning] = None
@@ -130,9 +136,10 @@ class InputMaskingAnalyzer:
         return not_empty, list(filter(None, warnings))
 
     def _analyze_table_inputs(self, asset: str) -> tuple[UpstreamMasking, str]:
-        """The replacements in the inputs. Refuses if pseudonyms that should share a key do not; warns of others.
+        """Return the masking already applied to a table's inputs, and a warning if their pseudonyms may not join.
 
-        Pseudonyms for different purposes, or under an own and a shared key, get at most a warning.
+        The step is refused if pseudonyms that should share a key do not. Pseudonyms for different purposes, or a mix of
+        private and shared keys, cause at most a warning.
         """
         inputs = self._trace_inputs(asset)
         input_replacements, unmasked_columns = (
@@ -142,8 +149,8 @@ class InputMaskingAnalyzer:
         refusal, warning = find_pseudonym_key_mismatch(input_replacements, is_step=True)
         if refusal:
             raise RequestRefusedError("pseudonyms_differ", refusal, 409)
-        # A column may have real values in one input, and pseudonyms of another key in a second. It loses its name,
-        # because the record could not say whether it has pseudonyms of pseudonyms.
+        # A column may have real values in one input and pseudonyms under another key in a second input. Drop its name,
+        # because the record could not state whether its values were pseudonymized twice.
         traced = [
             replace(replaced, column="")
             if replaced.cure and replaced.column in unmasked_columns
@@ -155,11 +162,11 @@ class InputMaskingAnalyzer:
     def find_filter_list_pseudonyms(
         self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
     ) -> list[MaskedColumn]:
-        """The pseudonyms that a list may have."""
+        """Return the pseudonymizations that may have been applied to the values in a filter list."""
         return self._collect_input_replacements("", self._tracer.trace_inputs([(core, version)], ()))
 
     def _needs_lineage_trace(self) -> bool:
-        """Whether the lineage has to be read. Most projects replace no values."""
+        """Check whether the inputs' lineage has to be traced for masked values. Most projects mask nothing."""
         output_obligations = (
             obligation for obligations in self._obligations.values() for obligation in obligations
         )
@@ -182,7 +189,7 @@ class InputMaskingAnalyzer:
         return self._inputs[asset]
 
     def _build_planned_input(self, asset: str) -> TracedInput:
-        """Another output of the same step, as the input that it will be once its permit is applied."""
+        """Describe another output of the same step as the input that it will become once its permit has been applied."""
         name, columns = format_local_asset_name(self._core, asset), self._outputs[asset].columns
         names = columns or {column for table in self._trace_inputs(asset) for column in table.columns}
         output_obligations = list(expand_class_obligations(self._obligations.get(asset, ()), sorted(names)))
@@ -199,7 +206,10 @@ class InputMaskingAnalyzer:
         )
 
     def _map_filter_lists_read(self, asset: str) -> dict[str, str]:
-        """The lists that an output reads. Maps each `format_list_filter` with its generation to the term without it."""
+        """Return the filter lists that an output reads, as a mapping from versioned to unversioned list keys.
+
+        The keys come from `format_list_filter`, with and without the list's generation.
+        """
         if asset not in self._obligations:
             return {}
         output_obligations = (
@@ -212,7 +222,10 @@ class InputMaskingAnalyzer:
         return {name: name.rpartition(" ")[0] for name, _ in read}
 
     def _collect_input_replacements(self, asset: str, inputs: Iterable[TracedInput]) -> list[MaskedColumn]:
-        """The replacements in some inputs, compared with the step. Each keeps only the lists that `asset` reads too."""
+        """Return the value replacements already applied to the given inputs, each compared with the step's own keys.
+
+        Each replacement retains only the filter lists that `asset` also reads.
+        """
         lists = self._map_filter_lists_read(asset)
         narrowed = (
             replace(replaced, lists=tuple(lists[name] for name in replaced.lists if name in lists))
@@ -226,10 +239,11 @@ class InputMaskingAnalyzer:
         )
 
     def _check_pseudonyms_against_step(self, replaced: MaskedColumn, *, is_extract: bool) -> MaskedColumn:
-        """Note on an input's pseudonyms whether they meet the step's obligation (`stays`), and how to remake them.
+        """Annotate an input's pseudonyms with whether they satisfy the step's obligation, and how to regenerate them.
 
-        They stay if they have the step's key. An extract also accepts a partner's for the same purpose and realm,
-        unless they are pseudonyms of pseudonyms (`over`). Own pseudonyms are stale if only the key has changed.
+        Pseudonyms satisfy the obligation (`stays`) if they were made with the step's key. An extract also accepts a
+        partner's pseudonyms for the same purpose and environment, unless they are pseudonyms of pseudonyms (`over`).
+        This organization's own pseudonyms are stale if only the key has changed.
         """
         step = self._step_replacement
         if replaced.code != PSEUDONYM:
@@ -251,10 +265,12 @@ class InputMaskingAnalyzer:
         )
 
     def _analyze_extract_source(self, asset: str) -> UpstreamMasking:
-        """The replacements and the row filters already met in the table from which a query's extract is taken.
+        """Return the masking and row filters already applied to the table from which a query's extract is taken.
 
-        Refuses with `table_unusable` if an agent's values got pseudonyms or were looked up in a list, or if an agent's
-        list filters pseudonyms. Also refuses if the table has met an older list, and the newest cannot be applied.
+        Raises:
+            `RequestRefusedError`: `table_unusable` if values chosen by an agent were pseudonymized or looked up in a
+                filter list, if an agent's list filters pseudonyms, or if the table was filtered with an older list and
+                the latest list cannot be applied.
         """
         source = get_extract_source(asset)
         versions = [
@@ -284,10 +300,14 @@ class InputMaskingAnalyzer:
     def _iter_applied_row_filters(
         self, asset: str, versions: Sequence[CoalitionVersion]
     ) -> Iterator[tuple[str, str]]:
-        """The row filters (lists, flags) that all versions have met, and whose column has no real values left to test.
+        """Yield the row filters that were already applied to all versions and that cannot be applied again.
+
+        A row filter is a filter list or a flag column. It cannot be applied again if its column has no real values left
+        to test.
 
         Raises:
-            Refused: `table_unusable`: a list cannot be applied again, and a version has met an earlier one.
+            `RequestRefusedError`: `table_unusable` if a version was filtered with an earlier version of a list that
+                cannot be applied again.
         """
         newest = {
             condition: with_generation
@@ -330,10 +350,10 @@ class InputMaskingAnalyzer:
     def _get_row_filter_state(
         self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], condition: str, column: str
     ) -> tuple[set[str], bool]:
-        """How a version has met a condition, and whether the column still has real values to test it again.
+        """Return how a row filter was applied to a version, and whether the column still has real values to test.
 
-        The set has a list's term with each generation that was applied, or the code of a flag. It is empty if the
-        version has not met the condition.
+        The returned set contains a filter list's key for each generation that was applied, or the obligation code of a
+        flag filter. It is empty if the filter was not applied to the version.
         """
         trace, output_obligations = (
             self._tracer.trace(core, version),

@@ -1,6 +1,6 @@
-"""Traces through the lineage which columns of a version were masked, and whether an agent has chosen their values.
+"""Traces a version's lineage to find which columns were masked and whether an AI agent chose their values.
 
-A column is followed by its name. `protocol/decision_inputs/masked_columns.py` has what follows from the result.
+Columns are tracked by name. `protocol/decision_inputs/masked_columns.py` draws conclusions from the resulting traces.
 
 Spec: docs/spec/execution.md section 12.2.
 """
@@ -44,18 +44,20 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
 CACHED_TRACES_MAX: Final = 100_000
-"""Versions whose result stays in memory. Records never change, so each is read once."""
+"""Maximum number of versions whose traces are cached. Records never change, so each trace is computed only once."""
 
 
 @dataclass(frozen=True, slots=True)
 class MaskingTrace:
-    """The replacements behind a version. A list is named with the generation that was applied.
+    """The masking applied to a version and its ancestors.
+
+    Filter lists are identified by their name and the generation (version number) that was applied.
 
     Attributes:
-        by_agent: an asset that an agent has made, and that the version is or is made from.
-        probed: an asset in which values that an agent chose got pseudonyms, or were looked up in a list.
-        lists: of a version that an agent has made, the lists that its extracts had met.
-        is_whole: whether all records behind it are held.
+        agent_asset: An asset that an agent wrote, and that is either this version or one of its ancestors.
+        probed_asset: An asset in which values chosen by an agent were pseudonymized or looked up in a filter list.
+        lists: For a version written by an agent, the filter lists that were applied to the agent's extracts.
+        is_complete: Whether this node has every record in the version's lineage.
     """
 
     replaced: frozenset[MaskedColumn] = frozenset()
@@ -67,7 +69,10 @@ class MaskingTrace:
 
 @dataclass(frozen=True, slots=True)
 class TracedInput:
-    """A version, or an output of the same step, that something is made from. `columns` are in lower case."""
+    """An input table and its masking trace.
+
+    The input is either a recorded version or another output of the same step. `columns` are lowercase.
+    """
 
     name: str
     columns: frozenset[str]
@@ -85,7 +90,10 @@ def normalize_column_names(names: Iterable[str]) -> frozenset[str]:
 def find_applied_filter_lists(
     core: CoalitionCore, obligations: Iterable[Obligation], input_versions: Sequence[CoalitionVersion]
 ) -> set[tuple[str, str]]:
-    """The lists of some obligations with the generation that was read, each with its column."""
+    """Return a `(filter list, column)` pair for each column that the obligations filter by a list.
+
+    Each list's name includes the generation of the list that the step read.
+    """
     generations = {version.body.asset: version.body.generation for _, version in input_versions}
     applied: set[tuple[str, str]] = set()
     for obligation in obligations:
@@ -105,13 +113,14 @@ def find_applied_filter_lists(
 def collect_version_obligations(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> tuple[Obligation, ...]:
-    """The obligations of a version's permit, and those for classes in its other coalitions."""
+    """Return the obligations of a version's permit, plus class-based obligations from its other coalitions."""
     permitted = find_permitted_partition(version.body, core.record_set.get)
     if permitted is None:
-        # Without the permit, only replacements count: the restrictions also have the row filters of the inputs.
+        # Without the permit, use only the masking obligations, because the header's restrictions also include the
+        # inputs' row filters.
         restrictions = version.header.governance.restrictions if version.header.governance is not None else ()
         return tuple(obligation for obligation in restrictions if obligation.code in REPLACEMENTS)
-    # An obligation for a class stays in the coalition that has asked for it.
+    # A class-based obligation is recorded only in the coalition that required it.
     counterparts = (
         find_permitted_partition(counterpart.body, coalition.record_set.get)
         for coalition, counterpart in core.coalitions.find_counterpart_records(core, version)
@@ -130,7 +139,7 @@ def collect_version_obligations(
 def expand_class_obligations(
     obligations: Iterable[Obligation], names: Collection[str]
 ) -> Iterator[Obligation]:
-    """Yield each obligation. After an obligation for a class, yield a copy for each column in `names` of that class."""
+    """Yield each obligation, following a class-based one with a copy for each column in `names` of that class."""
     for obligation in obligations:
         yield obligation
         if CLASS_KEYS not in obligation.parameters:
@@ -145,7 +154,7 @@ def expand_class_obligations(
 def find_input_versions(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> tuple[list[CoalitionVersion], bool]:
-    """The versions that a version is made from, in any coalition, and whether all of them are held."""
+    """Return a version's inputs from all coalitions, and whether this node has all of its input records."""
     own = [(core, source) for source in core.record_set.get_all(version.body.inputs, MaterializationRecord)]
     crossed = (
         core.coalitions.find_versions_in_slot(slot)[:1]
@@ -165,7 +174,7 @@ class StepOutput:
 
 
 def collect_step_outputs(core: CoalitionCore, intent_id: bytes) -> dict[str, StepOutput]:
-    """The assets that a step makes, each with the versions that it is made from."""
+    """Return a step's outputs by asset, each with the input versions that it is derived from."""
     outputs: dict[str, StepOutput] = {}
     for coalition, linked_id in list_linked_intents(core, intent_id):
         intent, crossed = (
@@ -194,7 +203,10 @@ def collect_input_maskings(inputs: Iterable[TracedInput]) -> set[MaskedColumn]:
 
 
 def find_unmasked_columns(inputs: Iterable[TracedInput]) -> set[str]:
-    """The columns that some input has with its real values. A column of that name may have those, or replaced ones."""
+    """Return the columns that are unmasked in at least one input.
+
+    An output column with one of these names could contain either the original or the masked values.
+    """
     unmasked: set[str] = set()
     for table in inputs:
         if not table.is_list:
@@ -205,10 +217,11 @@ def find_unmasked_columns(inputs: Iterable[TracedInput]) -> set[str]:
 def derive_masking_trace(
     inputs: Sequence[TracedInput], columns: Collection[str] | None, new: Iterable[MaskedColumn]
 ) -> MaskingTrace:
-    """The trace of a table that is made from `inputs` under the `new` replacements. `columns` is None for all columns.
+    """Compute the masking trace of a table that is derived from `inputs` and then masked as described by `new`.
 
-    A replacement is inherited if the table has its column, and no input has real values under that name. Other
-    pseudonyms are inherited without a column, because they may be in any.
+    If `columns` is `None`, the table has all columns. The table inherits an input's masking if it has the masked column
+    and no input has unmasked values under that name. All other pseudonyms are inherited without a column name, because
+    they could be in any column.
     """
     unmasked, maskings = find_unmasked_columns(inputs), set[MaskedColumn]()
     for replaced in collect_input_maskings(inputs):
@@ -234,7 +247,10 @@ def compute_strictest_maskings(
     keys: Callable[[str], tuple[str, ...]],
     lists: Collection[tuple[str, str]],
 ) -> list[MaskedColumn]:
-    """The strictest replacement of each column under some obligations. `keys` gives the ids for a kind of key."""
+    """Return the strictest masking that the obligations require for each column.
+
+    `keys` maps a kind of pseudonym key (own or shared) to its key IDs.
+    """
     by_column: dict[str, MaskedColumn] = {}
     for obligation in (
         obligation for code in reversed(REPLACEMENTS) for obligation in obligations if obligation.code == code
@@ -251,7 +267,10 @@ def compute_strictest_maskings(
 
 
 class MaskingTracer:
-    """Reads the lineage of versions for one request. Only complete traces are shared with later requests."""
+    """A tracer that computes the masking traces of versions for one request.
+
+    Only complete traces are cached for later requests.
+    """
 
     def __init__(self, core: CoalitionCore) -> None:
         self._complete = _TRACE_CACHE.setdefault(core.coalitions, {})
@@ -262,7 +281,10 @@ class MaskingTracer:
     def trace_inputs(
         self, input_versions: Iterable[CoalitionVersion], obligations: Iterable[Obligation]
     ) -> list[TracedInput]:
-        """Some versions as inputs. The lists of the obligations give no values to a table, and are left out."""
+        """Return the given versions as inputs with their masking traces.
+
+        Filter lists used by the obligations are skipped, because they contribute no values to the output.
+        """
         lists = [
             str(obligation.parameters.get("list"))
             for obligation in obligations
@@ -281,8 +303,11 @@ class MaskingTracer:
         return list(dict.fromkeys(tables))
 
     def trace(self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> MaskingTrace:
-        """The trace of a version. If records are missing, it is cached only for this request: they may yet arrive."""
-        # A table that is made from itself has a lineage that is too deep for recursion.
+        """Return the masking trace of a version.
+
+        If lineage records are missing, the trace is cached only for this request, because the records may still arrive.
+        """
+        # Iterate, because a table that is derived from its own earlier versions has a lineage too deep for recursion.
         pending = [((core, version), False)]
         while pending:
             (coalition, ancestor), has_traced_inputs = pending.pop()
@@ -298,10 +323,14 @@ class MaskingTracer:
     def _compute_trace(
         self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
     ) -> MaskingTrace:
-        """Find a version's masked columns from its inputs and its permit. Older rows void the inputs' lists.
+        """Compute a version's masking trace from the traces of its inputs and from its permit.
 
-        The version is `probed`, so closed to queries, if an agent's values got pseudonyms or were looked up in a list
-        that its extracts had not met. So is a version whose pseudonyms an agent's list filters, or with a probed input.
+        If the version may contain rows from earlier runs, the filter lists that were applied to its inputs are
+        disregarded.
+
+        The trace has a `probed_asset`, which closes the version to agent queries, in any of these cases: values chosen
+        by an agent were pseudonymized, or were looked up in a filter list that wasn't applied to the agent's extracts;
+        a list chosen by an agent filters the version's pseudonyms; or an input has a `probed_asset`.
         """
         input_versions, is_complete = find_input_versions(core, version)
         obligations, name = (
@@ -332,7 +361,7 @@ class MaskingTracer:
             replaced = _add_extract_pseudonyms(
                 trace.replaced, version, replace(template, lists=tuple(sorted(extract_lists or ())))
             )
-            # The request is kept with its version only after the version is recorded.
+            # The agent's request is linked to its version only after the version has been recorded.
             is_complete = trace.is_complete and (extract_lists is not None or not is_own)
             trace = MaskingTrace(
                 replaced, name, trace.probed_asset, frozenset(extract_lists or ()), is_complete
@@ -351,9 +380,9 @@ class MaskingTracer:
         obligations: Sequence[Obligation],
         table: MaskingTrace,
     ) -> str:
-        """The name of a list whose entries an agent has chosen, if it filters a table with pseudonyms; otherwise empty.
+        """Return the name of an agent-chosen list that filters a pseudonymized table, or an empty string.
 
-        The agent could see which pseudonyms the list removes, and so learn who is behind them.
+        The agent could observe which pseudonyms its list removes, and so reidentify the people behind them.
         """
         names = [
             str(obligation.parameters.get("list"))
@@ -373,7 +402,10 @@ class MaskingTracer:
 
 
 def _clear_applied_lists(table: TracedInput) -> TracedInput:
-    """An input as it counts for a version with older rows, which may not have met the input's lists."""
+    """Return a copy of an input whose trace records no applied filter lists.
+
+    This is for outputs that may contain rows from earlier runs, which the input's lists may not have filtered.
+    """
     return replace(
         table, trace=replace(table.trace, replaced=frozenset(clear_applied_lists(table.trace.replaced)))
     )
@@ -382,7 +414,7 @@ def _clear_applied_lists(table: TracedInput) -> TracedInput:
 def _add_extract_pseudonyms(
     maskings: frozenset[MaskedColumn], version: VerifiedRecord[MaterializationRecord], template: MaskedColumn
 ) -> frozenset[MaskedColumn]:
-    """The replacements of an agent's version, with the pseudonyms that were computed for its extracts."""
+    """Return the maskings of an agent-written version, including the pseudonyms computed for its extracts."""
     for kind, _, key in (
         key_name.partition(":") for key_name in version.body.pseudonym_keys if ":" in key_name
     ):
@@ -400,7 +432,7 @@ def _add_extract_pseudonyms(
 def _find_extract_filter_lists(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], tables: Collection[str]
 ) -> set[str] | None:
-    """The lists that were applied to the extracts behind an agent's version; None if this node does not know."""
+    """Return the filter lists applied to the extracts behind an agent-written version, or `None` if unknown."""
     start_record, requests = core.record_set.get(version.body.start, Start), core.coalitions.agent_requests
     is_own = start_record is not None and version.member == core.identity.member
     request = requests.get(start_record.body.run.run) if start_record and requests and is_own else None
@@ -425,7 +457,10 @@ def _find_extract_filter_lists(
 def _iter_obligations_common_to_permits(
     core: CoalitionCore, intent_id: bytes, outputs: Mapping[str, StepOutput]
 ) -> Iterator[tuple[str, list[Obligation]]]:
-    """The obligations that each permit of an intent had for an asset. The members may have been asked several times."""
+    """Yield each asset with the obligations that every permit of the intent imposed on it.
+
+    An intent can have several permits, because the members may have voted on it more than once.
+    """
     for coalition, linked_id in list_linked_intents(core, intent_id):
         intent = coalition.record_set.get(linked_id, Intent)
         permits = filter_by_body_type(Permit, coalition.record_set.list_by_subject(linked_id))

@@ -1,8 +1,9 @@
-"""Checks a finished output against its permit, and records it as a version or as discarded in each coalition.
+"""Checks a finished output against its permit, and records it as committed or discarded in each coalition.
 
-The bridge hashes, and the node checks the permit. All coalitions check a request before the first one writes. The first
-is one with partners if there is any, and the bridge gets its ids and its sidecars. If the node stops between two
-stores, `comity.node.maintenance.coalition_store_repair` writes the missing records at its next start.
+The pipeline integration computes the hashes, and the node checks the permit. All coalitions check a request before any
+of them writes. The first to write is a coalition with partners, if there is one, and the response contains its record
+IDs and sidecars. If the node crashes between two stores, `comity.node.maintenance.coalition_store_repair` writes the
+missing records at the next startup.
 
 Spec: docs/spec/crossing.md section 4.
 """
@@ -76,9 +77,9 @@ from comity.protocol.serialization.name_escaping import escape_column_name, unes
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 CHECKS_MAX: Final = 64
-"""Reasons that one verification names, as its form has it."""
+"""Maximum number of reasons in one verification record, as its schema requires."""
 RESPONSE_SIDECAR_CHARS_MAX: Final = 4 * 1_048_576
-"""Characters of sidecars in one answer. Once an answer has more, no other version joins it."""
+"""Limit on the total size of the sidecars in one response. Once a response exceeds it, no more versions are added."""
 
 
 class _StartedWork(NamedTuple):
@@ -91,18 +92,20 @@ class _StartedWork(NamedTuple):
 def record_materialization(
     core: CoalitionCore, request: MaterializationRequest, *, is_retry: bool = False
 ) -> MaterializationResponse:
-    """Record the output of a start as a promoted version, and answer with the sidecar to store beside it.
+    """Record a step's output as a committed version, and return the sidecar to store next to the data.
 
-    Every deciding coalition must accept the version before any records it. Its permit must cover it and be unused for
-    the partition, but may have expired. The versions in `also` follow until one is refused or the answer is full.
-    Send the next version again to learn why. A wrong seal or a missing salt in any version refuses the whole request.
+    Every deciding coalition must accept the version before any of them records it. The permit must cover the version
+    and must not have been used for the partition, but it may have expired. The versions in `also` are then recorded in
+    order, until one is refused or the response is full. To find out why recording stopped, send the next version again.
+    An incorrect seal or a missing salt in any version causes the whole request to be refused.
 
     Args:
-        repeats: whether the request may have been answered before. If a version was recorded under its start then, the
-            record is the answer again.
+        is_retry: Whether the request may have been handled before. If a version was already recorded under the same
+            start record, the existing record is returned.
 
     Raises:
-        Refused: `form_invalid`, `salt_needed`; for the first version, as `_recordable` and `_sign_materialization`.
+        `RequestRefusedError`: `form_invalid` or `salt_needed`, or, for the first version only, any error from
+            `_select_recordable_versions` or `_sign_materialization`.
     """
     if len(request.also) > ADDITIONAL_PARTITIONS_MAX:
         raise RequestRefusedError(
@@ -143,7 +146,10 @@ def record_materialization(
 
 
 def _require_matching_seal(request: MaterializationRequest) -> None:
-    """Refuse a seal with another version's salt: a permit to read this version would get the other version's key."""
+    """Refuse a version whose seal (encryption key ID) contains the salt of a different version.
+
+    Otherwise, a permit to read this version would obtain the other version's key.
+    """
     if request.seal and request.seal[SECRET_ID_BYTES:] != derive_seal_salt(
         parse_hex_id(request.start, "start"), request.partition
     ):
@@ -171,17 +177,18 @@ def _require_salted_digests(
     *,
     is_retry: bool,
 ) -> None:
-    """Refuse new versions of one asset if a digest lacks a required salt: members could confirm a guess at the content.
+    """Refuse new versions of an asset if a digest lacks a required salt, which would let members confirm a guess.
 
-    A salt is required if the asset is sealed, or if partners get it only after an approval of each version. Versions
-    that no digest binds pass, and so does a mere retry. `first_forms` has the first version's form in each coalition.
+    A salt is required if the asset is sealed, or if partners receive it only after per-version approval. Versions
+    without a content digest are accepted, as are retries of versions that are already recorded. `first_requests`
+    contains the first version's request for each coalition.
     """
     if all(request.salted or request.bound_by == "nothing" for request in requests):
         return
     step, asset = _get_step_permits_and_asset(first_requests)
     if not needs_salt(step, asset):
         return
-    # Other reasons come first, and a request may have been answered before the rule held.
+    # Other errors take precedence, and the request may be a retry of one that succeeded before the rule applied.
     first_coalition, _, _ = step[0]
     candidates = _select_recordable_versions(first_coalition, requests, is_retry=is_retry)
     if any(candidate.existing_record is None for candidate in candidates):
@@ -209,7 +216,10 @@ def _find_deciding_intents(
 def _find_counterpart_starts(
     core: CoalitionCore, intent: bytes, first: CoalitionCore, request: MaterializationRequest | DiscardRequest
 ) -> list[VerifiedRecord[Start]]:
-    """The starts under an intent with the same asset and run as the form's start in `first`. The newest comes first."""
+    """Return the start records in another coalition that correspond to the request's start record, newest first.
+
+    They belong to `intent`, and have the same asset and run as the start record in the coalition `first`.
+    """
     first_start = first.record_set.get(parse_hex_id(request.start, "start"), Start)
     if first_start is None:
         raise RequestRefusedError(
@@ -224,24 +234,27 @@ def _find_counterpart_starts(
 
 
 def _find_partition_start_id(starts: Sequence[VerifiedRecord[Start]], partition: str) -> str:
-    """The id of the newest start of a partition; an id that no record has if there is none."""
+    """Return the ID of the newest start record for a partition, or an all-zero ID that matches no record."""
     return next((start.id for start in starts if start.body.covers(partition)), bytes(32)).hex()
 
 
 def _record_in_coalition(
     core: CoalitionCore, requests: Sequence[MaterializationRequest], *, is_retry: bool
 ) -> list[MaterializationResponse]:
-    """Record versions until one is refused or their sidecars exceed `RESPONSE_SIDECAR_CHARS_MAX`. Raises only for the first.
+    """Record versions in one coalition until one is refused or the response's sidecars reach their size limit.
 
-    A version with another asset or permit also ends the list. A new version needs its start, a free slot, and content
-    within a permit that is unused for the partition. The permit may have expired, but no record may speak against it.
+    An error is raised only if the first version is refused. A version with a different asset or permit also stops the
+    recording. A new version needs a start record, an unused version number, and content that is allowed by a permit
+    that has not been used for the partition. The permit may have expired, but there must be no adverse record against
+    it.
     """
     candidates = _select_recordable_versions(core, requests, is_retry=is_retry)
     responses: list[MaterializationResponse] = []
     size = longest = 0
     with core.store.open_batch(durable=True):
         while len(responses) < len(candidates) and size <= RESPONSE_SIDECAR_CHARS_MAX:
-            # The sidecars of a step are about as long as the first one, which is made alone. Few are longer.
+            # Record the first version alone to estimate the batch size, because few of a step's sidecars are longer
+            # than the first.
             batch_size = 1 + (RESPONSE_SIDECAR_CHARS_MAX - size) // longest if longest else 1
             batch = candidates[len(responses) :][:batch_size]
             try:
@@ -262,7 +275,11 @@ def _record_in_coalition(
 def _count_recordable_versions(
     core: CoalitionCore, requests: Sequence[MaterializationRequest], *, is_retry: bool
 ) -> int:
-    """Count the versions before the first that would be refused, and store nothing. Raises if there are none."""
+    """Count how many of the leading versions could be recorded, without storing anything.
+
+    Raises:
+        `RequestRefusedError`: if the first version would be refused.
+    """
     candidates = _select_recordable_versions(core, requests, is_retry=is_retry)
     for count, candidate in enumerate(candidates):
         try:
@@ -277,10 +294,12 @@ def _count_recordable_versions(
 def record_counterpart_materializations(
     core: CoalitionCore, requests: Sequence[MaterializationRequest]
 ) -> None:
-    """Record versions that another coalition has recorded. They exist, whatever has happened since their check.
+    """Record versions in this coalition that another coalition has already recorded.
+
+    The versions already exist, so events since their original check don't prevent recording them.
 
     Raises:
-        Refused: `start_unknown`, or the content is not permitted.
+        `RequestRefusedError`: `start_unknown`, or if the content is not permitted.
     """
     with core.store.open_batch(durable=True):
         _commit_versions(
@@ -290,7 +309,7 @@ def record_counterpart_materializations(
 
 @dataclass(frozen=True, slots=True)
 class _PendingVersion:
-    """A version to record. `recorded` is its record from an earlier, equal request."""
+    """A version to be recorded. `existing_record` is its record from an earlier, identical request, if there is one."""
 
     request: MaterializationRequest
     work: _StartedWork
@@ -300,15 +319,19 @@ class _PendingVersion:
 def _select_recordable_versions(
     core: CoalitionCore, requests: Sequence[MaterializationRequest], *, is_retry: bool
 ) -> list[_PendingVersion]:
-    """The versions of a request, up to the first that is refused or has another asset or permit. Nothing is stored.
+    """Return the leading versions of a request that can be recorded, without storing anything.
 
-    Dry runs and, from the third edition, extracts are refused. With `repeats`, an equal version on record under the
-    same start passes. A new version needs its start, and a seal if policy asks for one. Neither this permit nor another
-    intent may have filled its partition. No later record may speak against the permit, but it may have expired.
+    The list stops at the first version that is refused or has a different asset or permit. Dry runs are refused, as are
+    extracts from the third edition of the protocol onward. With `is_retry`, a version is accepted if an identical one
+    is already recorded under the same start record.
+
+    A new version needs a start record, and a seal if the policy requires one. Its partition must not have been written
+    already under this permit or by another intent. The permit may have expired, but there must be no later adverse
+    record against it.
 
     Raises:
-        Refused: only for the first version: `start_unknown`, `not_permitted`, `permit_used`, `slot_taken`,
-            `store_not_sealing`, or as `clear`, such as `adverse_held`.
+        `RequestRefusedError`: for the first version only, `start_unknown`, `not_permitted`, `permit_used`,
+            `slot_taken`, `store_not_sealing`, or any error from `authorize_access`, such as `adverse_held`.
     """
     asset, _, permit, intent = _look_up_started_work(core, requests[0])
     if get_execution_mode(intent.header.realm) == "dry_run":
@@ -327,7 +350,7 @@ def _select_recordable_versions(
     committed = _filter_own_materializations(core, permit_records, "promoted") if is_retry else ()
     by_start = {(record.body.start, record.body.partition): record for record in committed}
     candidates: list[_PendingVersion] = []
-    # No record of others arrives during this call, so one clearance serves all versions.
+    # No records from other members can arrive during this call, so one access check covers all versions.
     is_access_checked = False
     for request in requests:
         try:
@@ -386,12 +409,14 @@ def _is_same_version(
 def _commit_versions(
     core: CoalitionCore, candidates: Sequence[_PendingVersion]
 ) -> list[MaterializationResponse]:
-    """Record versions, up to the first whose content is not permitted. Everything else was checked before.
+    """Sign and store materialization records, stopping at the first version whose content is not permitted.
 
-    The node also notes what was withheld, but keeps no values of data that are sealed or made from sealed data.
+    The caller must have done all other checks. The node also stores what was withheld, but it retains no values from
+    data that is sealed or derived from sealed data.
 
     Raises:
-        Refused: as `_sign_materialization`, only for the first version; `actuation_unwritable` if any record is rejected.
+        `RequestRefusedError`: any error from `_sign_materialization` for the first version, or `actuation_unwritable`
+            if any record is rejected.
     """
     ids: list[bytes] = []
     new_records: list[SignedRecord] = []
@@ -442,16 +467,18 @@ def _has_sealed_data(core: CoalitionCore, candidate: _PendingVersion) -> bool:
 def record_discard(
     core: CoalitionCore, request: DiscardRequest, *, is_retry: bool = False
 ) -> DiscardResponse:
-    """Record in each deciding coalition what was staged under a start, and why it is not promoted. Nobody may read it.
+    """Record in each deciding coalition that a staged output was discarded instead of committed, and why.
 
-    The permit must list the partition and have no promoted version of it, but need not be in force. If the output or
-    an input of the step has salted digests, this digest is salted too, so that members cannot confirm a guess.
+    Nobody may read the discarded output. The permit must list the partition and must not have a committed version of
+    it, but it need not still be valid. If the output or one of the step's inputs has a salted digest, this digest is
+    salted too, so that members cannot confirm a guess about the content.
 
     Args:
-        repeats: whether the request may have been answered before. The records of that answer are the answer again.
+        is_retry: Whether the request may have been handled before. If so, the existing records are returned.
 
     Raises:
-        Refused: `start_unknown`, `not_permitted`, `permit_used`, `actuation_unwritable`, `governance_missing`.
+        `RequestRefusedError`: `start_unknown`, `not_permitted`, `permit_used`, `actuation_unwritable`, or
+            `governance_missing`.
     """
     (first, first_intent), *others = _find_deciding_intents(core, request)
     requests = {first: replace(request, intent=first_intent.hex())}
@@ -461,7 +488,7 @@ def record_discard(
         )
         requests[coalition] = replace(request, intent=intent.hex(), start=start_id)
     if salted := should_hide_discarded_digest(*_get_step_permits_and_asset(requests)):
-        # Nobody needs this salt again. It is derived, so that a repeated request gets the same records.
+        # This salt is never needed again. It is deterministic so that a retried request produces the same records.
         salt = hmac.digest(
             first.identity.signing_identity.salt_key,
             encode(["discard", request.start, request.partition]),
@@ -481,7 +508,11 @@ def record_discard(
 
 
 def record_counterpart_discard(core: CoalitionCore, request: DiscardRequest, *, salted: bool) -> None:
-    """Record in one coalition a discard that another one has recorded. Raises: Refused: as `discard`."""
+    """Record in this coalition a discarded output that another coalition has already recorded.
+
+    Raises:
+        `RequestRefusedError`: for the same reasons as `record_discard`.
+    """
     _store_discard(core, *_sign_discard_records(core, request, is_retry=False, salted=salted))
 
 
@@ -497,10 +528,13 @@ def _store_discard(core: CoalitionCore, staged: SignedRecord, verification: Sign
 def _sign_discard_records(
     core: CoalitionCore, request: DiscardRequest, *, is_retry: bool, salted: bool
 ) -> tuple[SignedRecord, SignedRecord]:
-    """Sign a staged version and the verdict on it, and store neither. With `repeats`, an earlier pair is reused.
+    """Sign the record of a staged version and the verification that explains its discard, without storing either.
+
+    With `is_retry`, an existing pair of records is reused.
 
     Raises:
-        Refused: as `discard`; `permit_used` if the partition was promoted under this permit, even on a retry.
+        `RequestRefusedError`: for the same reasons as `record_discard`, including `permit_used` if the partition was
+            committed under this permit, even on a retry.
     """
     asset, started, permit, _ = work = _look_up_started_work(core, request)
     if request.partition in get_committed_partitions(
@@ -537,7 +571,12 @@ def _sign_discard_records(
 def _look_up_started_work(
     core: CoalitionCore, request: MaterializationRequest | DiscardRequest
 ) -> _StartedWork:
-    """Look up a form's start. Refuse with `start_unknown` unless it is for the form's intent, asset and partition."""
+    """Look up the start record that a request refers to, along with its permit and intent.
+
+    Raises:
+        `RequestRefusedError`: `start_unknown` if the start record is missing or doesn't match the request's intent,
+            asset, and partition.
+    """
     intent_id = parse_hex_id(request.intent, "intent")
     asset = resolve_asset_id(core, request.asset)
     started = core.record_set.get(parse_hex_id(request.start, "start"), Start)
@@ -568,12 +607,15 @@ def _look_up_started_work(
 
 
 def _sign_materialization(core: CoalitionCore, candidate: _PendingVersion, outcome: str) -> SignedRecord:
-    """Sign the record of a version, without storing it. Only promoted content has to be within the permit.
+    """Sign a version's materialization record without storing it.
+
+    The content is checked against the permit only if the version is being committed.
 
     Raises:
-        Refused: `not_permitted`: the permit omits the partition. `actuation_unwritable`: the record is too large or
-            malformed. Only if promoted: `column_not_permitted`, `output_unsigned` (the attested process has not
-            signed it), `older_rows_classed` (rows of earlier runs would lose a data class).
+        `RequestRefusedError`: `not_permitted` if the permit omits the partition, or `actuation_unwritable` if the
+            record is too large or malformed. For a committed version, also `column_not_permitted`, `output_unsigned` if
+            the attested process has not signed the version, or `older_rows_classed` if rows from earlier runs would
+            lose a data class.
     """
     request, (asset, started, permit, intent) = candidate.request, candidate.work
     permitted = next(iter_permitted_partitions(intent.body, permit.body, asset, request.partition), None)
@@ -616,7 +658,7 @@ def _sign_materialization(core: CoalitionCore, candidate: _PendingVersion, outco
         seal=request.seal or None,
     )
     if request.shared_digest and not claim.state.context_key:
-        # An attested process signs only the content, and a reader must get nothing else under its tier.
+        # An attested process signs only the content, so readers must not receive any other file under its trust tier.
         shared = SharedFile(parse_hex_id(request.shared_digest, "shared_digest"), request.shared_size)
         body = msgspec.structs.replace(body, shared=shared)
     if outcome == "promoted":
@@ -649,7 +691,7 @@ def _add_withheld_columns(
     permitted: PermittedPartition,
     withheld: Sequence[str] | None,
 ) -> MaterializationRecord:
-    """A record that also says which columns the step's table had, if a restricted step has reported that."""
+    """Add the withheld columns and the original column count to a record, if a restricted step reported them."""
     if withheld is None or core.record_set.edition < Edition.SIXTH:
         return body
     if not withheld and permitted.claim.mode is OutcomeKind.EXECUTE:
@@ -667,9 +709,10 @@ def _require_classes_preserved(
     permitted: PermittedPartition,
     retained_columns: Sequence[str],
 ) -> None:
-    """Refuse a version if a column that keeps rows of earlier runs (`older`) loses a class of the previous version.
+    """Refuse a version if a column that retains rows from earlier runs loses a class that it had before.
 
-    Those rows would escape the class's rules. Columns that the policy lists are exempt: the policy sets their classes.
+    Those rows would escape the class's rules. Columns that the policy lists are exempt, because the policy sets their
+    classes.
     """
     previous_version = core.record_set.get(body.previous if retained_columns else None, MaterializationRecord)
     governance = core.record_set.get_governance()
@@ -718,7 +761,10 @@ def _iter_parent_version_ids(
 def _get_digest_binding(
     core: CoalitionCore, request: MaterializationRequest
 ) -> Literal["nothing", "table", "value"] | None:
-    """The value for the record. Under the first edition the field does not exist, and the media type says the same."""
+    """Return the record's `bound_by` value, which states what the version's digest covers.
+
+    In the first edition of the protocol, the field does not exist and the media type carries the same information.
+    """
     if core.record_set.edition is Edition.FIRST and request.bound_by != "nothing":
         return None
     return request.bound_by or None

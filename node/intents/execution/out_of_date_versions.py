@@ -1,4 +1,7 @@
-"""Tells stores which own versions are out of date, and records what they have deleted."""
+"""Lists this organization's out-of-date versions for stores to delete, and records the deletions.
+
+A version is out of date if it is affected by a person's withdrawal of consent.
+"""
 
 from __future__ import annotations
 
@@ -23,22 +26,27 @@ from comity.protocol.bodies.execution import Observation, Verification
 from comity.protocol.serialization.verified import AnyRecord
 
 PAGE_SIZE: Final = 200
-"""Versions of one answer: some tenths of a second of the worker's thread."""
+"""Number of versions in one response. A page takes a few tenths of a second on the worker thread."""
 DELETIONS_MAX: Final = 8
-"""Records about one version and place. Files can come back from a backup, but all members keep each record for ever."""
+"""Maximum number of deletion records for one version and location. Deleted files can return from a backup, but every
+member stores each record forever.
+"""
 FETCH_MISSING_S: Final = 10.0
-"""How long versions of partners are fetched at a time. The rest comes a minute later."""
+"""How long one round of fetching partners' missing versions lasts. The remainder is fetched a minute later."""
 
 _WITHOUT_COPIES: Final = WeakKeyDictionary[CoalitionCore, set[bytes]]()
-"""Versions of partners, and own ones that are out of date and were never copied. Sensors ask twice a minute."""
+"""IDs of partners' versions, and of this organization's out-of-date versions that were never copied. They are cached
+because sensors poll twice a minute.
+"""
 
 
 def compute_out_of_date_page(
     core: CoalitionCore, location: str, after: str
 ) -> Iterator[list[OutOfDateVersion] | None]:
-    """A page of the own versions that are out of date, by id. Yields None so that other work gets its turn.
+    """Yield one page of this organization's out-of-date versions, ordered by ID.
 
-    For the exchange, these are only the versions that may have a copy whose deletion is not on record.
+    The generator periodically yields `None` before the page so that other work can run. If `location` is the exchange,
+    the page includes only versions that may have a copy whose deletion has not been recorded.
     """
     page: list[OutOfDateVersion] = []
     coalition_by_version = {
@@ -65,7 +73,7 @@ def _iter_out_of_date_reports(core: CoalitionCore) -> Iterator[AnyRecord]:
 
 
 def get_last_withdrawal_time(core: CoalitionCore) -> int:
-    """When a version last went out of date in any coalition of the node; 0 if none has."""
+    """Return the most recent time that a version went out of date in any of the node's coalitions, or 0."""
     times = (
         report.header.at for coalition in core.coalitions for report in _iter_out_of_date_reports(coalition)
     )
@@ -73,7 +81,10 @@ def get_last_withdrawal_time(core: CoalitionCore) -> int:
 
 
 def find_missing_out_of_date_versions(core: CoalitionCore, present: set[bytes]) -> tuple[bytes, ...]:
-    """The versions that partners have marked as out of date, and that this node lacks. Adds the others to `present`."""
+    """Return the IDs of versions that partners reported as out of date but that this node doesn't have.
+
+    The reported versions that the node does have are added to `present`.
+    """
     reports = (
         report
         for report in core.record_set.list_by_type(Observation)
@@ -94,9 +105,10 @@ def find_missing_out_of_date_versions(core: CoalitionCore, present: set[bytes]) 
 def describe_out_of_date_version(
     core: CoalitionCore, version_id: bytes, location: str
 ) -> OutOfDateVersion | None:
-    """Describe an own version that is out of date, for a store that may have to delete it; None for any other.
+    """Describe one of this organization's out-of-date versions for a store that may need to delete it.
 
-    For the exchange it is also None if the node knows that it made no copy, or if the copy's deletion is on record.
+    Return `None` if the version is a partner's or is not out of date. For the exchange, also return `None` if the node
+    knows that it made no copy, or if the copy's deletion has been recorded.
     """
     is_deleted = bool(list_deletion_records(core.record_set, version_id, core.identity.member, location))
     if is_deleted and location == EXCHANGE:
@@ -111,7 +123,7 @@ def describe_out_of_date_version(
         for owning_coalition, counterpart in counterparts
     )
     copy_recipients = tuple(sorted(set[str]().union(*in_exchanges)))
-    # A restore may have lost the record of a copy.
+    # The record of a copy may have been lost when the node was restored from a backup.
     is_restored = any(
         not restore.is_before_record(version.record) for restore in core.restore_state.read_restores()
     )
@@ -138,10 +150,12 @@ def describe_out_of_date_version(
 
 
 def record_deletion(core: CoalitionCore, request: DeletionRequest) -> DeletionResponse:
-    """Sign a deletion in each coalition of a version: once for a place, or up to `DELETIONS_MAX` times if files went.
+    """Sign a record of a version's deletion in each coalition that has the version.
+
+    Normally, one record is signed per location. If the request reports deleted files, up to `DELETIONS_MAX` are signed.
 
     Raises:
-        Refused: `not_found`; `form_invalid`: the version is a partner's, or is not out of date.
+        `RequestRefusedError`: `not_found`, or `form_invalid` if the version is a partner's or is not out of date.
     """
     version_id, now = parse_hex_id(request.actuation, "actuation"), core.clock.now()
     core = core.coalitions.find_core_with_record(version_id, core)
@@ -155,7 +169,7 @@ def record_deletion(core: CoalitionCore, request: DeletionRequest) -> DeletionRe
         )
     record_ids: list[str] = []
     records_max = DELETIONS_MAX if request.files else 1
-    # The version that stores ask about comes last, so that they ask again if the node stops in between.
+    # Sign last for the version ID that stores query, so that they retry if the node stops partway through.
     for coalition, counterpart in (*core.coalitions.find_counterpart_records(core, version), (core, version)):
         if (
             len(

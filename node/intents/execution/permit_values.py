@@ -1,4 +1,4 @@
-"""Gives a permitted step its own or shared pseudonym keys and its lists, and names the masked columns of inputs."""
+"""Provides a permitted step with its pseudonym keys, its filter lists, and its inputs' masked columns."""
 
 from __future__ import annotations
 
@@ -44,14 +44,16 @@ _SHARED_KEY_PATTERN: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
 
 
 def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes) -> PermitValues:
-    """The pseudonym keys and lists that a step needs to apply its permit, and the replacements in its inputs.
+    """Return the pseudonym keys and filter lists that a step needs to apply its permit, and its inputs' masking.
 
-    Keys and lists need permits in force, but open work may outlast its permit until the intent expires. A missing key
-    is an error, unless only extracts need it and their tables have such pseudonyms already.
+    Keys and lists require valid permits, although work that has already started may outlast its permit until the intent
+    expires. A missing key is an error, unless only extracts need the key and their source tables already contain
+    pseudonyms of that kind.
 
     Raises:
-        Refused: as `clear` and `InputMaskingAnalyzer.find_upstream_masking`; `not_permitted`, `key_not_shared`, `list_unusable`;
-            `crossing_not_possible`: a list has a withdrawal period, which a coalition's edition cannot enforce.
+        `RequestRefusedError`: `not_permitted`, `key_not_shared`, `list_unusable`, any refusal from `authorize_access`
+            or `InputMaskingAnalyzer.find_upstream_masking`, or `crossing_not_possible` if a list has a withdrawal
+            period that a coalition's protocol edition cannot enforce.
     """
     core = core.coalitions.find_core_with_record(intent, core)
     response, intent_record = (
@@ -77,7 +79,7 @@ def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes)
     ):
         for coalition, _ in list_linked_intents(core, intent):
             require_withdrawal_period_support(coalition)
-    # An answer without keys and lists only says what was replaced in the inputs.
+    # Without keys or lists, the response only describes the masking of the inputs, so no access check is needed.
     grant = (
         authorize_access(AccessRequest("values", core, permits=list_step_permits(core, intent)))
         if kinds or lists
@@ -113,12 +115,15 @@ def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes)
 def _get_authorized_pseudonym_key(
     grant: AccessGrant[Literal["values"]], home: NodeDirectory, intent: VerifiedRecord[Intent], kind: str
 ) -> bytes:
-    """A key that leaves the node, which needs clearance. The id of a key does not."""
+    """Return a pseudonym key that will be sent out of the node.
+
+    Sending a key requires an access grant, whereas sending only the key's ID does not.
+    """
     return _derive_pseudonym_key(grant.request.core, home, intent, kind)
 
 
 def _has_pseudonyms_already(values: PermitValues, response: StepResponse, kind: str) -> bool:
-    """Whether only extracts ask for a kind of key, and their tables have such pseudonyms already."""
+    """Check whether only extracts need this kind of key, and their tables already contain its pseudonyms."""
     for output in response.outputs:
         kinds = (
             obligation.parameters.get("key", OWN)
@@ -148,11 +153,14 @@ def _derive_pseudonym_key(
 
 
 def _resolve_shared_key(core: CoalitionCore, home: NodeDirectory, intent: VerifiedRecord[Intent]) -> bytes:
-    """The shared key for a step's purpose. Refuses with `key_not_shared` unless all its sources have the same key.
+    """Return the shared pseudonym key for a step's purpose.
 
-    The key comes from the step's coalitions with partners whose rules ask for a shared key. If there are none, it comes
-    from all those with partners, or else from the own ones.
-    A coalition may use the key of a coalition that it has succeeded.
+    The key is looked up in those of the step's coalitions that have partners and whose rules require a shared key. If
+    there are none, it is looked up in all of the step's coalitions that have partners, or failing that, in its
+    single-member coalitions. A coalition may use the key of a coalition that it succeeded.
+
+    Raises:
+        `RequestRefusedError`: `key_not_shared` unless all of the selected coalitions have the same key.
     """
     purpose = intent.body.purpose
     coalitions = [coalition for coalition, _ in list_linked_intents(core, intent.id)]
@@ -208,7 +216,12 @@ def _load_filter_list_values(
     *,
     in_any_spelling: bool,
 ) -> FilterListValues:
-    """The hashed people in a list. Refuses (`list_unusable`) unless the step reads a version with a readable index."""
+    """Return the hashed person IDs in a filter list.
+
+    Raises:
+        `RequestRefusedError`: `list_unusable` unless the step reads a version of the list that has a readable data
+            subject index.
+    """
     list_version = find_filter_list_version(grant.request.core, intent, name)
     if list_version is None:
         hint = (

@@ -1,4 +1,7 @@
-"""Checks a permit before a step gets keys or files of its inputs, at its own node and at the writer's node."""
+"""Checks a step's permit before the step receives the keys or files of its inputs.
+
+The checks run both on the step's own node and on the node of the input's writer.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,9 @@ from comity.protocol.limits import KEYS_MAX
 from comity.protocol.serialization.verified import VerifiedRecord
 
 _REQUEST_OVERHEAD_BYTES: Final = 64 * KEYS_MAX
-"""Room in a frame for the ids of the versions, and the signatures."""
+"""Space reserved in a frame for the version IDs and the signatures."""
 _LAPSED_PERMIT_CAUSES: Final = ("permit_expired", "voted_twice")
-"""The causes after which the same request may get a new permit."""
+"""The causes after which the same request may receive a new permit."""
 U = TypeVar("U", bound=AccessKind)
 
 
@@ -34,11 +37,15 @@ def _get_refusal_code(use: AccessKind) -> str:
 
 
 def authorize_reader(request: AccessRequest[U]) -> AccessGrant[U]:
-    """Clear keys or files. A partner learns no reason from a coalition that it is not in, and none about this node.
+    """Run the access check for a request for keys or files, and return the grant.
 
-    The first unmet condition sets the refusal. A lapsed permit or a lost quorum is `permit_expired`. Other faults of
-    the permit keep their code, as do a missing share, and an operator's problems unless a partner asks. The rest is
-    `key_refused` or `fetch_refused`.
+    A refusal never reveals to a partner a reason that comes from a coalition the partner isn't in, or that concerns
+    this node.
+
+    The first unmet condition determines the refusal code. A lapsed permit or a lost quorum gives `permit_expired`.
+    Other problems with the permit keep their own code, as does a missing share. Problems that the operator must fix
+    also keep their code, unless the request comes from a partner. Everything else becomes `key_refused` or
+    `fetch_refused`.
     """
     try:
         return authorize_access(request)
@@ -70,7 +77,10 @@ def authorize_reader(request: AccessRequest[U]) -> AccessGrant[U]:
 def authorize_or_request_new_vote(
     request: AccessRequest[Literal["own_key"]],
 ) -> AccessGrant[Literal["own_key"]]:
-    """Clear the permits of an own step. If one has lapsed, the members are asked again."""
+    """Run the access check on the permits of this organization's own step, and return the grant.
+
+    If a permit has lapsed, request a new vote from the members and refuse with `permit_expired`.
+    """
     try:
         return authorize_access(request)
     except AccessDeniedError as refusal:
@@ -84,7 +94,7 @@ def authorize_or_request_new_vote(
 
 
 def collect_decision_records(core: CoalitionCore, permit: VerifiedRecord[Permit]) -> tuple[bytes, ...]:
-    """A permit and the records on which it rests, for a writer that may not have voted."""
+    """Return a permit and its supporting records, encoded for an input's writer that may not have voted."""
     body, record_set = permit.body, core.record_set
     dependency_ids = (
         record_id
@@ -101,7 +111,11 @@ def collect_decision_records(core: CoalitionCore, permit: VerifiedRecord[Permit]
 
 
 def require_partner_permit(core: CoalitionCore, permit_id: bytes, use: AccessKind) -> CoalitionPermit:
-    """The permit that a partner's request names. Raises `RequestRefusedError` if this node does not hold it with its intent."""
+    """Return the permit that a partner's request refers to.
+
+    Raises:
+        `RequestRefusedError`: if this node doesn't have both the permit and its intent.
+    """
     permit = core.record_set.get(permit_id, Permit)
     intent = core.record_set.get(permit.body.intent, Intent) if permit is not None else None
     if permit is None or intent is None:
@@ -112,7 +126,11 @@ def require_partner_permit(core: CoalitionCore, permit_id: bytes, use: AccessKin
 def require_own_permitted_inputs(
     step_permit: CoalitionPermit, version_ids: Iterable[bytes], use: AccessKind
 ) -> Sequence[VersionRecord]:
-    """The own versions with some ids, in their order. Raises `RequestRefusedError` unless permitted outputs read all of them."""
+    """Return this organization's versions with the given IDs, in the same order.
+
+    Raises:
+        `RequestRefusedError`: unless every version is an input of one of the permitted outputs.
+    """
     core, intent, permit = step_permit
     ids = list(dict.fromkeys(version_ids))
     classes = list_permitted_groups(intent.body, permit.body.claims)

@@ -1,4 +1,7 @@
-"""Verifies an input's digest, which the step computes, against its record and lineage, and explains a mismatch."""
+"""Verifies the digest that a step computed for an input against the input's record and lineage.
+
+If the digest doesn't match, the response explains why.
+"""
 
 from __future__ import annotations
 
@@ -33,14 +36,18 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def verify_read(core: CoalitionCore, request: ReadRequest) -> ReadResponse:
-    """Whether the bytes of an input may be deserialised. Each coalition with a record of the version has to admit them.
+    """Decide whether a step may deserialize the bytes of an input.
 
-    The node keeps the sidecar's valid records. A step reads the version of its decision; other readers get the newest.
-    The bytes must match its record, and its lineage must verify. It must not be invalidated, out of date, or have a
-    failed check; only an asset check without an intent ignores failed checks. Otherwise the answer is no, with a cause.
+    Every coalition that has a record of the version must accept the bytes. The node stores any valid records from the
+    input's sidecar. A step reads the version that its decision was based on, and other readers get the newest version.
+
+    The bytes must match the version's record, and the version's lineage must verify. The version must not be
+    invalidated, be out of date, or have a failed check; only an asset check without an intent ignores failed checks. If
+    any condition is not met, the response rejects the read and gives a cause.
 
     Raises:
-        Refused: the form is malformed, or a needed coalition is unavailable (`OUT`), so the run has to wait.
+        `RequestRefusedError`: if the request is malformed, or if a required coalition is unavailable
+            (`GOVERNANCE_MISSING`), in which case the run must wait.
     """
     asset = resolve_asset_id(core, request.asset)
     digest = parse_hex_id(request.digest, "digest")
@@ -58,7 +65,7 @@ def verify_read(core: CoalitionCore, request: ReadRequest) -> ReadResponse:
     versions = [(coalition, version) for coalition, version in records.items() if version is not None]
     if len(versions) < len(expected):
         return _build_rejection("lineage_missing", asset=asset)
-    # The bridge gets the id that partners know.
+    # Put coalitions with partners first, so that the Dagster bridge gets the version ID that partners know.
     versions.sort(key=lambda version: version[0].is_sole_member)
     try:
         grant = authorize_access(
@@ -85,7 +92,10 @@ def _iter_changed_view_sources(
     request: ReadRequest,
     versions: Sequence[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]],
 ) -> Iterator[str]:
-    """The inputs of a view's version, and of the views among these, that have another version now."""
+    """Yield the input assets of a view whose newest version differs from the one that the view recorded.
+
+    Inputs that are themselves views are checked recursively.
+    """
     views, pending, seen = (
         {resolve_asset_id(core, name) for name in request.views},
         list(versions),
@@ -108,11 +118,11 @@ def _iter_changed_view_sources(
 def _resolve_expected_version(
     core: CoalitionCore, request: ReadRequest, asset: str, sidecar_version: bytes | None
 ) -> dict[CoalitionCore, bytes]:
-    """The version that has to be read, by its id in each coalition that has a record of it.
+    """Return the ID of the version that must be read, in each coalition that has a record of it.
 
-    That is the version that the decision rested on. Without a decision it is the newest, or else that of the sidecar.
-    The result is empty if the step's intents do not name the input. An intent that this node does not track counts as
-    no decision.
+    This is the version that the step's decision was based on. Without a decision, it is the newest version, or failing
+    that, the version in the sidecar. An intent that this node doesn't track is treated as no decision. The result is
+    empty if the step's intents don't list the input.
     """
     linked = list_linked_intents(core, parse_hex_id(request.intent, "intent")) if request.intent else []
     intents: dict[CoalitionCore, VerifiedRecord[Intent]] = {}
@@ -135,7 +145,10 @@ def _resolve_expected_version(
 def _find_version_in_intents(
     intents: Mapping[CoalitionCore, VerifiedRecord[Intent]], asset: str, partition: str
 ) -> dict[CoalitionCore, bytes]:
-    """The version of an input that the intents of a step name, or that has crossed into one of them."""
+    """Return, by coalition, the ID of the input version that a step's intents refer to.
+
+    The intents may list the version directly or as a cross-coalition input.
+    """
     expected: dict[CoalitionCore, bytes] = {}
     for coalition, intent in intents.items():
         if (version_id := _find_input_version_id(coalition, intent.body, asset, partition)) is not None:
@@ -167,11 +180,13 @@ def _compare_with_record(
     version: VerifiedRecord[MaterializationRecord],
     sidecar_version: bytes | None,
 ) -> ReadResponse:
-    """Admit bytes with the recorded asset and partition and, if a digest binds the version, its digest and size.
+    """Accept the bytes if their asset, partition, digest, and size match the version's record.
 
-    A step that is too old to know salts is refused a version with a salted digest.
-    Other bytes get `lineage_of_another` if they are those of their sidecar's version, and that version is readable or
-    an own one that was rolled back. Otherwise they get `content_changed`.
+    The digest and size are compared only if the version is bound to a digest. A step that is too old to support salts
+    can't read a version with a salted digest.
+
+    Mismatched bytes are rejected with `lineage_of_another` if they match the version in their sidecar, and that version
+    either is readable or is one that this organization rolled back. Otherwise, the cause is `content_changed`.
     """
     asset, expected = resolve_asset_id(core, request.asset), version.id
     if (version.body.asset, version.body.partition) != (asset, request.partition):
@@ -217,10 +232,10 @@ def _explain_mismatch(
     expected: VerifiedRecord[MaterializationRecord],
     sidecar_version: bytes | None,
 ) -> ReadResponse:
-    """Refuse bytes that do not match the wanted version, and say why.
+    """Build the rejection, with an explanation, for bytes that don't match the expected version.
 
-    The cause is `lineage_of_another` if they match the version of their sidecar, and that version may be read or is an
-    own one that was rolled back. Otherwise it is `content_changed`.
+    The cause is `lineage_of_another` if the bytes match the version in their sidecar, and that version either is
+    readable or is one that this organization rolled back. Otherwise, the cause is `content_changed`.
     """
     body = expected.body
     label = _format_asset_partition(body.asset, body.partition)
@@ -258,8 +273,8 @@ def _explain_mismatch(
     )
     parameters["found"] = other.generation
     cause = CodedReason("lineage_of_another", parameters, message=message)
-    # If two processes of this organization put versions in place, the late one may have won. Only the newest
-    # version is put back, not an older one that a decision rested on.
+    # If two of this organization's processes committed versions concurrently, the slower one may have overwritten the
+    # newer version. Only the newest version is restored, never an older one that a decision was based on.
     heads = list_effective_heads(core, body.asset, body.partition, expected.header.realm)
     may_restore = actual.member == core.identity.member and expected.id in {head.actuation for head in heads}
     restore_digest = body.content.digest.hex() if may_restore else ""
@@ -277,14 +292,18 @@ def _build_rejection(code: str, **parameters: str) -> ReadResponse:
 
 
 def get_read_environment(core: CoalitionCore, request: ReadRequest) -> str:
-    """The realm of a read that names no intent."""
+    """Return the environment to use for a read that has no intent."""
     return request.realm or get_default_environment(core)
 
 
 def _find_input_version_id(core: CoalitionCore, intent: Intent, asset: str, partition: str) -> bytes | None:
-    """The actuation that the decision rested on. If there are several versions, only that one may be read."""
+    """Return the ID of the version of an asset partition that the intent lists as an input, or `None`.
+
+    The decision was based on this version, so the step may not read any other version.
+    """
     inputs = intent.collect_input_ids()
-    # Mostly it is the newest. A search would load the records of all partitions, for each partition.
+    # The input is usually the newest version. A full search would load the records of all partitions once per
+    # partition.
     heads = core.store.list_heads(asset, partition, coalition=core.coalition)
     for version_id in [head.actuation for head in heads if head.actuation in inputs] or sorted(inputs):
         record = core.record_set.get(version_id, MaterializationRecord)
@@ -294,7 +313,10 @@ def _find_input_version_id(core: CoalitionCore, intent: Intent, asset: str, part
 
 
 def _describe_version(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> str:
-    """Name a version by its generation, its time and the run that made it. No record says where its file lies."""
+    """Describe a version by its generation, its creation date, and the run that wrote it.
+
+    The file's location is omitted because no record contains it.
+    """
     run = get_producing_run(core, version.body)
     step = f", step {quote_if_needed(run.step)}" if run.step else ""
     run_text = f"{quote_if_needed(run.orchestrator)} run {quote_if_needed(run.run)}{step}"
@@ -313,7 +335,7 @@ def _format_location_hint(
         restore.backup <= actual.header.at <= restore.at for restore in core.restore_state.read_restores()
     ):
         return ". This node was restored from a backup that predates this data. Materialize the asset again"
-    # Two programs may make one asset, each in a folder of its own.
+    # Two programs may write the same asset, each to its own directory.
     return ", which is stored wherever that run writes its output"
 
 

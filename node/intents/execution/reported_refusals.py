@@ -1,7 +1,7 @@
-"""Remembers for `comity why` the refusals and failures that steps report, and the copies that were held back.
+"""Stores reported step refusals, step failures, and blocked copies for `comity why`.
 
-They have no records, so the node keeps the newest in memory until it stops.
-If a step has read restricted data and failed, the sentence says what policy had withheld.
+These events have no signed records, so the node keeps the most recent ones in memory until it stops. If a step failed
+after reading restricted data, the stored message says what the policy withheld.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 TEXT_LENGTH_MAX: Final = 2_000
-"""Characters of a sentence, and of a name."""
+"""Maximum number of characters in a message or a name."""
 NAMES_MAX: Final = 64
-"""Assets and codes of one refusal."""
+"""Maximum number of assets, and of cause codes, in one refusal."""
 BLOCKED_PARTITIONS_MAX: Final = 16_384
-"""Partitions whose refused recipients are remembered: more than one step makes."""
+"""Maximum number of partitions whose blocked recipients are remembered. This is more than one step writes."""
 
 
 def remember_refusal_in_coalitions(
     core: CoalitionCore, request: RefusalRequest, since: int | None = None
 ) -> RefusalResponse:
-    """Keep a refusal for each coalition of the node, as `note` does.
+    """Store a refusal in each of the node's coalitions by calling `remember_refusal`.
 
-    The refusal of a copy is kept only by the coalitions that have releases and versions of the asset, if there are
-    any. An approval helps in no other coalition.
+    A refused copy is stored only in the coalitions that have both release rules and versions of the asset, if there are
+    any, because an approval wouldn't help in the other coalitions.
     """
     candidates = core.coalitions.list_active_cores() if is_copy_refusal(request) else ()
     releasing = [coalition for coalition in candidates if _has_releases(coalition, request)]
@@ -58,10 +58,11 @@ def _has_releases(core: CoalitionCore, request: RefusalRequest) -> bool:
 def remember_refusal(
     core: CoalitionCore, request: RefusalRequest, since: int | None = None
 ) -> RefusalResponse:
-    """Keep a refusal in memory, truncated. The oldest is dropped if there are many.
+    """Store a truncated copy of a refusal in memory, dropping the oldest refusal if there are too many.
 
-    A form with `inputs` reports a failed step. It is kept only if something was withheld from an input, and the answer
-    says what. `since` marks a possible retry: an equal refusal from this time or later is not kept twice.
+    A request with `inputs` reports a failed step. It is stored only if data was withheld from one of the inputs, and
+    the response says what was withheld. Pass `since` if the request may be a retry: it isn't stored again if an
+    identical refusal was stored at or after that time.
     """
     now = core.clock.now()
     if request.inputs:
@@ -88,7 +89,10 @@ def remember_refusal(
 
 
 def _describe_withheld_data(core: CoalitionCore, input_read: InputRead) -> str:
-    """Name the columns and rows that a version lacks, with the rules that withheld them. Empty if it lacks nothing."""
+    """Describe the columns and rows that were withheld from an input version, and the rules responsible.
+
+    Return an empty string if nothing was withheld.
+    """
     version = core.record_set.get(parse_hex_id(input_read.actuation, "actuation"), MaterializationRecord)
     if version is None:
         return ""
@@ -117,7 +121,10 @@ def _describe_withheld_data(core: CoalitionCore, input_read: InputRead) -> str:
 def remember_blocked_recipient(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], recipient: str
 ) -> None:
-    """Remember that a copy or a key was not cleared. Only stores know for whom an asset is published."""
+    """Remember that a recipient was denied a copy of a version or its key.
+
+    The node can't derive this later, because only stores know which recipients an asset is published for.
+    """
     blocked_recipients = core.coalitions.refused_recipients
     blocked_recipients.setdefault((version.body.asset, version.body.partition), set()).add(recipient)
     if len(blocked_recipients) > BLOCKED_PARTITIONS_MAX:
@@ -125,7 +132,10 @@ def remember_blocked_recipient(
 
 
 def clear_blocked_recipients(core: CoalitionCore, asset: str, recipients: set[str]) -> None:
-    """Forget that some members were refused an asset. After the end of a share, no copy is due for them."""
+    """Forget that the given members were denied an asset.
+
+    After a share is stopped, its recipients are no longer due a copy.
+    """
     for (blocked_asset, _), members in core.coalitions.refused_recipients.items():
         if blocked_asset == asset:
             members.difference_update(recipients)
@@ -134,7 +144,7 @@ def clear_blocked_recipients(core: CoalitionCore, asset: str, recipients: set[st
 def clear_copy_refusals(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], recipient: str
 ) -> None:
-    """Forget why partners got no copy of an asset, once the last of them gets one."""
+    """Mark a recipient as served, and discard the asset's copy refusals once no recipient is still blocked."""
     waiting = core.coalitions.refused_recipients.get((version.body.asset, version.body.partition), set())
     waiting.discard(recipient)
     if waiting:

@@ -1,6 +1,8 @@
-"""Starts sealed outputs, gives the keys of own sealed versions, and prepares the requests for partners' keys.
+"""Provides the encryption keys for sealed outputs and inputs.
 
-A key leaves only after its record is on disk. For an output, that record is its start.
+This module starts sealed outputs, releases the keys of this organization's sealed versions, and prepares requests for
+partners' keys. A key is handed out only after a record of that has been written to disk. For an output, that record is
+the start record.
 
 Spec: docs/spec/sealing.md.
 """
@@ -74,7 +76,11 @@ log = structlog.get_logger("comity.node")
 
 @contextmanager
 def _refuse_if_sealing_unready() -> Generator[None]:
-    """Raises: Refused: `sealing_unready`: a secret is missing, or the library is too old."""
+    """Convert a `ConfigError` in the block into a `sealing_unready` refusal.
+
+    Raises:
+        `RequestRefusedError`: `sealing_unready` if a secret is missing or the cryptography library is too old.
+    """
     try:
         yield
     except ConfigError as exc:
@@ -84,11 +90,14 @@ def _refuse_if_sealing_unready() -> Generator[None]:
 def start_output(
     core: CoalitionCore, home: NodeDirectory, request: StartRequest, since: int | None
 ) -> StartResponse:
-    """As `starts.start`. A sealed output begins only in a store that seals, and the answer has its key.
+    """Record the start of work on an output, and include its encryption key in the response if it is sealed.
+
+    This wraps `starts.record_start`. A sealed output can be started only in a store that supports sealing.
 
     Raises:
-        Refused: as `starts.start`; `store_not_sealing`; `key_refused`: the attested process has not signed the
-            recipient's key; `sealing_unready`: this node or a coalition with partners cannot seal. Nothing begins then.
+        `RequestRefusedError`: any refusal from `starts.record_start`; `store_not_sealing`; `key_refused` if the
+            attested process has not signed the recipient's key; or `sealing_unready` if this node or a coalition with
+            partners doesn't support sealing. No start is recorded in these cases.
     """
     asset = resolve_asset_id(core, request.asset)
     permits = list_step_permits(core, parse_hex_id(request.intent, "intent"))
@@ -121,7 +130,7 @@ def start_output(
     require_attested_recipient(sealed, recipient)
     with _refuse_if_sealing_unready():
         secret = read_current_sealing_secret(home)
-        wrap_keys({}, recipient.key)  # If wrapping fails, it fails before the start is recorded.
+        wrap_keys({}, recipient.key)  # Test wrapping first, so that any failure precedes the start record.
 
     def attach_key(start_response: StartResponse, partition: str) -> StartResponse:
         heading = SealedFileHeader(
@@ -140,24 +149,25 @@ def start_output(
 def release_keys(
     grant: AccessGrant[KeyUse], home: NodeDirectory, release_template: ShareRelease, *, same_bytes: bool
 ) -> KeysByHeader:
-    """The keys of own versions. The release of a key is recorded first, unless the same permit has got it before.
+    """Return the decryption keys of this organization's versions, after recording their release.
 
-    The salt comes from the version's record, and never from a file. A file that was sealed in place has the recorded
-    digest as its salt.
-    `same_bytes` leaves out earlier versions that may no longer be read, because a step can record any digest.
+    A release isn't recorded again if the same permit has already received the key. The salt always comes from the
+    version's record, never from a file. For a file that was sealed in place, the salt is the recorded digest.
 
     Args:
-        giving: the record, without its versions.
-        same_bytes: also for other files with the same plaintext. Stores and readers tell versions apart by that alone.
+        release_template: The release record to sign, without its versions.
+        same_bytes: Also return the keys of other versions with the same plaintext, because stores and readers
+            distinguish versions only by their plaintext. Earlier versions that may no longer be read are excluded,
+            because a step can record any digest.
 
     Raises:
-        Refused: `sealing_unready`, `store_set_back`, `key_refused`.
+        `RequestRefusedError`: `sealing_unready`, `store_set_back`, or `key_refused`.
     """
     core, versions = grant.request.core, [version for _, version in grant.request.versions]
     recorded = find_already_released_versions(core, release_template)
     keys: KeysByHeader = {}
     unrecorded: defaultdict[str, list[bytes]] = defaultdict(list)
-    # Each version, and whether its file may have been sealed in place.
+    # Map each version ID to the version and whether its file may have been sealed in place.
     files = {version.id: (version, not version.body.seal) for version in versions}
     if same_bytes:
         for version in versions:
@@ -185,7 +195,7 @@ def release_keys(
 
 
 def find_already_released_versions(core: CoalitionCore, release_template: ShareRelease) -> set[bytes]:
-    """The versions whose keys, or whose files, this organization has recorded as given under the same permit."""
+    """Return the IDs of versions whose keys or files this organization already released under the same permit."""
     releases = (
         filter_by_body_type(ShareRelease, core.record_set.list_permit_records(release_template.permit))
         if release_template.permit is not None
@@ -203,7 +213,11 @@ def find_already_released_versions(core: CoalitionCore, release_template: ShareR
 def record_release(
     core: CoalitionCore, release_template: ShareRelease, by_asset: dict[str, list[bytes]]
 ) -> None:
-    """Record on disk that keys or files of some versions leave. Raises: Refused: `store_set_back`, `key_refused`."""
+    """Write a durable record that the keys or files of the given versions are being released.
+
+    Raises:
+        `RequestRefusedError`: `store_set_back` or `key_refused`.
+    """
     records = [
         core.identity.signing_identity.create_record(
             "share_release",
@@ -214,7 +228,7 @@ def record_release(
         for asset, ids in by_asset.items()
         for chunk in _chunk_version_ids(ids)
     ]
-    # The reader keeps the record too, so that a restored writer gets it back.
+    # The reader's node also stores the record, so that the writer can recover it after restoring from a backup.
     reader = [permit.member for permit in core.record_set.get_all([release_template.permit], Permit)]
     if core.publish(records, reader, durable=True).rejected:
         raise RequestRefusedError("key_refused", "The writer's node could not record the transfer.")
@@ -223,9 +237,10 @@ def record_release(
 def _find_interchangeable_versions(
     core: CoalitionCore, version: VersionRecord
 ) -> tuple[list[VersionRecord], bool]:
-    """The versions whose files can stand in for that of a version, and whether a file that was sealed in place can.
+    """Return the versions with the same plaintext as `version` whose files may be read in its place.
 
-    A step can record any digest. So a later version never gives the key of an earlier one that may no longer be read.
+    Also return whether a file that was sealed in place may be read instead. A step can record any digest, so a later
+    version must never unlock the key of an earlier version that may no longer be read.
     """
     identical = find_versions_with_same_digest(core, version)
     earlier = (other for other in identical if other.body.generation < version.body.generation)
@@ -249,7 +264,7 @@ def _release_keys_under_permit(
     grant: AccessGrant[KeyUse], home: NodeDirectory, recipient: bytes, *, same_bytes: bool
 ) -> bytes:
     ((_, intent, permit),) = grant.request.permits
-    _wrap_keys({}, recipient)  # If wrapping fails, it fails before the release is recorded.
+    _wrap_keys({}, recipient)  # Test wrapping first, so that any failure precedes the release record.
     release_template = ShareRelease(NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit.id)
     return _wrap_keys(release_keys(grant, home, release_template, same_bytes=same_bytes), recipient)
 
@@ -257,7 +272,10 @@ def _release_keys_under_permit(
 def _derive_intermediate_value_key(
     grant: AccessGrant[Literal["own_key"]], home: NodeDirectory, asset: str, intent: bytes
 ) -> KeysByHeader:
-    """The key for values that pass between the ops of one intent. `cleared` only proves that its permits hold."""
+    """Derive the key that encrypts values passed between the ops of one intent.
+
+    `grant` is required only as proof that the intent's permits are valid.
+    """
     del grant
     data_keys.ensure_data_secret(home)
     heading = SealedFileHeader(asset, bytes(SECRET_ID_BYTES) + intent)
@@ -277,14 +295,15 @@ class InputKeys:
 
 
 def prepare_input_keys(core: CoalitionCore, home: NodeDirectory, request: KeysRequest) -> InputKeys:
-    """Give a permitted step the keys of inputs that this organization wrote, and sign requests to the other writers.
+    """Return the keys of a step's inputs that this organization wrote, and signed key requests for the rest.
 
-    All permits must be in force, and the own inputs still valid. If a process was attested, only that process gets
-    keys. Assets that no permitted output reads are skipped. `form.own` adds a key for values between the step's ops.
+    All of the step's permits must be in force, and this organization's inputs must still be valid. If a process was
+    attested, only that process receives keys. Assets that no permitted output reads are skipped. If `request.own` is
+    set, the result also has a key for values passed between the step's ops.
 
     Raises:
-        Refused: `not_permitted`, `key_refused`, `adverse_held`, `sealing_unready`; `permit_expired`: the step names
-            another permit, or its permit has lapsed. After a lapse, the members are asked again.
+        `RequestRefusedError`: `not_permitted`, `key_refused`, `adverse_held`, `sealing_unready`, or `permit_expired` if
+            the step refers to a different permit or its permit has lapsed. After a lapse, a new vote is requested.
     """
     intent_id, input_keys = parse_hex_id(request.intent, "intent"), InputKeys()
     response, assets = (
@@ -320,7 +339,7 @@ def prepare_input_keys(core: CoalitionCore, home: NodeDirectory, request: KeysRe
                     _release_keys_under_permit(grant, home, request.recipient.key, same_bytes=same_bytes)
                 )
             elif origin is coalition:
-                # A partner's version that has crossed is an input in its own coalition, too.
+                # Skip a partner's cross-coalition input here, because it is also an input in its own coalition.
                 frames = _build_key_requests(coalition, permit, [version.id for version in versions], request)
                 input_keys.requests += [KeyRequest(coalition, writer, frame) for frame in frames]
     if request.own:
@@ -336,7 +355,10 @@ def prepare_input_keys(core: CoalitionCore, home: NodeDirectory, request: KeysRe
 def _build_key_requests(
     core: CoalitionCore, permit: VerifiedRecord[Permit], versions: Iterable[bytes], request: KeysRequest
 ) -> Iterator[KeysRequestFrame]:
-    """The requests to one writer. It may not have voted, so they bring the records of the decision."""
+    """Yield the signed key requests to send to one writer.
+
+    Each request includes the records of the decision, because the writer may not have voted.
+    """
     recipient, encoded = request.recipient, collect_decision_records(core, permit)
     signature = core.identity.signing_identity.signer.sign(
         encode_recipient_statement(recipient.key, permit.id)
@@ -351,7 +373,10 @@ def _build_key_requests(
 def handle_peer_key_request(
     core: CoalitionCore, home: NodeDirectory, request: KeysRequestFrame
 ) -> KeysFrame | ProblemFrame:
-    """Answer the request of another member's node. Its signatures count, and not the connection."""
+    """Respond to a key request from another member's node.
+
+    The request is authorized by its signatures, not by the connection that it arrived on.
+    """
     try:
         return KeysFrame(_release_keys_to_partner(core, home, request))
     except RequestRefusedError as exc:
@@ -362,11 +387,15 @@ def handle_peer_key_request(
 
 
 def _release_keys_to_partner(core: CoalitionCore, home: NodeDirectory, request: KeysRequestFrame) -> bytes:
-    """The wrapped keys of own versions that a partner's permit names as inputs. The partner gets all keys or none.
+    """Return the wrapped keys of this organization's versions that a partner's permit lists as inputs.
 
-    The permit must be in force. Its node, and any attested process, must have signed the recipient's key. Each version
-    must be valid and released to the partner, with the agreement of approvers and owners. Otherwise raises `RequestRefusedError`.
-    A version that needs its own approval must have been copied to the partner; that approval may have expired since.
+    The partner receives either all of the keys or none. The permit must be in force. The permit's node, and any
+    attested process, must have signed the recipient's key. Each version must be valid and released to the partner, with
+    the agreement of its approvers and owners. A version that needs its own approval must have been copied to the
+    partner, although that approval may since have expired.
+
+    Raises:
+        `RequestRefusedError`: if any of these conditions is not met.
     """
     _, intent, permit = step_permit = require_partner_permit(core, request.permit, "partner_key")
     node = core.record_set.directory.find_author_key(permit.header)
@@ -392,10 +421,13 @@ def _release_keys_to_partner(core: CoalitionCore, home: NodeDirectory, request: 
 def release_key_for_check(
     core: CoalitionCore, home: NodeDirectory, request: KeysRequest, worker: str
 ) -> bytes:
-    """The wrapped key of an own version for a check, which has no permit. A failed check may run again.
+    """Return the wrapped key of one of this organization's versions for an asset check, which has no permit.
+
+    A check that has failed may run again.
 
     Raises:
-        Refused: `not_found`, `sealing_unready`; `key_refused`: the version is a partner's, invalid or out of date.
+        `RequestRefusedError`: `not_found`, `sealing_unready`, or `key_refused` if the version is a partner's, invalid,
+            or out of date.
     """
     version_id = parse_hex_id(request.to_check, "to_check")
     core = core.coalitions.find_core_with_record(version_id, core)

@@ -1,6 +1,7 @@
-"""Begins and stops shares, admits a step's file for partners, releases approved results, and says which files stay.
+"""Manages the assets that this node shares with partners.
 
-Functions of the core.
+The functions start and stop shares, authorize a step's file upload, release approved results, and decide which shared
+files to retain. They run on the core.
 
 Spec: docs/spec/sharing.md.
 """
@@ -75,16 +76,21 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.verified import VerifiedRecord
 
 RETAINED_VERSION_COUNT: Final = 2
-"""The newest version, and the one before it: a step that was just permitted reads that one, and so does a rollback."""
+"""Files are retained for the newest version and its predecessor, which a rollback or a step that was just permitted may
+still read.
+"""
 _CHECK_FAILED: Final = "observation_failed"
 
 
 def update_share(core: CoalitionCore, home: NodeDirectory, request: ShareRequest) -> None:
-    """Add or remove the recipients of a share. It holds for the next range of any transfer.
+    """Add or remove the recipients of a share.
+
+    The change also applies to transfers in progress, starting with their next byte range.
 
     Raises:
-        Refused: `form_invalid`: a recipient is no partner, or the asset cannot be shared in this coalition;
-            `not_found`: there is no such share to stop; `shares_full`: the note cannot be written.
+        `RequestRefusedError`: `form_invalid` if a recipient is not a partner or the asset can't be shared in this
+            coalition, `not_found` if there is no matching share to stop, or `shares_full` if the shares file can't be
+            written.
     """
     asset = resolve_asset_id(core, request.asset)
     existing = core.shares.get(asset)
@@ -105,7 +111,7 @@ def update_share(core: CoalitionCore, home: NodeDirectory, request: ShareRequest
     share = replace(share, to=sorted(recipients))
     if request.to or not request.stop:
         share = replace(share, is_restricted=bool(request.to))
-    # A share stops even if the disk is full.
+    # Stopping a share must take effect even if the disk is full.
     _save_share(core, home, share, apply_before_saving=request.stop)
 
 
@@ -130,7 +136,7 @@ def save_partitioning(
     """Store the partitioning that a step reported with a new production version, if this coalition shares the asset.
 
     Raises:
-        Refused: `shares_full`.
+        `RequestRefusedError`: `shares_full`.
     """
     version = get_version_record(core.coalitions.find_core_with_record(version_id, core), version_id)
     share = core.shares.get(version.body.asset)
@@ -217,7 +223,11 @@ def _require_shareable(core: CoalitionCore, asset: str) -> None:
 def require_own_start_record(
     core: CoalitionCore, start_id: bytes
 ) -> tuple[CoalitionCore, VerifiedRecord[Start]]:
-    """An own start, with its coalition. Raises: Refused: `start_unknown`."""
+    """Return one of this organization's start records, together with the core of its coalition.
+
+    Raises:
+        `RequestRefusedError`: `start_unknown`.
+    """
     core = core.coalitions.find_core_with_record(start_id, core)
     start = core.record_set.get(start_id, Start)
     if start is None or start.member != core.identity.member:
@@ -231,10 +241,13 @@ def require_own_start_record(
 
 
 def authorize_upload(core: CoalitionCore, start: VerifiedRecord[Start], partition: str) -> Upload | None:
-    """The version whose file a step sends under a start; None if the asset is not shared.
+    """Identify the version whose file a step may upload under a start record.
+
+    Return `None` if the asset is not shared.
 
     Raises:
-        Refused: `start_unknown`: the start is of another partition; `slot_taken`: the version is recorded already.
+        `RequestRefusedError`: `start_unknown` if the start record is for a different partition, or `slot_taken` if the
+            version has already been recorded.
     """
     asset = start.body.asset
     if not list_sharing_coalitions(core, asset):
@@ -267,9 +280,10 @@ def authorize_upload(core: CoalitionCore, start: VerifiedRecord[Start], partitio
 def offer_new_versions(
     core: CoalitionCore, files: SharedFileStore, version_ids: Sequence[bytes]
 ) -> list[CodedReason]:
-    """Note new versions of one asset that wait for an approval. Returns why recipients cannot fetch the versions.
+    """Offer an asset's new versions to its recipients, and return the causes that prevent fetching them.
 
-    Versions of one step mostly lack the same things, so only the first is cleared unless each needs an approval.
+    Versions that need an approval are recorded as waiting. The versions from one step usually have the same unmet
+    conditions, so the access check runs only on the first, unless each version needs its own approval.
     """
     core = core.coalitions.find_core_with_record(version_ids[0], core)
     causes: list[CodedReason] = []
@@ -304,7 +318,10 @@ def _list_recipients(core: CoalitionCore, asset: str) -> list[str]:
 
 
 def _needs_release(core: CoalitionCore, version: VersionRecord, member: str) -> bool:
-    """Whether a member's node waits for a record before it reads a version. It does also just after `each_version`."""
+    """Check whether a member's node must wait for a release record before it reads a version.
+
+    This is also true just after the `each_version` approval setting has been removed.
+    """
     if is_subject_to_version_approval(core, version, member):
         return True
     return [readable.id for readable in list_versions_since_last_copy(core.record_set, version, member)] != [
@@ -322,7 +339,10 @@ def _check_fetch_blockers(core: CoalitionCore, version: VersionRecord, member: s
 
 
 def _try_release(core: CoalitionCore, result: VersionRecord, member: str) -> list[CodedReason]:
-    """Record that a member may fetch a result, or else that the result waits. Returns the causes for which it does."""
+    """Record either that a member may fetch a result or that the result is waiting for release.
+
+    Return the causes for which the result is waiting.
+    """
     request = ReleaseRequest(result.id.hex(), member, copying=True, sealed=bool(result.body.seal))
     return authorize_copy(core, result.id, request, through_node=True).causes
 
@@ -330,16 +350,16 @@ def _try_release(core: CoalitionCore, result: VersionRecord, member: str) -> lis
 def release_and_plan_retention(
     core: CoalitionCore, files: SharedFileStore, asset: str, partitions: Iterable[str]
 ) -> list[RetainedFiles]:
-    """Release the approved results of some partitions, and say which of their files stay."""
+    """Release the approved results of the given partitions, and return the shared files to retain for each."""
     retained_files: list[RetainedFiles] = []
     coalitions = list_sharing_coalitions(core, asset)
     if core.coalitions.unavailable:
-        # A coalition that is out may share the asset, or hold a result back.
+        # An unavailable coalition might share the asset or be blocking a result.
         return []
     if any(
         coalition.record_set.get_governance() is None for coalition in core.coalitions.list_active_cores()
     ):
-        # The policies of a new epoch are on their way. All files are settled when they arrive.
+        # The policies of a new epoch haven't arrived yet. All files are reevaluated when they do.
         return []
     may_wait = any(uses_per_version_approval(coalition.record_set) for coalition in core.coalitions)
     for partition in partitions:
@@ -366,7 +386,10 @@ def release_and_plan_retention(
 
 
 def _release_approved_results(core: CoalitionCore, files: SharedFileStore, head: Head) -> None:
-    """Let each recipient fetch its newest approved result. A new recipient's result begins to wait."""
+    """Release to each recipient its newest approved result.
+
+    For a new recipient, the newest version starts waiting for approval.
+    """
     if core.restore_state.find_unconfirmed_restore() is not None:
         return
     waiting = set(_list_recipients(core, head.asset))
@@ -385,7 +408,7 @@ def _release_approved_results(core: CoalitionCore, files: SharedFileStore, head:
 
 
 def _iter_usable_versions(core: CoalitionCore, versions: Iterable[VersionRecord]) -> Iterator[VersionRecord]:
-    """The versions that are neither invalidated nor out of date, nor in clear against today's policy."""
+    """Yield the versions that are not invalidated, not out of date, and sealed if the current policy requires it."""
     for version in versions:
         findings = (
             finding

@@ -1,4 +1,7 @@
-"""Builds a sidecar, the records that lie beside a version's file, and admits the sidecars that steps have found."""
+"""Builds sidecars, and imports the sidecars that steps find.
+
+A sidecar is a file of signed records that is stored next to a version's data file.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +17,18 @@ from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.envelope import decode_record
 
 INTENT_REPEAT_INTERVAL: Final = 64
-"""If an intent has more items, one sidecar in so many has the intent. With the intent in each, the sidecars of a step
-would grow with the square of its partitions."""
+"""If an intent has more partitions than this, only one in this many sidecars includes the intent. If every sidecar
+included it, the total size of a step's sidecars would grow with the square of its number of partitions.
+"""
 
 
 def import_sidecar(core: CoalitionCore, text: str) -> bytes | None:
-    """Take the records of a sidecar (base64); they verify like any others. Returns the id that it points at.
+    """Verify and store the records of a base64-encoded sidecar, and return the ID of the version it describes.
+
+    The records are verified like any other records.
 
     Raises:
-        DecodeError: the text is not a sidecar.
+        `DecodeError`: if the text is not a sidecar.
     """
     if not text:
         return None
@@ -43,13 +49,14 @@ def import_sidecar(core: CoalitionCore, text: str) -> bytes | None:
 
 
 def build_sidecar(core: CoalitionCore, version_id: bytes, *, own: bool = False) -> str:
-    """The sidecar of an actuation, in base64. It is the same whenever somebody asks.
+    """Build the base64-encoded sidecar for a version. The result is the same on every call.
 
-    If the intent has more than `INTENT_REPEAT_INTERVAL` items, most own sidecars have only the version and its start.
+    If the intent has more than `INTENT_REPEAT_INTERVAL` partitions, most sidecars for this organization's own storage
+    contain only the materialization record and its start record.
 
     Args:
-        own: whether it lies beside the organization's own version. A partner may lack the other records, so the
-            sidecar of a copy always has all.
+        own: Whether the sidecar will be stored next to this organization's own version. The sidecar of a copy always
+            contains every record, because the partner may not have them.
     """
     version = core.record_set.get(version_id, MaterializationRecord)
     start = core.record_set.get(version.body.start, Start) if version is not None else None
@@ -62,7 +69,10 @@ def build_sidecar(core: CoalitionCore, version_id: bytes, *, own: bool = False) 
 
 
 def _may_omit_intent(core: CoalitionCore, version: MaterializationRecord) -> bool:
-    """Whether a version's sidecar may omit the intent, because another output's has it: see `INTENT_REPEAT_INTERVAL`."""
+    """Check whether a version's sidecar may omit the intent because another partition's sidecar includes it.
+
+    See `INTENT_REPEAT_INTERVAL`.
+    """
     intent = core.record_set.get(version.intent, Intent)
     classes = intent.body.classes if intent is not None else ()
     if sum(len(group.items) for group in classes) <= INTENT_REPEAT_INTERVAL:

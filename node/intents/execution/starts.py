@@ -1,6 +1,7 @@
-"""Checks that a run may use a permit, counts its attempts, and syncs the start in each coalition before the work.
+"""Checks that a run may use a permit, counts its attempts, and records the start of its work.
 
-All coalitions check a request before the first one writes. The bridge gets the ids of the first.
+A start record is synced to disk in each coalition before the work begins. Every coalition validates the request before
+any of them writes a record. The Dagster bridge receives the IDs from the first coalition.
 
 Spec: docs/spec/execution.md section 11, and docs/spec/crossing.md section 4.
 """
@@ -44,9 +45,10 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, fi
 
 @dataclass(frozen=True)
 class _StartContext:
-    """The values that outputs share when they begin together.
+    """The values shared by the partitions of an asset that are started in one request.
 
-    `records` maps each partition of the asset to its starts and actuations under the permit. `since` is as in `start`.
+    `records` maps each partition to its start and materialization records under the permit. `since` has the same
+    meaning as in `record_start`.
     """
 
     core: CoalitionCore
@@ -60,25 +62,34 @@ class _StartContext:
 
     @cached_property
     def grant(self) -> AccessGrant[Literal["start"]]:
-        """Raises: NotCleared: no new work may begin."""
+        """The access grant for starting new work under the permit.
+
+        Raises:
+            `AccessDeniedError`: if no new work may start.
+        """
         return authorize_access(
             AccessRequest("start", self.core, permits=[CoalitionPermit(self.core, self.intent, self.permit)])
         )
 
 
 def record_start(core: CoalitionCore, request: StartRequest, since: int | None = None) -> StartResponse:
-    """Begin an output under its permit, and further partitions of it. The start records are on disk when this returns.
+    """Record that a step is starting work on one or more partitions of an output under its permit.
 
-    Every deciding coalition needs a permit that is in force, is this run's, and is unused for the partition. An output
-    whose versions each need approval must go to a store that can hold them back (`form.copies`). Further partitions
-    begin in order, up to the first that cannot. Ask for that partition by itself to learn the reason.
+    The start records are on disk when this function returns.
+
+    Every deciding coalition must have a permit that is in force, belongs to this run, and has not been used for the
+    partition. If each version of the output needs an approval, it must be written to a store that can hold back copies
+    (`request.copies`). Additional partitions are started in order, up to the first that can't be started. To find out
+    why, request that partition on its own.
 
     Args:
-        since: set if the request may be a retry. An open start of the run from this time or later is returned again.
+        since: Pass this if the request may be a retry. If the run has an open start from this time or later, that start
+            is returned again.
 
     Raises:
-        Refused: `not_permitted`, `permit_expired`, `permit_used`, `permit_of_another_run`, `slot_taken`,
-            `attempts_used`, `store_without_copies`, `not_found`, `form_invalid`, or as `clear`. Nothing is begun then.
+        `RequestRefusedError`: `not_permitted`, `permit_expired`, `permit_used`, `permit_of_another_run`, `slot_taken`,
+            `attempts_used`, `store_without_copies`, `not_found`, `form_invalid`, or any refusal from
+            `authorize_access`. Nothing is started in these cases.
     """
     linked, asset = (
         list_linked_intents(core, parse_hex_id(request.intent, "intent")),
@@ -100,18 +111,25 @@ def record_start(core: CoalitionCore, request: StartRequest, since: int | None =
             )
     count = min(len(startable) for _, startable in checked.values())
     responses = [_write_starts(context, startable[:count]) for context, startable in checked.values()]
-    # The step goes on without the outputs that wait.
+    # The step proceeds without the outputs that are still waiting for a decision.
     decisions.withdraw_undecided(linked)
     return responses[0]
 
 
 def replicate_start(core: CoalitionCore, request: StartRequest) -> None:
-    """Begin in one coalition the outputs that another one has begun. Raises: Refused: as `start`."""
+    """Record in this coalition the start of outputs that were already started in another coalition.
+
+    Raises:
+        `RequestRefusedError`: for the same reasons as `record_start`.
+    """
     _write_starts(*_find_startable_partitions(core, request, None))
 
 
 def _find_common_run(deciders: decisions.LinkedIntents) -> str:
-    """The run that may begin under all intents of a step. After a crash, a later run may have filed some of them."""
+    """Return the run that may start work under all of a step's intents, or an empty string if there is none.
+
+    After a crash, a later run may have submitted some of the intents.
+    """
     intents = (coalition.record_set.get(intent_id, Intent) for coalition, intent_id in deciders)
     runs = [intent.body.run.run for intent in intents if intent is not None]
     for run in runs:
@@ -121,7 +139,10 @@ def _find_common_run(deciders: decisions.LinkedIntents) -> str:
 
 
 def _write_starts(context: _StartContext, startable: Sequence[_StartablePartition]) -> StartResponse:
-    """Write the starts in one coalition, up to the first group that is refused. Raises only if nothing has begun."""
+    """Write the start records in one coalition, stopping at the first group of partitions that is refused.
+
+    The refusal is raised only if no partition was started.
+    """
     responses: list[StartResponse] = []
     written: list[SignedRecord] = []
     with context.core.store.open_batch(durable=True):
@@ -139,7 +160,10 @@ def _write_starts(context: _StartContext, startable: Sequence[_StartablePartitio
 def _find_startable_partitions(
     core: CoalitionCore, request: StartRequest, since: int | None
 ) -> tuple[_StartContext, list[_StartablePartition]]:
-    """The partitions that may begin in one coalition, up to the first refusal. Raises only for the first partition."""
+    """Validate a start request in one coalition, and return its context and the partitions that may start.
+
+    The list ends before the first refused partition. A refusal is raised only for the request's first partition.
+    """
     if len(request.also) > ADDITIONAL_PARTITIONS_MAX:
         raise RequestRefusedError(
             "form_invalid",
@@ -150,13 +174,16 @@ def _find_startable_partitions(
     startable = [_check_partition(core, request, context, request.partition)]
     with contextlib.suppress(RequestRefusedError):
         for partition in request.also:
-            startable.append(_check_partition(core, request, context, partition))  # noqa: PERF401  # a refusal leaves those before it
+            startable.append(_check_partition(core, request, context, partition))  # noqa: PERF401  # keep earlier partitions on refusal
     return context, startable
 
 
 @dataclass(frozen=True, slots=True)
 class _StartablePartition:
-    """A partition that may begin. `basis` is the clearance for a new start, or the id of an open start that goes on."""
+    """A partition that has passed the checks for starting work.
+
+    `basis` is either the access grant for a new start or the ID of an open start record that is being continued.
+    """
 
     partition: str
     restore_digest: str
@@ -165,12 +192,14 @@ class _StartablePartition:
 
 
 def _check_permit(core: CoalitionCore, request: StartRequest, since: int | None) -> _StartContext:
-    """Check that a run may begin an asset under its intent's permit, and collect the earlier work on its partitions.
+    """Check that a run may start an asset under its intent's permit, and collect its partitions' earlier records.
 
-    The permit has to be in force, list the partition, and be unused for it. The run has to be the intent's own, or
-    one that has asked for the same. No other run may have begun, except those that this one resumes. On a retry
-    (`since`), the permit may have lapsed, but no later record may speak against it.
-    In force means: not expired, of this epoch, with its quorum, and with no new owner's rules or adverse record since.
+    The permit must be in force, list the partition, and not have been used for it. The run must be the intent's own
+    run, or a run that requested the same work. No other run may have started, except for runs that this one resumes. On
+    a retry (`since`), the permit may have lapsed, but no later record may count against it.
+
+    A permit is in force if it has not expired, belongs to the current epoch, still has its quorum, and has not been
+    followed by new owner rules or an adverse record such as a revocation.
     """
     intent_id, asset = parse_hex_id(request.intent, "intent"), resolve_asset_id(core, request.asset)
     tracked = core.requester.get_tracked_intent(intent_id)
@@ -189,7 +218,7 @@ def _check_permit(core: CoalitionCore, request: StartRequest, since: int | None)
     if since is None:
         _ = context.grant
     else:
-        # A retry may find its open start. If it does not, `_check_partition` demands the clearance to start.
+        # A retry may find its open start record. If it doesn't, `_check_partition` requires the grant for a new start.
         authorize_access(AccessRequest("finish", core, permits=[CoalitionPermit(core, intent, permit)]))
     if request.partition in get_committed_partitions(records, permit.id, asset):
         raise RequestRefusedError("permit_used", "This permit was already used to write this output.")
@@ -225,11 +254,14 @@ def _require_partition_in_permit(intent: Intent, permit: Permit, asset: str, par
 def _check_partition(
     core: CoalitionCore, request: StartRequest, context: _StartContext, partition: str
 ) -> _StartablePartition:
-    """Refuse a partition unless the permit lists it, is unused for it, and no other intent has filled its slot.
+    """Check that a partition may start, and choose its attempt number.
 
-    The run's open start, which has no result yet, is reused if the step continues it (`goes_on`) or retries its
-    request. A new start needs a permit in force, and gets the lowest free attempt. If all attempts are used,
-    `_start_group` refuses later.
+    The partition is refused if the permit doesn't list it, the permit was already used for it, or another intent has
+    already written this version.
+
+    The run's open start, meaning a start with no result yet, is reused if the step continues it (`goes_on`) or retries
+    its request. A new start needs a permit that is in force, and gets the lowest unused attempt number. If all attempts
+    are used up, `_start_group` refuses later.
     """
     permit, intent, asset = context.permit, context.intent, context.asset
     records = context.records.get(partition, [])
@@ -253,7 +285,11 @@ def _check_partition(
 def _group_adjacent_partitions(
     context: _StartContext, startable: Sequence[_StartablePartition]
 ) -> Iterator[list[_StartablePartition]]:
-    """Group new starts of partitions that sort next to each other and share an attempt; never in the first edition."""
+    """Group partitions that can share one new start record.
+
+    Partitions are grouped if they are adjacent in sort order and have the same attempt number. The first protocol
+    edition doesn't support grouping.
+    """
     classes = context.intent.body.classes
     partitions = sorted(
         {slot.partition for output in classes if output.asset == context.asset for slot in output.items}
@@ -277,10 +313,10 @@ def _group_adjacent_partitions(
 def _start_group(
     context: _StartContext, group: Sequence[_StartablePartition], written: list[SignedRecord]
 ) -> list[StartResponse]:
-    """Begin a group of partitions with one start, and add its record, if it is new, to those that are `written`.
+    """Start a group of partitions with a single start record, and append the record to `written` if it is new.
 
-    An open start is returned again. If the store has the attempt already, the partitions begin one by one, each with
-    its next free attempt. Beyond the intent's `attempts_max`, the start is refused with `attempts_used`.
+    An open start is returned again. If the store already has this attempt, the partitions are started individually,
+    each with its next unused attempt. Beyond the intent's `attempts_max`, the start is refused with `attempts_used`.
     """
     core, (first, *others) = context.core, group
     if isinstance(first.basis, bytes):
@@ -306,7 +342,7 @@ def _start_group(
             written.append(record)
             return [StartResponse(record.id.hex(), attempt, output.restore_digest) for output in group]
         if others:
-            # The store has a start of one of them that is not in memory.
+            # The store has a start record for one of these partitions that isn't in memory.
             return [response for output in group for response in _start_group(context, [output], written)]
     raise RequestRefusedError(
         "attempts_used", f"This intent has used all {intent.body.attempts_max} of its attempts."
@@ -314,7 +350,10 @@ def _start_group(
 
 
 def _get_restore_digest(core: CoalitionCore, asset: str, partition: str, realm: str) -> str:
-    """The digest (hex) of the version that stands in a slot after a newer one was rolled back; otherwise empty."""
+    """Return the hex digest of a partition's current version if a newer version was rolled back.
+
+    Otherwise, return an empty string.
+    """
     newest = core.store.list_heads(build_head_name(asset, realm), partition, coalition=core.coalition)
     current_head = resolve_effective_head(core.record_set, newest[0]) if newest else None
     if (
@@ -328,7 +367,7 @@ def _get_restore_digest(core: CoalitionCore, asset: str, partition: str, realm: 
 
 
 def _find_open_start(records: Sequence[AnyRecord], run: str) -> VerifiedRecord[Start] | None:
-    """The newest attempt of a run, if its result was neither promoted nor discarded yet."""
+    """Return the start record of a run's latest attempt, unless its result was already committed or discarded."""
     run_starts = (
         start_record
         for start_record in filter_by_body_type(Start, records)

@@ -1,4 +1,4 @@
-"""Signs and withdraws this organization's reports about versions: verifications, and the results of checks."""
+"""Signs and withdraws this organization's reports about versions: verifications and asset check results."""
 
 from __future__ import annotations
 
@@ -31,12 +31,13 @@ from comity.protocol.serialization.verified import AnyRecord, filter_by_body_typ
 
 
 def record_verification(core: CoalitionCore, request: VerificationRequest) -> VerificationResponse:
-    """Sign and publish this organization's verdict on any member's promoted version, even if it will not count.
+    """Sign and publish this organization's verdict on a committed version written by any member.
 
-    It `counts` only if it is a failure, and this organization may report on the version. The writer's node then reacts.
+    The verdict is published even if it has no effect. The response's `counts` is true only if the verdict is a failure
+    and this organization is entitled to report on the version. In that case, the writer's node acts on the report.
 
     Raises:
-        Refused: `not_found`, `partition_missing`, `form_invalid`, `not_promoted`.
+        `RequestRefusedError`: `not_found`, `partition_missing`, `form_invalid`, or `not_promoted`.
     """
     version = get_version_record(core, resolve_record_id(core, request.name, request.partition))
     if version.header.outcome != "promoted":
@@ -77,7 +78,7 @@ def sign_verification(
 def record_check_in_coalitions(
     core: CoalitionCore, request: CheckRequest, since: int | None = None
 ) -> CheckResponse:
-    """Record the result of a check in each coalition that has a record of the version, as `checked` does."""
+    """Record an asset check's result in every coalition that has the version, using `record_check_result`."""
     version_id = parse_hex_id(request.actuation, "actuation")
     core = core.coalitions.find_core_with_record(version_id, core)
     response = record_check_result(core, request, since)
@@ -91,15 +92,16 @@ def record_check_in_coalitions(
 def record_check_result(
     core: CoalitionCore, request: CheckRequest, since: int | None = None
 ) -> CheckResponse:
-    """Sign and publish the result of a check on a version. A failure below the severity `error` is only `observed`.
+    """Sign and publish the result of an asset check on a version.
 
-    If this node's key has signed the opposite result of the same check on this version, that report is withdrawn.
+    A failure with a severity below `error` is recorded with the outcome `observed` instead of `failed`. If this node's
+    key signed the opposite result for the same check and version, that report is withdrawn.
 
     Args:
-        since: set if the request may be a retry. An equal report from this time or later is returned again.
+        since: Pass this if the request may be a retry. An identical report from this time or later is returned again.
 
     Raises:
-        Refused: `not_found`: the id is no version of this asset and partition; `form_invalid`.
+        `RequestRefusedError`: `not_found` if the ID is not a version of this asset and partition, or `form_invalid`.
     """
     version = core.record_set.get(parse_hex_id(request.actuation, "actuation"), MaterializationRecord)
     asset_partition = (resolve_asset_id(core, request.asset), request.partition)
@@ -108,7 +110,7 @@ def record_check_result(
             "not_found", f"This node has no version {request.actuation[:16]} of {asset_partition[0]}.", 404
         )
     if request.realm not in ("", PRODUCTION) and version.header.realm == PRODUCTION:
-        # A pull request's check must neither block a production version nor lift a block.
+        # A check that runs in a pull request's preview must neither block nor unblock a production version.
         return CheckResponse("", counts=False)
     outcome = "passed" if request.passed else "failed" if request.severity == "error" else "observed"
     parameters: dict[str, int | str] = {"check": request.check, "severity": request.severity}
@@ -150,7 +152,7 @@ def _find_identical_result(
 
 
 def _find_opposite_results(core: CoalitionCore, version: AnyRecord, request: CheckRequest) -> list[AnyRecord]:
-    """The opposite results of the same check that this node has signed and not withdrawn."""
+    """Return this node's unwithdrawn reports that give the opposite result for the same check and version."""
     if request.passed:
         reports, _ = find_adverse_records({version.id}, core.record_set)
         withdrawn = collect_revoked_ids(reports.values())
@@ -176,10 +178,12 @@ def _sign_revocation(core: CoalitionCore, report: AnyRecord, reason: str) -> Sig
 
 
 def withdraw_report(core: CoalitionCore, record_id: bytes) -> WithdrawalResponse:
-    """Withdraw a report of this node about a version. If it is withdrawn already, the answer is the same revocation.
+    """Withdraw a report that this node signed about a version.
+
+    If the report was already withdrawn, the response contains the existing revocation.
 
     Raises:
-        Refused: `not_found`, or `not_its_author`: another key signed the report.
+        `RequestRefusedError`: `not_found`, or `not_its_author` if a different key signed the report.
     """
     report = core.record_set.get(record_id)
     if report is None or not isinstance(report.body, Verification | Observation):

@@ -1,4 +1,4 @@
-"""Signs a voucher that a carrier asks this member for, or declines it if the node holds the versions back.
+"""Signs a voucher at a carrier's request, or declines if this node is withholding the versions.
 
 Spec: docs/spec/recognition.md section 2.
 """
@@ -27,10 +27,11 @@ def build_voucher_access_request(
 
 
 def handle_voucher_request(core: CoalitionCore, request: VoucherRequestFrame) -> RecordsFrame | DeclineFrame:
-    """The member's word, or why it gives none. The carrier learns no reason from another coalition.
+    """Respond to a carrier with this member's voucher signature, or with the reason for declining.
 
-    The statement must be of this epoch, end within `VOUCHER_S`, and name exactly these crossings. Their owners must
-    agree, and the versions must be valid in all coalitions of this node.
+    The statement must belong to the current epoch, expire within `VOUCHER_S`, and list exactly the requested
+    cross-coalition inputs. Their owners must agree, and the versions must be valid in all of this node's coalitions. A
+    reason that comes from another coalition is never revealed to the carrier.
     """
     decline = find_reason_to_decline(core.record_set, request.statement, request.crossings, core.clock.now())
     if decline is not None:
@@ -48,7 +49,10 @@ def handle_voucher_request(core: CoalitionCore, request: VoucherRequestFrame) ->
 def _sign_voucher(
     grant: AccessGrant[Literal["voucher"]], statement: VoucherStatement
 ) -> RecordsFrame | DeclineFrame:
-    """Sign this member's word. It is stored too, so the log shows what this organization has vouched for."""
+    """Sign a voucher statement on behalf of this member.
+
+    The signature is also stored, so that the log shows what this organization has vouched for.
+    """
     core = grant.request.core
     certificate = core.record_set.get(core.identity.signing_identity.authority)
     if certificate is None:

@@ -1,8 +1,10 @@
-"""Marks own versions out of date when a list has since excluded somebody, and the withdrawal period has ended.
+"""Marks this organization's versions as out of date when a withdrawal period ends.
 
-The node never sees a subject. All versions of a list have their index under one key, so it compares the hashes. Nothing
-is stored: a new process reads the same records, and so catches up with periods that ended meanwhile.
-`node/core/invalidation.py` carries the failures on to descendants.
+A withdrawal period starts when the filter list that was applied to a version newly excludes a person.
+
+The node never sees a person's ID. All versions of a list are indexed under the same key, so the node compares hashes.
+No state is persisted: a new process reads the same records, and so catches up on periods that ended in the meantime.
+`node/core/invalidation.py` propagates the failures to descendant versions.
 
 Spec: docs/spec/lineage.md section 5.1.
 """
@@ -57,14 +59,14 @@ from comity.protocol.serialization.verified import VerifiedRecord, filter_by_bod
 log = structlog.get_logger("comity.node")
 
 REPORT_BATCH_SIZE: Final = 32
-"""Versions whose reports are synced together, before other work gets its turn."""
+"""Number of versions whose reports are synced to disk together before yielding to other work."""
 READ_BATCH_SIZE: Final = 200
-"""Records that are read before other work gets its turn."""
+"""Number of records to read before yielding to other work."""
 
 
 @dataclass(frozen=True, slots=True)
 class _ListVersion:
-    """A version of a list. `content` is None if no digest binds it."""
+    """One version of a filter list. `content` is its digest, or `None` if the version isn't bound to a digest."""
 
     slot: VersionSlot
     at: int
@@ -80,7 +82,10 @@ class _ListVersion:
 
 @dataclass(frozen=True, slots=True)
 class _FilteredOutput:
-    """A version, or an agent's extract, to which a list was applied. `days` is the period of its permit."""
+    """A version or an agent's extract that a filter list was applied to.
+
+    `days` is the withdrawal period that its permit specifies.
+    """
 
     core: CoalitionCore
     id: bytes
@@ -89,7 +94,7 @@ class _FilteredOutput:
 
 
 class _ListUse(NamedTuple):
-    """A version of a list, the code of the obligation, and the realm of the versions that it was applied to."""
+    """A filter list version, with the obligation code and the environment in which the list was applied."""
 
     list_version: _ListVersion
     code: str
@@ -104,14 +109,14 @@ class _ListChange(NamedTuple):
 
 @dataclass(slots=True)
 class _ScanProgress:
-    """The records that a node has read so far.
+    """The in-memory progress of a node's scan for ended withdrawal periods.
 
     Attributes:
-        places: the rows of each store that were read for a list.
-        regained: the versions that `_track_recovered_versions` has read.
-        filtered: the versions that are not out of date yet.
-        began: the index of the newest list, with the result of `_find_period_start` for it.
-        excludes: whether a change of a list excludes somebody.
+        seen_rows: The rows of each coalition's store that have been read for each list version.
+        recovered: The versions that `_track_recovered_versions` has already read.
+        filtered: The filtered outputs that are not out of date yet.
+        period_starts: The index of the newest list version, with the result of `_find_period_start` for that index.
+        excludes: Whether each change to a list excludes anyone.
     """
 
     revocations: int = -1
@@ -130,7 +135,10 @@ _PROGRESS: Final = WeakKeyDictionary[object, _ScanProgress]()
 
 
 def list_index_salts(core: CoalitionCore, home: NodeDirectory, start: str, partition: str) -> list[str]:
-    """The salts that the index of a new version may have. A list keeps that of its last version, which comes first."""
+    """Return the salts that may be used for a new version's data subject index.
+
+    A filter list keeps the salt of its previous version, so that salt is listed first.
+    """
     start_id, salts = parse_hex_id(start, "start"), [subject_indexes.compute_index_salt(start, partition)]
     start_record = (
         None
@@ -148,7 +156,10 @@ def list_index_salts(core: CoalitionCore, home: NodeDirectory, start: str, parti
 
 
 def _find_referenced_lists(core: CoalitionCore, substring: str) -> set[str]:
-    """The lists of all policies and owners' rules, in force or not, whose text contains `word`."""
+    """Return the asset IDs of the filter lists used by rule files that contain `substring`.
+
+    All policies and owner rules are searched, whether or not they are in force.
+    """
     record_sets = [coalition.record_set for coalition in core.coalitions]
     texts = {policy.body.rules for record_set in record_sets for policy in record_set.list_by_type(Policy)}
     texts |= {
@@ -178,17 +189,20 @@ def _parse_list_names(text: str) -> frozenset[str]:
 
 
 def enforce_withdrawal_periods(core: CoalitionCore, home: NodeDirectory) -> Iterator[bool | None]:
-    """Mark own versions out of date if the list that filtered them has excluded somebody since, and the period is over.
+    """Mark this organization's filtered versions as out of date once their withdrawal period has ended.
 
-    Does nothing if the node's disk was set back. Yields None so that other work gets its turn, and True at the end.
-    The newest version of the list must still exclude that person; a version that cannot be compared counts as
-    excluding. The period runs from the first exclusion, and is the shorter of those in the permit and in today's rules.
+    A period starts when the list that filtered a version first excludes another person, and applies only if the newest
+    version of the list still excludes that person. A list version that can't be compared is treated as excluding
+    someone. The period's length is the shorter of the lengths in the permit and in the current rules.
+
+    The generator yields `None` so that other work can run, and `True` when it finishes. It does nothing if the node's
+    disk was reverted to an earlier state.
     """
     names = () if core.is_disk_reverted else sorted(_find_referenced_lists(core, PERIOD))
     revocations = sum(coalition.record_set.state.count("revocation") for coalition in core.coalitions)
     progress = _PROGRESS.setdefault(core.coalitions, _ScanProgress())
     if progress.revocations != revocations:
-        # A report may have been withdrawn, although the list still excludes somebody.
+        # Rescan, because a report may have been withdrawn even though the list still excludes someone.
         progress = _PROGRESS[core.coalitions] = _ScanProgress(
             revocations, period_starts=progress.period_starts, excludes=progress.excludes
         )
@@ -205,7 +219,7 @@ def enforce_withdrawal_periods(core: CoalitionCore, home: NodeDirectory) -> Iter
 
 
 def _load_list_versions(core: CoalitionCore, asset: str) -> Generator[None, None, list[_ListVersion]]:
-    """The versions of an own list in all coalitions, the oldest first."""
+    """Load the versions of one of this organization's filter lists from all coalitions, oldest first."""
     by_slot: dict[VersionSlot, _ListVersion] = {}
     for coalition in core.coalitions:
         for page in iter_pages(
@@ -230,7 +244,10 @@ def _load_list_versions(core: CoalitionCore, asset: str) -> Generator[None, None
 def _scan_filtered_outputs(
     core: CoalitionCore, progress: _ScanProgress, list_version: _ListVersion
 ) -> Iterator[None]:
-    """Note the new records that name a version of a list as an input, also across a crossing."""
+    """Scan for new records that have a filter list version as an input, and track the filtered outputs.
+
+    Records that read the list as a cross-coalition input are included.
+    """
     for coalition in core.coalitions:
         input_ids = (
             *coalition.record_set.get_committed_version_ids(list_version.slot),
@@ -248,7 +265,10 @@ def _scan_filtered_outputs(
 def _track_filtered_output(
     core: CoalitionCore, progress: _ScanProgress, list_version: _ListVersion, row: RecordRow
 ) -> None:
-    """Note a record to which the list was applied, if it is an own extract or an own version that is still in date."""
+    """Track a record that a filter list was applied to, if a withdrawal could still affect it.
+
+    Only this organization's extracts, and its committed versions that are not yet out of date, are tracked.
+    """
     if (row.kind, row.member) != ("actuation", core.identity.member):
         return
     version, header = row.read_body(MaterializationRecord), row.read_header()
@@ -294,9 +314,10 @@ def _find_current_list_obligations(
 def _track_recovered_versions(
     core: CoalitionCore, progress: _ScanProgress, versions: Sequence[_ListVersion]
 ) -> None:
-    """Note the versions between a backup and its restore that partners have sent back. The list that they read is lost.
+    """Track the versions that were lost in a restore from backup and that partners have since sent back.
 
-    They count as made under the list of the backup, if a rule in force can apply to their asset.
+    The list version that filtered them is lost. If a current rule can apply the list to their asset, they are assumed
+    to have been filtered by the list as it was at the time of the backup.
     """
     asset = versions[0].asset
     for restore, coalition in product(core.restore_state.read_restores(), core.coalitions):
@@ -325,17 +346,26 @@ def _track_recovered_versions(
 def _enforce_periods_for_list(
     core: CoalitionCore, home: NodeDirectory, progress: _ScanProgress, versions: Sequence[_ListVersion]
 ) -> Iterator[None]:
-    """Fail the versions under one list whose period has ended. `versions` are those of the list, the oldest first.
+    """Mark the outputs of one filter list as out of date if their withdrawal period has ended.
 
-    A period begins with the first later version that newly excludes somebody whom the newest version still excludes.
-    A version that cannot be compared counts as excluding; one that was taken back is ignored. The period's length is
-    that in the permit or that in the rules in force, whichever is shorter; without either, nothing fails. For an
-    extract, the version made from it fails. It is left for a later call while the agent's request is open, up to a day.
+    `versions` are the versions of the list, oldest first.
+
+    A period starts with the first later list version that newly excludes a person whom the newest version still
+    excludes. A list version that can't be compared is treated as excluding someone, and a retracted list version is
+    ignored. The period's length is the shorter of the lengths in the permit and in the current rules. If neither
+    specifies a length, nothing is marked.
+
+    For an extract, the version derived from the extract is marked. While the agent's request is open, for up to a day,
+    the extract is left for a later call.
     """
 
     @cache
     def get_current_period_days(asset: str, code: str) -> int | None:
-        """A rule may have got its period later. The node cannot tell which rule applied, so all have to name one."""
+        """Return the longest withdrawal period in the current rules, or `None` unless all of them specify one.
+
+        A period may have been added to a rule after the version was written. The node can't tell which rule applied, so
+        every matching rule must specify a period.
+        """
         obligations = _find_current_list_obligations(core, asset, versions[0])
         lengths = [
             get_grace_period_days(code, obligation.parameters)
@@ -398,9 +428,10 @@ def _enforce_periods_for_list(
 def _find_versions_since_last_exclusion(
     home: NodeDirectory, progress: _ScanProgress, versions: Iterable[_ListVersion], code: str
 ) -> Generator[None, None, set[_ListVersion]]:
-    """The versions of a list after which no change has excluded anybody. Each change is compared only once.
+    """Return the versions of a filter list after which no change has excluded anyone.
 
-    A change excludes if it adds to a deny list, removes from an allow list, or cannot be compared.
+    A change excludes someone if it adds to a denylist, removes from an allowlist, or can't be compared. Each change is
+    compared only once.
     """
     history = list(versions)
     for position in range(len(history) - 1, 0, -1):
@@ -422,11 +453,11 @@ def _is_retracted(core: CoalitionCore, version_id: bytes) -> bool:
 def _find_period_start(
     home: NodeDirectory, list_version: _ListVersion, later: Sequence[_ListVersion], code: str
 ) -> Generator[None, None, int | None]:
-    """When a list first excluded somebody whom one version admitted, and whom the newest still excludes.
+    """Return the time at which a withdrawal period started for outputs filtered by `list_version`, or `None`.
 
-    Returns None if there is nobody. A version that cannot be compared counts as one that excludes somebody.
-    To exclude is to add to a deny list, or to remove from an allow list. If the newest version cannot be compared, any
-    exclusion counts.
+    This is when the list first excluded a person whom `list_version` allowed and whom the newest version still
+    excludes. A person is excluded by being added to a denylist or removed from an allowlist. A version that can't be
+    compared is treated as excluding someone. If the newest version can't be compared, any exclusion counts.
     """
     excluded_now = _compute_newly_excluded(home, list_version, later[-1], code)
     if excluded_now is not None and not excluded_now:
@@ -446,7 +477,7 @@ def _find_period_start(
 def _compute_newly_excluded(
     home: NodeDirectory, old: _ListVersion, new: _ListVersion, code: str
 ) -> set[bytes] | None:
-    """The hashes of the people whom `new` adds to a deny list or removes from an allow list; None if unknown."""
+    """Return the hashed IDs that `new` adds to a denylist or removes from an allowlist, or `None` if unknown."""
     if old.index == new.index:
         return set()
     is_same_content = old.content is not None and old.content == new.content
@@ -458,7 +489,7 @@ def _compute_newly_excluded(
     if new_index.key == old_index.key:
         new_hashes, old_hashes = _split_hashes(new_index.hashes), _split_hashes(old_index.hashes)
         return new_hashes - old_hashes if code == WITHOUT_LISTED else old_hashes - new_hashes
-    # Hashes under different keys cannot be compared. But everybody who is newly excluded has to be in this index.
+    # Hashes computed under different keys can't be compared, but anyone who is newly excluded must be in this index.
     candidates = new_index if code == WITHOUT_LISTED else old_index
     return set() if not candidates.hashes or is_same_content else None
 
@@ -468,7 +499,7 @@ def _split_hashes(hashes: bytes) -> set[bytes]:
 
 
 def _mark_out_of_date(expired: Iterable[_FilteredOutput]) -> None:
-    """Publish a failed verification of some versions, in each coalition that has a record of them."""
+    """Publish a failed verification for each affected version, in every coalition that has a record of it."""
     due: defaultdict[CoalitionCore, dict[bytes, VerifiedRecord[MaterializationRecord]]] = defaultdict(dict)
     for filtered in expired:
         for owning_coalition, version in _iter_affected_versions(filtered):
@@ -482,7 +513,10 @@ def _mark_out_of_date(expired: Iterable[_FilteredOutput]) -> None:
 
 
 def _is_extract_in_use(filtered: _FilteredOutput) -> bool:
-    """Whether an agent may still make a version from an extract: its request is open, and under a day old."""
+    """Check whether an agent may still derive a version from an extract.
+
+    This is the case while the agent's request is open and less than a day old.
+    """
     core, requests = filtered.core, filtered.core.coalitions.agent_requests
     extract = (
         core.record_set.get(filtered.id, MaterializationRecord)
@@ -494,7 +528,7 @@ def _is_extract_in_use(filtered: _FilteredOutput) -> bool:
 
 
 def _iter_affected_versions(filtered: _FilteredOutput) -> Iterator[CoalitionVersion]:
-    """The version itself, or the version that an agent or a site has made from an extract."""
+    """Yield the filtered version itself or, for an extract, the versions that an agent or site derived from it."""
     core, version = filtered.core, filtered.core.record_set.get(filtered.id, MaterializationRecord)
     if version is None:
         return
@@ -504,7 +538,7 @@ def _iter_affected_versions(filtered: _FilteredOutput) -> Iterator[CoalitionVers
     run = get_producing_run(core, version.body).run
     if not run:
         return
-    # The node forgets requests before it forgets records. Then the run of the intent is all that is left.
+    # Requests are pruned before records are. After that, the intent's run ID is the only link to the results.
     requests = core.coalitions.agent_requests
     request = requests.get(run) if requests is not None else None
     for coalition in core.coalitions:

@@ -1,1 +1,1 @@
-"""Whole runs: decides before their launch, holds those that wait, and observes steps that nobody governs yet."""
+"""Handles whole runs: decides on them before launch, holds those that must wait, and tracks steps in audit mode."""

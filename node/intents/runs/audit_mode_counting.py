@@ -1,7 +1,7 @@
-"""Notes how steps in audit mode would have been decided. Nothing is filed or sent, and no record is kept.
+"""Records how steps in audit mode would have been decided, without submitting, sending, or storing signed records.
 
-Each step is judged as `comity intent explain` judges it. Inputs that are in audit mode, too, have no lineage. They
-are judged as if they had been made under the permit that was foreseen for them.
+Each step is evaluated in the same way as by `comity intent explain`. Inputs that are also in audit mode have no
+lineage, so they are evaluated as if they had been materialized under their predicted permits.
 """
 
 from __future__ import annotations
@@ -64,17 +64,18 @@ from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
 RETENTION_DAYS: Final = 90
-"""Days after which an observation is forgotten that was not made again."""
+"""Number of days after which an observation is deleted if it has not recurred."""
 HEARTBEAT_GAP_S: Final = 180
-"""The node notes every minute that it runs. After a longer gap than this, steps may have run unseen."""
+"""The node records a heartbeat every minute. After a gap longer than this, steps may have run without being observed.
+"""
 MESSAGE_CHARS_MAX: Final = 500
-"""Characters of one reason."""
+"""Maximum length of one reason's message or hint."""
 STORED_INPUTS_MAX: Final = 64
-"""Inputs that one observation names."""
+"""Maximum number of inputs listed in one observation."""
 STORED_COLUMNS_MAX: Final = 1_024
-"""Columns without a class that one observation names."""
+"""Maximum number of unclassified columns listed in one observation."""
 RUNS_COUNTED_MAX: Final = 10_000
-"""Assets and reasons of recent runs that are remembered, so that a retry counts nothing twice."""
+"""Number of recent combinations of run, asset, and reason to remember, so that retries are not counted twice."""
 _USE_VERSIONED_STORE_HINT: Final = (
     "use GovernedFilesIOManager or GovernedDuckDBIOManager for the asset, since they can roll back to the"
     " previous version and isolate results"
@@ -82,7 +83,7 @@ _USE_VERSIONED_STORE_HINT: Final = (
 
 
 class AuditModeCounter:
-    """Counts the outcomes of steps in audit mode, each once for a run."""
+    """A counter of the outcomes that steps in audit mode would have had, counting each outcome once per run."""
 
     def __init__(self) -> None:
         self._counted: OrderedDict[tuple[str, ...], None] = OrderedDict()
@@ -90,10 +91,10 @@ class AuditModeCounter:
     def record_step(
         self, core: CoalitionCore, request: StepRequest, defaults: StepDefaults, reachable: Collection[str]
     ) -> None:
-        """Judge a step in audit mode, and note its outcomes.
+        """Evaluate a step in audit mode, and store the outcome that each of its assets would have had.
 
         Args:
-            reachable: the members that could vote now, this node's own among them.
+            reachable: The members that could vote now, including this node's organization.
         """
         if not request.outputs:
             return
@@ -147,7 +148,10 @@ class AuditModeCounter:
                     core.store.save_observation(ObservationRow(asset, finding.reason_key, state, now))
 
     def _remember_if_new(self, *key: str) -> bool:
-        """Whether a reason is new in a run. The retries of a step, and the ops of a graph, find the same again."""
+        """Remember a key of run, asset, and optional reason, and return whether it had not been seen before.
+
+        This prevents double counting when a step's retries, or the ops of a graph, produce the same finding.
+        """
         is_new = key not in self._counted
         self._counted[key] = None
         if len(self._counted) > RUNS_COUNTED_MAX:
@@ -156,7 +160,10 @@ class AuditModeCounter:
 
 
 def record_contact_columns(core: CoalitionCore, request: ContactColumns) -> ContactColumns:
-    """Add columns whose values look personal to the observations of an asset. Its next run begins without them."""
+    """Add the columns whose values look like personal data to an asset's audit mode observations.
+
+    The asset's next run starts again without these columns.
+    """
     if not request.asset.isprintable():
         return request
     for coalition in core.coalitions.list_active_cores():
@@ -169,7 +176,10 @@ def record_contact_columns(core: CoalitionCore, request: ContactColumns) -> Cont
 
 
 def record_audit_mode_heartbeat(core: CoalitionCore) -> None:
-    """Note that the node runs, and since when it did not. Forget old observations. Call this every minute."""
+    """Record that the node is running, including any preceding downtime, and delete old audit mode observations.
+
+    Call this every minute.
+    """
     now = core.clock.now()
     if not core.read_audit_mode().patterns:
         if core.store.list_observations():
@@ -181,7 +191,7 @@ def record_audit_mode_heartbeat(core: CoalitionCore) -> None:
 
 
 def _save_heartbeat(core: CoalitionCore, now: int) -> None:
-    """Note that steps are seen now, and the time before in which none could be seen."""
+    """Store a heartbeat for time `now`, and record a gap in coverage if the previous heartbeat is too old."""
     last = next((row.updated for row in core.store.list_observations("") if row.reason == ALIVE), now)
     if now - last > HEARTBEAT_GAP_S:
         core.store.save_observation(ObservationRow("", f"{GAP} {last}", b"", now))
@@ -189,7 +199,7 @@ def _save_heartbeat(core: CoalitionCore, now: int) -> None:
 
 
 def _list_recordable_outputs(core: CoalitionCore, request: StepRequest) -> list[str]:
-    """The assets that a step makes, by their whole ids. Those that no record could name are left out."""
+    """Return the fully qualified IDs of a step's output assets, omitting any that are too long for a record."""
     return sorted(
         {name for name in resolve_output_asset_ids(core, request).values() if len(name) <= NAME_BYTES_MAX}
     )
@@ -198,7 +208,10 @@ def _list_recordable_outputs(core: CoalitionCore, request: StepRequest) -> list[
 def _collect_findings_by_asset(
     core: CoalitionCore, request: StepRequest, defaults: StepDefaults, reachable: frozenset[str]
 ) -> dict[str, list[AuditModeOutcome]]:
-    """By asset that a step makes: the reasons why it would not simply have been made, or that there are none."""
+    """Map each output asset of a step in audit mode to the reasons why it would be restricted, deferred, or refused.
+
+    An asset with no such reason gets a single finding that says so.
+    """
     read = {resolve_asset_id(core, entry.asset) for entry in request.inputs}
     audit_mode_inputs = {
         name: state for name in read if (state := get_predicted_governance_state(core, name)) is not None
@@ -253,10 +266,10 @@ def _collect_findings_by_asset(
 
 
 def _find_outputs_derived_from(core: CoalitionCore, request: StepRequest, name: str) -> set[str]:
-    """The assets of a step that are made from an input, also through other assets of the step."""
+    """Return the step's output assets that are derived from the input `name`, directly or through other outputs."""
     readers: defaultdict[str, set[str]] = defaultdict(set)
     for output in request.outputs:
-        # An output that names no inputs is made from all of them.
+        # An output that declares no inputs is derived from all of them.
         for read in (
             {name} if output.reads is None else {resolve_asset_id(core, source) for source in output.reads}
         ):
@@ -272,7 +285,7 @@ def _find_outputs_derived_from(core: CoalitionCore, request: StepRequest, name: 
 def _build_missing_input_finding(
     core: CoalitionCore, request: StepRequest, asset: str, partitions: list[str]
 ) -> AuditModeOutcome:
-    """The reason that an input has no lineage, and was not made in audit mode either."""
+    """Build the audit mode finding for an input that has no lineage and was not written in audit mode either."""
     first, count = partitions[0], len(partitions)
     asset_label = f"{asset}@{first}" if first else asset
     message = f"{asset_label} has no lineage"
@@ -288,7 +301,7 @@ def _build_missing_input_finding(
 def _add_versioned_store_hints(
     findings: list[AuditModeOutcome], versioned_store_findings: list[AuditModeOutcome]
 ) -> list[AuditModeOutcome]:
-    """The reasons against an asset, with advice for each that a store of versions would solve."""
+    """Add a hint to each of an asset's findings that would go away if the asset used one of Comity's IO managers."""
     remaining_reasons = {finding.reason_key for finding in versioned_store_findings}
     return [
         finding
@@ -306,9 +319,9 @@ def _evaluate_assets(
     assumed_inputs: Mapping[str, GovernanceState | None],
     common_findings: Sequence[AuditModeOutcome],
 ) -> dict[str, list[AuditModeOutcome]]:
-    """This node's own judgement on each asset of a step, and the reasons that all have in common.
+    """Evaluate each output asset of a step locally, and return its findings along with `common_findings`.
 
-    Other members may judge otherwise.
+    Other members may evaluate the step differently.
     """
     context, chosen = build_hypothetical_context(core, request, defaults, assumed_inputs)
     evaluation = evaluate_vote_request(context)
@@ -350,7 +363,10 @@ def _evaluate_assets(
 def _list_unclassified_columns(
     context: EvaluationContext, group: PartitionGroup, group_evaluation: GroupEvaluation
 ) -> list[str]:
-    """The columns of an output that would be written and have no class. Empty if it is refused or deferred."""
+    """Return the columns of an output that would be written and have no class.
+
+    The list is empty if the output is refused or deferred.
+    """
     listed = {
         column.name for rule in context.governance.list_asset_rules(group.asset) for column in rule.columns
     }
@@ -368,7 +384,8 @@ def _iter_outcome_findings(
     needs = [convert_need_to_reason(need) for need in group_outcome.needs]
     rule_messages = core.get_rule_explanations()
     for mode, cause in rank_causes_by_outcome(core, group_outcome.causes):
-        # A rule that restricts goes on doing so when nothing else stops the step.
+        # Report each cause under its own outcome, because a restricting rule still applies once nothing else blocks the
+        # step.
         outcome = group_outcome.mode if mode is OutcomeKind.EXECUTE else mode
         yield AuditModeOutcome(outcome.value, convert_cause_to_reason(cause, rule_messages), needs)
     if not group_outcome.causes:

@@ -1,8 +1,8 @@
-"""Remembers held runs and what their steps wait for, says when they may go on, and withdraws obsolete intents.
+"""Tracks held runs and what their steps are waiting for, reports when they can proceed, and withdraws stale intents.
 
-An intent belongs to one run, but other runs that ask for the same wait for it, too. A run whose input is missing has no
-intent at all. The node therefore remembers what waits by run, until the run goes on or its queue reports that it has
-ended. Functions of the core.
+An intent belongs to one run, but other runs that request the same work wait for it too, and a run with a missing input
+has no intent at all. The node therefore tracks waiting work by run, until the run proceeds or its queue reports that it
+has ended.
 """
 
 from __future__ import annotations
@@ -44,25 +44,28 @@ from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
 
 POLL_SAVE_INTERVAL_S: Final = 3_600
-"""The least time between two notes in the store that a queue has asked for a run. The queue asks every second."""
+"""Minimum interval between saving the time at which a queue last polled a run. The queue polls every second."""
 REQUESTER_WAIT_S: Final = 900
-"""How long after the signing of an intent the program that asked may still wait: ten minutes, and it may be late."""
+"""How long after an intent is signed its requester may still be waiting: ten minutes, plus a margin for delays."""
 WATCHED_INPUTS_MAX: Final = 64
-"""Inputs of one step that are looked for while it waits. With more, its run is asked for again from time to time."""
+"""Maximum number of missing inputs that are watched for one waiting step. With more, the run is resubmitted
+periodically.
+"""
 PARTITIONS_LISTED_MAX: Final = 8
-"""Partitions of one asset that are shown."""
+"""Maximum number of partitions displayed for one asset."""
 
 
-# Remembering and forgetting
+# Storing and removing held runs
 
 
 def update_held_run(
     core: CoalitionCore, request: LaunchRequest, responses: Iterable[tuple[LaunchStepSpec, StepResponse]]
 ) -> str:
-    """Remember what a run waits for if it is held from now on, and forget a run that goes on.
+    """Store what a run is waiting for if it has to be held, or remove the stored state if the run can proceed.
 
-    Returns the run that waits for the same already, if nobody started this one by hand. Then this one is not to be
-    held.
+    Returns:
+        The ID of an earlier held run that is waiting for the same work, if this run was not launched manually. In that
+            case, this run must not be held. Otherwise, an empty string.
     """
     step_responses = list(responses)
     stored_run, origin = find_held_run(core, request.run), request.continues or request.run
@@ -93,7 +96,7 @@ def update_held_run(
         for launched_step in (*request.steps, *request.later)
         for output in launched_step.outputs
     }
-    # Somebody may sign while the run is asked for without a ticket.
+    # Preserve a ticket that someone signed while the run was being requested without it.
     ticket = (
         stored_run.ticket if stored_run is not None and len(stored_run.ticket) > len(request.ticket) else ""
     )
@@ -116,7 +119,7 @@ def update_held_run(
     )
     state, updated = msgspec.json.encode(run_state), core.clock.now()
     get_held_run_store(core).save_run(RunRow(request.run, same=dedup_key, state=state, updated=updated))
-    # The run has waited for these intents until now. Their inputs have newer versions.
+    # The run no longer waits for these intents, because their inputs have newer versions.
     withdraw_orphaned_intents(core, run_ids, previous_intents - current_intents)
     return ""
 
@@ -124,7 +127,7 @@ def update_held_run(
 def _find_duplicate_held_run(
     core: CoalitionCore, request: LaunchRequest, dedup_key: bytes, since: int, stored_run: HeldRun | None
 ) -> str:
-    """The run that waits for the same and did so first; empty if there is none."""
+    """Return the ID of an earlier held run that is waiting for the same work, or an empty string if there is none."""
     polled_since = core.clock.now() - UNPOLLED_S_MAX
     for row in get_held_run_store(core).list_runs(same=dedup_key):
         other = decode_held_run(row)
@@ -135,11 +138,11 @@ def _find_duplicate_held_run(
 
 
 def cancel_held_run(core: CoalitionCore, run: str) -> AbandonRunResponse:
-    """Forget a held run that will not go on. Its undecided intents are withdrawn, unless another run waits for them.
+    """Remove a held run that will not proceed, and withdraw its undecided intents unless another run needs them.
 
-    If another held run waits for an intent, the intent belongs to that run from now on. It is withdrawn when the last
-    such run ends. An intent that belongs to a run which is not held stays, because its step waits for the decision by
-    itself.
+    If another held run is waiting for an intent, that run takes over the intent, which is withdrawn when the last such
+    run ends. An intent that belongs to a run that is not held is left alone, because its step waits for the decision
+    directly.
     """
     run_state = find_held_run(core, run)
     if run_state is None:
@@ -151,7 +154,7 @@ def cancel_held_run(core: CoalitionCore, run: str) -> AbandonRunResponse:
 
 
 def save_held_run_ticket(core: CoalitionCore, run_state: HeldRun, ticket: SignedRecord) -> None:
-    """Remember that somebody has signed a launch ticket for a held run. The queue asks for the run again with it."""
+    """Store a newly signed launch ticket with a held run, so that the queue resubmits the run with the ticket."""
     row = get_held_run_store(core).get_run(run_state.run)
     if row is not None:
         existing_tickets = base64.b64decode(run_state.ticket or run_state.asked_with)
@@ -166,9 +169,12 @@ def _collect_intent_ids(steps: Iterable[HeldStep]) -> frozenset[str]:
 def withdraw_orphaned_intents(
     core: CoalitionCore, run_ids: frozenset[str], intents: frozenset[str]
 ) -> list[str]:
-    """Withdraw the undecided ones of some intents if they belong to the runs `whose` and no held run waits for them.
+    """Withdraw the given intents if they are undecided, belong to `run_ids`, and are not awaited by any held run.
 
-    If another held run waits for an intent, the intent is given to that run. Returns the intents that were withdrawn.
+    An intent that another held run is waiting for is transferred to that run instead.
+
+    Returns:
+        The IDs of the intents that were withdrawn.
     """
     if not intents:
         return []
@@ -199,12 +205,12 @@ def withdraw_orphaned_intents(
 
 
 def withdraw_outdated_intents(core: CoalitionCore) -> list[bytes]:
-    """Withdraw the undecided intents that can no longer succeed, unless a held run or a program may wait for them.
+    """Withdraw undecided intents that can no longer succeed, unless a held run or a program may still be waiting.
 
-    Their slot is taken, their inputs have newer versions, or the authority under which they were asked for has ended.
-    If the work is still wanted, it is asked for anew, for the next generation and with the newest inputs. Until the old
-    intent is withdrawn, people at all members are asked to approve it. An intent that a wrong clock has dated is always
-    withdrawn.
+    An intent is obsolete if its output version number is taken, its inputs have newer versions, or the authority under
+    which it was requested has expired or been revoked. If the work is still wanted, it is requested again for the next
+    generation and with the latest inputs. Until the old intent is withdrawn, people at every member are asked to
+    approve it. An intent that is dated in the future because of an incorrect clock is always withdrawn.
     """
     awaited_intents = {step.intent for run_state in list_held_runs(core) for step in run_state.steps}
     cutoff = core.clock.now() - REQUESTER_WAIT_S
@@ -232,9 +238,9 @@ def withdraw_outdated_intents(core: CoalitionCore) -> list[bytes]:
 def _compute_run_dedup_key(
     request: LaunchRequest, responses: list[tuple[LaunchStepSpec, StepResponse]]
 ) -> bytes:
-    """Equal for runs that wait for the same: equal slots, code, configuration, inputs and authority.
+    """Compute a hash that is equal for held runs with the same outputs, code, configuration, inputs, and credentials.
 
-    The intents contain the versions of the inputs. If a step has no intent, there is no version to compare yet.
+    Input versions are covered through the intent IDs. If a step has no intent, there is no version to compare yet.
     """
     step_keys = [
         [u.step, u.purpose, [[o.asset, o.partition] for o in u.outputs]]
@@ -287,13 +293,14 @@ def _build_held_step(
     )
 
 
-# Standing
+# Status of held runs
 
 
 def poll_held_run_status(core: CoalitionCore, run: str) -> HeldRunStatus | None:
-    """The standing of a held run; None if nothing is remembered of the run.
+    """Return the status of a held run and record that it was polled, or return `None` if the run is not held.
 
-    It is `ready` to ask again if it got a ticket or an input, an intent is overtaken, or a step is in audit mode.
+    The status is `ready`, meaning that the run should be resubmitted, if the run has received a ticket or a missing
+    input, one of its intents is obsolete, or one of its steps is in audit mode.
     """
     row = get_held_run_store(core).get_run(run)
     if row is None:
@@ -324,7 +331,7 @@ def poll_held_run_status(core: CoalitionCore, run: str) -> HeldRunStatus | None:
 def adjust_response_for_launch(
     core: CoalitionCore, response: StepResponse, *, has_device: bool
 ) -> StepResponse:
-    """The answer to a step before its run is launched. A run is not held for evidence that only its steps can give."""
+    """Adjust a step's response before launch, so that the run isn't held for evidence that only the step can provide."""
 
     def can_step_satisfy(need: CodedReason) -> bool:
         if need.code == "fresh":
@@ -332,12 +339,12 @@ def adjust_response_for_launch(
         return has_device and (need.code == "tier" or need.parameters.get("type") == "trust")
 
     can_launch = response.outcome == "defer" and response.needs and all(map(can_step_satisfy, response.needs))
-    # The step resumes the intent, with its approvals.
+    # When the step runs, it resumes this intent along with its approvals.
     return replace(UNGOVERNED_RESPONSE, intent=response.intent) if can_launch else response
 
 
 def _is_intent_lost(core: CoalitionCore, step: HeldStep) -> bool:
-    """Whether this process does not pursue the intent that a step waits for. Then the run is asked for anew."""
+    """Check whether this process is not tracking a held step's intent, in which case the run must be resubmitted."""
     lost = (
         coalition_core.store.get_intent(intent_id)
         for coalition_core, intent_id in _list_untracked_intents(core, step)
@@ -361,7 +368,7 @@ def _build_held_step_response(core: CoalitionCore, step: HeldStep) -> StepRespon
     if not step.intent:
         return StepResponse(intent="", outcome="defer", causes=step.causes, needs=step.causes)
     if _list_untracked_intents(core, step):
-        # It was withdrawn in a process before this one.
+        # The intent was withdrawn before the node last restarted.
         return StepResponse(intent=step.intent, outcome="refuse", causes=[WITHDRAWN_CAUSE])
     return resolve_step_decision(core, bytes.fromhex(step.intent))
 
@@ -371,7 +378,7 @@ def _has_new_input(core: CoalitionCore, step: HeldStep) -> bool:
 
 
 def _is_intent_outdated(core: CoalitionCore, step: HeldStep) -> bool:
-    """Whether the intent that a step waits for can no longer succeed. Then its run is asked for anew."""
+    """Check whether a held step's intent can no longer succeed, in which case the run must be resubmitted."""
     tracked_intents = (
         (coalition_core, coalition_core.requester.get_tracked_intent(intent_id))
         for coalition_core, intent_id in _list_linked_intents(core, step)
@@ -384,7 +391,7 @@ def _is_intent_outdated(core: CoalitionCore, step: HeldStep) -> bool:
 
 
 def _is_in_audit_mode(core: CoalitionCore, step: HeldStep) -> bool:
-    """Whether everything that a step makes is in audit mode now, so that it need not wait any more."""
+    """Check whether all outputs of a held step are now in audit mode, so that the step no longer has to wait."""
     intents = (
         coalition_core.record_set.get(intent_id, Intent)
         for coalition_core, intent_id in _list_linked_intents(core, step)
@@ -395,9 +402,10 @@ def _is_in_audit_mode(core: CoalitionCore, step: HeldStep) -> bool:
 
 
 def withdraw_replaced_intents(core: CoalitionCore, request: StepRequest, intent: str) -> None:
-    """Withdraw the undecided intents that a step of a run had before it was answered with an intent.
+    """Withdraw a step's earlier undecided intents in the same run, now that `intent` has replaced them.
 
-    Otherwise people would approve a request for which nobody waits. An intent that a held run waits for stays.
+    Otherwise, people would approve a request that nobody is waiting for. An intent that a held run is waiting for is
+    not withdrawn.
     """
     if not intent or not request.run:
         return

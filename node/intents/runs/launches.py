@@ -1,8 +1,9 @@
-"""Decides on runs before their launch, explains their later steps, and backs off from refused scheduled runs.
+"""Decides on runs before they launch, predicts decisions for their later steps, and backs off refused scheduled runs.
 
-If the inputs of a step exist, the launch asks for the step as the step itself would. With the same facts, the step
-later finds its intent and its permit again. A step that reads an output of its own run cannot be asked for before that
-output is made. Such a step is explained, so that a run that cannot succeed does not begin.
+If a step's inputs exist, the launch submits the same request that the step itself would. As long as nothing has
+changed, the step later resumes that intent and its permit. A step that reads an output of its own run cannot be
+submitted until that output exists, so its decision is only predicted. This prevents a run that cannot succeed from
+starting.
 """
 
 from __future__ import annotations
@@ -40,8 +41,10 @@ from comity.protocol.serialization.identifiers import sha256
 
 BACKOFF_S_MIN: Final = 60
 BACKOFF_S_MAX: Final = 3_600
-"""A refused step of a run that nobody started by hand is asked for again after a pause that doubles, between these
-bounds, or as soon as a record arrives that matters to it."""
+"""The upper bound of the exponential backoff, which starts at `BACKOFF_S_MIN`, for refused steps of automatic runs.
+
+A step is resubmitted sooner if a record arrives that could change the decision.
+"""
 CACHED_REFUSALS_MAX: Final = 1_024
 
 RETRYABLE_CODES: Final = frozenset(
@@ -55,13 +58,19 @@ RETRYABLE_CODES: Final = frozenset(
         "store_set_back",
     }
 )
-"""Codes of problems that can be solved without changing the run. A step with such a problem is held, not refused. For
-example, the automation's credential ended overnight, or its successor is issued a moment after its revocation."""
+"""Error codes for problems that can be fixed without changing the run, so that the step is held instead of refused.
+
+For example, the automation credential may have expired overnight, or its replacement may be issued shortly after its
+revocation.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class _CachedRefusal:
-    """A refused step of a run that nobody started by hand. `basis`: what the refusal rested on."""
+    """A cached refusal of a step in a run that was not launched manually.
+
+    `basis` is a digest of the records on which the refusal was based.
+    """
 
     intent: bytes
     count: int
@@ -70,9 +79,9 @@ class _CachedRefusal:
 
 
 class RefusalBackoff:
-    """Remembers recent refusals.
+    """A cache of recently refused steps that delays resubmitting them, with exponential backoff.
 
-    Without it, a schedule that runs every minute would make every member judge the same step every minute.
+    Without it, a schedule that runs every minute would make every member evaluate the same step every minute.
     """
 
     def __init__(self) -> None:
@@ -102,14 +111,16 @@ def _compute_joint_decision_basis(drafts: Iterable[CoalitionDraft]) -> bytes:
 
 
 def compute_decision_basis(core: CoalitionCore, intent_draft: IntentDraft) -> bytes:
-    """A digest of what the answer to a step rests on. It stays equal until something new could change the answer.
+    """Compute a digest of the records that a step's decision depends on.
 
-    It covers:
-    - the epoch, which names taxonomy and policies;
-    - the records that an ask would name, such as credentials, the inputs' lineage and their owners' consents;
-    - the records that speak against any of these.
+    The digest stays the same until something arrives that could change the decision. It covers:
 
-    Records that came with the step itself are left out, because its evidence is different each time.
+    - The epoch, which identifies the taxonomy and the policies.
+    - The records that a vote request would reference, such as credentials, the inputs' lineage, and their owners'
+      consents.
+    - The adverse records, such as revocations, about any of these.
+
+    Records that came with the step itself are excluded, because its evidence is different every time.
     """
     context = build_draft_evaluation_context(core, intent_draft)
     attached_ids = {record.id for record in intent_draft.attached_records}
@@ -126,7 +137,7 @@ def compute_decision_basis(core: CoalitionCore, intent_draft: IntentDraft) -> by
 
 
 def validate_launch_size(request: LaunchRequest) -> None:
-    """Refuse (`form_invalid`) a launch with too many steps, outputs or inputs."""
+    """Refuse a launch request with `form_invalid` if it has too many steps, outputs, or inputs."""
     if len(request.steps) > LAUNCH_STEPS_MAX:
         raise RequestRefusedError(
             "form_invalid", f"The request field `steps` can have at most {LAUNCH_STEPS_MAX} entries.", 422
@@ -152,7 +163,7 @@ def validate_launch_size(request: LaunchRequest) -> None:
 
 
 def build_step_request(request: LaunchRequest, launched_step: LaunchStepSpec) -> StepRequest:
-    """A step of a launch as it will ask for itself."""
+    """Build the request that one step of a launched run will send when it executes."""
     return StepRequest(
         orchestrator=request.orchestrator,
         run=request.run,
@@ -183,13 +194,14 @@ def submit_launched_step(
     defaults: StepDefaults,
     backoff: RefusalBackoff,
 ) -> StepResponse:
-    """File the intent of one step of a launch. If that is refused, the answer says why."""
+    """Submit the intent for one step of a run before launch, returning any error as a cause in the response."""
     step_request = build_step_request(request, launched_step)
     try:
         if step_request.context is not None and any(
             has_device_evidence(other, step_request.context) for other in core.coalitions
         ):
-            # The run has no process yet that could attest. If nothing else is missing, the step asks by itself.
+            # The run has no process yet that could provide attestation. If nothing else is missing, let the step submit
+            # its own request.
             all_members = frozenset(
                 name for other in core.coalitions for name in other.record_set.epoch.members
             )
@@ -233,7 +245,7 @@ def record_recurring_refusals(
     defaults: StepDefaults,
     backoff: RefusalBackoff,
 ) -> None:
-    """Remember the refused steps of a run that nobody started by hand."""
+    """Record the refused steps of a run that was not launched manually, so that resubmitting them is delayed."""
     for launched_step, decision in responses:
         is_refused = request.recurring and decision.outcome == "refuse" and decision.intent
         if is_refused and (
@@ -252,7 +264,7 @@ def explain_launched_step(
     defaults: StepDefaults,
     reachable: frozenset[str],
 ) -> ExplainResponse:
-    """Explain what would be decided on a step that cannot be asked for yet."""
+    """Predict the decision on a step of a launched run whose intent cannot be submitted yet."""
     step_request = build_step_request(request, launched_step)
     try:
         if is_step_in_audit_mode(core, step_request):
@@ -266,7 +278,7 @@ def explain_launched_step(
 
 
 def get_run_status(core: CoalitionCore, run: str) -> HeldRunStatus:
-    """The standing of a run: what it is held for, or else the newest intent of each of its steps."""
+    """Return a run's status, based on what it is held for or, if it is not held, on each step's latest intent."""
     held_status = held_run_updates.poll_held_run_status(core, run)
     if held_status is not None:
         return held_status

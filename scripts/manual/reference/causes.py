@@ -1,4 +1,4 @@
-"""The codes with their texts, and the tables of docs/spec/causes.md, from node/messages/causes.json."""
+"""Generates the cause code reference and the tables in docs/spec/causes.md from node/messages/causes.json."""
 
 from __future__ import annotations
 
@@ -56,13 +56,13 @@ COMMON_CODES: dict[str, tuple[str, ...]] = {
     ),
     "The node is not responding": ("node_not_running", "token_wrong"),
 }
-"""The codes that people meet most, by what they notice. The page explains these first, and with examples."""
+"""The codes that users encounter most often, grouped by symptom. The page explains these first, with examples."""
 EXAMPLE_OUTPUTS = {
     "clock": "gave no vote: clinic-south.example (clock)",
     "context_drifted": 'comity/causes: [{"code": "context_drifted"}]',
     "node_not_running": '{"error": {"code": "node_not_running", "message": "no Comity node listens on ..."}}',
 }
-"""The output in which users see a code that has no sentence of its own."""
+"""Sample output for the codes that have no message of their own, showing where users see each code."""
 EFFECTS = {
     "refuses": " The outcome is *refuse*.",
     "defers": " The outcome is *defer*: the step can still be permitted later.",
@@ -75,10 +75,12 @@ NO_FIXER_VALUES = (
     "depends on the error",
     "depends on why the upstream output was refused",
 )
-"""Those of `who` that name nobody: the page leaves them out of its short entries."""
+"""The values of a code's `who` field that do not identify anyone. Short entries omit "Who can fix it" for these values.
+"""
 CODES_OUTSIDE_TABLES = {"approval", "input", "min_group_rows", "tier"}
-"""Needs and obligations that rules of policies name, or only a node: docs/spec/causes.md explains them outside of its
-tables, or under the local node."""
+"""Needs and obligations that come from policy rules, or that only a node reports. docs/spec/causes.md explains them in
+prose instead of in its tables, or in its section on the local node.
+"""
 INTRODUCTION = """\
 # Error and cause codes
 
@@ -99,7 +101,7 @@ each meaning is labeled with one of these categories:
 
 
 def page() -> str:
-    """Return the page: the most common codes, then all others in short. Every code has a heading of its own."""
+    """Render the cause code reference: common codes in full, then the rest in brief, each under its own heading."""
     parts = [INTRODUCTION]
     for title, codes in COMMON_CODES.items():
         parts += [f"## {title}\n", *(part for code in codes for part in _render_full_entry(code))]
@@ -116,12 +118,12 @@ def page() -> str:
 
 
 def specification() -> str:
-    """Return docs/spec/causes.md as the code has it now."""
+    """Return the text of docs/spec/causes.md, with its tables regenerated from the current code."""
     return regenerate_spec_tables(SPEC.read_text(encoding="utf-8"))
 
 
 def regenerate_spec_tables(text: str) -> str:
-    """docs/spec/causes.md with its tables written anew; all else stays."""
+    """Regenerate the tables in `text`, the content of docs/spec/causes.md, and leave everything else unchanged."""
     for family, title in TITLES.items():
         before, heading, section = text.partition(f"\n## {title}\n")
         section, end, after = section.partition("\n## ")
@@ -134,12 +136,12 @@ def regenerate_spec_tables(text: str) -> str:
 
 
 def list_family_pages(family: Family) -> list[CatalogEntry]:
-    """The texts of each code of a family, by code."""
+    """Return the catalog entries of all cause codes in one family (category), ordered by code."""
     return [page for code_pages in load_catalog().values() for page in code_pages if page.family == family]
 
 
 def _render_full_entry(code: str) -> Iterator[str]:
-    """A code with its example, commands and related codes. If it has other meanings, they follow in short."""
+    """Yield the Markdown for a code with its example, commands, and related codes, then any other meanings in brief."""
     page, *others = load_catalog()[code]
     yield f"### `{code}`\n"
     yield _wrap_paragraph(page.meaning + EFFECTS.get(page.effect, ""))
@@ -171,7 +173,10 @@ def _render_short_entry(page: CatalogEntry, *, several: bool) -> str:
 
 
 def _render_spec_table(family: Family) -> Iterator[str]:
-    """The lines of a table of the specification. Only causes and needs have parameters, and only causes an effect."""
+    """Yield the lines of the specification's table for one family of codes.
+
+    Only causes and needs have a parameters column, and only causes have an effect column.
+    """
     rows = [["code", "parameters", "effect"]]
     for page in list_family_pages(family):
         if page.code in CODES_OUTSIDE_TABLES and family != "node":
@@ -187,5 +192,5 @@ def _render_spec_table(family: Family) -> Iterator[str]:
 
 
 def _wrap_paragraph(text: str) -> str:
-    """A paragraph with lines as long as those of other pages."""
+    """Wrap a paragraph to the same line length as the manual's other pages."""
     return textwrap.fill(text, 116, break_long_words=False, break_on_hyphens=False) + "\n"

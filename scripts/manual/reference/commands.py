@@ -1,4 +1,4 @@
-"""The reference of the command `comity`: the help of each command, the exit statuses and the environment variables."""
+"""Generates the `comity` command reference: each command's help, the exit statuses, and environment variables."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ _HEADER: Final = ("Argument or option", "Description")
 
 
 def page() -> str:
-    """Return the page."""
+    """Render the command reference page as Markdown."""
     root: Any = typer.main.get_command(app)
     lines = [
         (title, f"[`{name}`](#comity-{name})", line)
@@ -73,7 +73,7 @@ def page() -> str:
 
 
 def _render_command(name: str, command: Any, level: str) -> Iterator[str]:
-    """The paragraphs about a command, or about a group and its commands."""
+    """Yield the Markdown blocks for a command, or for a command group and its subcommands."""
     yield f"{level} {name}"
     yield from map(_format_help_paragraph, command.help.split("\n\n"))
     if hasattr(command, "commands"):
@@ -105,7 +105,7 @@ def _is_common_option(parameter: Any) -> bool:
 
 
 def _format_parameter_usage(parameter: Any) -> str:
-    """A parameter as it is typed."""
+    """Format an argument or option as it would be typed on the command line."""
     if _is_argument(parameter):
         name = str(parameter.metavar or parameter.name.upper())
         if name.startswith("["):
@@ -147,12 +147,12 @@ def _build_parameter_row(parameter: Any) -> tuple[str, str]:
 
 
 def _strip_markup(text: str) -> str:
-    """A text of the help without its colours."""
+    """Remove the color and bold markup from a help string."""
     return re.sub(r"\[/?(bold|cyan)\]", "", text).replace("\\[", "[")
 
 
 def _format_options_as_code(text: str) -> str:
-    """A text of the help with its options and variables as code."""
+    """Strip the markup from a help string, and wrap its options and environment variables in backticks."""
     return _OPTION.sub(lambda match: f"`{match[1]}`" if match[1] else match[0], _strip_markup(text))
 
 
@@ -161,7 +161,11 @@ def _format_help_paragraph(paragraph: str) -> str:
 
 
 def _iter_environment_variables() -> Iterator[tuple[str, str]]:
-    """The variables that users set: the constants that name one, and whose docstring says so."""
+    """Yield the name and description of each environment variable that users can set.
+
+    The variables are the `COMITY_*` string constants in the source whose docstrings start with "Environment variable:
+    ".
+    """
     declared, described = set[str](), set[str]()
     for path in (path for package in _PACKAGES for path in (ROOT / package).rglob("*.py")):
         source = path.read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The keys of the intent file of `comity exec`, from the structs that read it and their docstrings."""
+"""Generates the reference for the intent file of `comity exec`, from the docstrings of the structs that parse it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _ATTRIBUTE = re.compile(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", re.MULTILINE)
 
 
 def page() -> str:
-    """Return the page."""
+    """Render the intent file reference page as Markdown."""
     sections = {
         "Top-level keys": _iter_key_rows(ProcessPlan),
         "Input keys": _iter_key_rows(PlannedInput),
@@ -39,7 +39,11 @@ def page() -> str:
 
 
 def _iter_key_rows(struct: type[msgspec.Struct], *others: type) -> Iterator[tuple[str, str, str]]:
-    """Raises: KeyError: no docstring describes a key."""
+    """Yield the key, default, and description of each field of `struct` that an intent file can set.
+
+    Raises:
+        KeyError: if neither `struct` nor `others` describes a field in its docstring.
+    """
     docstrings = "\n".join(inspect.getdoc(struct_type) or "" for struct_type in (struct, *others))
     meanings = dict(_ATTRIBUTE.findall(docstrings))
     for field in msgspec.structs.fields(struct):

@@ -1,4 +1,4 @@
-"""The output of `--json`, from the types of the answers in node/client and the words below their fields."""
+"""Generates the reference for `--json` output, from the response types in node/client and their field docstrings."""
 
 from __future__ import annotations
 
@@ -46,18 +46,18 @@ _TYPES: Final[Mapping[str, type]] = {
     "observe report": AuditModeReport,
     "evidence check": EvidenceCheck,
 }
-"""By command: the type of what it prints, or of each entry of the list."""
+"""The type that each command prints or, if it prints a list, the type of the list's entries."""
 OUTPUT_TYPE_NAMES: Final = {command: kind.__name__ for command, kind in _TYPES.items()}
 LIST_ORDERS: Final = {"intent list": "newest first", "waiting": "oldest first"}
-"""Commands that print a list, with its order."""
+"""The commands that print a list, with the list's sort order."""
 ALTERNATIVE_TYPES: Final = {
     "node status": ("If the node belongs to several coalitions and you don't specify one", CoalitionStatuses),
     "lineage show": ("If the asset has several partitions and you don't specify one", PartitionList),
     "uses": ("With `--downstream`", DerivedAssetsResponse),
 }
-"""Types that a command prints in another case."""
+"""The commands that sometimes print a different type, with the condition and that type."""
 INHERITS_FIELDS_FROM: Final = {"waiting": "intent list", "intent show": "intent list"}
-"""Commands whose tables leave out the fields of another command."""
+"""Maps a command to another command whose fields it shares. Its own table omits those fields."""
 INTRODUCTION: Final = """\
 # JSON output
 
@@ -75,7 +75,7 @@ $ comity waiting --json | jq -r '.[].needs[].message'
 
 
 def page() -> str:
-    """Return the page."""
+    """Render the JSON output reference page as Markdown."""
     schemas = build_json_schemas(
         [*_TYPES.values(), *(output_type for _, output_type in ALTERNATIVE_TYPES.values())]
     )
@@ -134,7 +134,7 @@ def _format_type_link(form: str) -> str:
 
 
 def _describe_type(schema: Any) -> str:
-    """Return a type in words, with a link if the page has a table for it."""
+    """Describe the type in a JSON schema as text, with a link if the page has a table for that type."""
     if "$ref" in schema:
         return _format_type_link(schema["$ref"].rpartition("/")[2])
     if "anyOf" in schema:

@@ -1,4 +1,4 @@
-"""The routes of the local API, from its OpenAPI document."""
+"""Generates the reference for the local API's routes from its OpenAPI document."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ curl --unix-socket DIR/node.sock -H "Authorization: Bearer $(cat DIR/tokens/read
 
 
 def page() -> str:
-    """Return the page."""
+    """Render the local API reference page as Markdown."""
     document = build_api_document()
     parts = [_INTRODUCTION, "## Conventions", document["info"]["description"].strip()]
     for role in document["tags"]:

@@ -1,4 +1,4 @@
-"""The events of the node's log, from `comity.node.telemetry.log_catalog`."""
+"""Generates the reference for the node's log events from `comity.node.telemetry.log_catalog`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ The log never contains record bodies, tokens, keys, or values from your tables. 
 
 
 def page() -> str:
-    """Return the page."""
+    """Render the log events reference page as Markdown."""
     common = format_table(("field", "meaning"), ((f"`{name}`", text) for name, text in COMMON_FIELDS.items()))
     parts = [_INTRODUCTION, "## Common fields", common]
     for heading, events in EVENTS.items():

@@ -1,4 +1,4 @@
-"""The metrics of a node, from `comity.node.telemetry.metrics_catalog`."""
+"""Generates the reference for the node's metrics from `comity.node.telemetry.metrics_catalog`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ coalition. Timestamps are in Unix time (seconds). Counters reset to zero when th
 
 
 def page() -> str:
-    """Return the page."""
+    """Render the metrics reference page as Markdown."""
     types = {family.name: family.type for family in Metrics().registry.collect()}
     parts = [_INTRODUCTION]
     for heading, metrics in GROUPS.items():

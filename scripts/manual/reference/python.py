@@ -1,4 +1,4 @@
-"""The public Python names with their signatures and docstrings, and Comity's keys in Dagster."""
+"""Generates the Python reference: public names with their signatures and docstrings, and Comity's Dagster keys."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _MODULES: Final[dict[str, tuple[str, ...]]] = {
     "comity.node.signing.approvals_and_tickets": ("TicketWords", "launch_ticket"),
     "comity.node.launching.dagster_webserver": (),
 }
-"""The public names of each module. If none are listed, they are those of its `__all__`."""
+"""The public names of each module. An empty tuple means the names in the module's `__all__`."""
 _MEMBERS: Final[dict[str, tuple[str, ...]]] = {
     "Files": ("copy_approved",),
     "Step": (),
@@ -37,9 +37,10 @@ _MEMBERS: Final[dict[str, tuple[str, ...]]] = {
     "Hand": ("of", "credential", "holder"),
     "Webserver": ("find", "launch", "state"),
 }
-"""The classes whose methods and properties are public. If none are listed, all without an underscore are."""
+"""The classes whose methods and properties are public. An empty tuple means every member without a leading underscore.
+"""
 _NO_PUBLIC_CONSTRUCTOR: Final = ("Step", "Hand", "GovernedRunLauncher", "GovernedRunCoordinator")
-"""The classes that no program calls: Comity or Dagster makes their objects."""
+"""The classes that user code never instantiates, because Comity or Dagster creates their instances."""
 _KEY_PACKAGES: Final = (
     "dagster_bridge",
     "steps",
@@ -48,7 +49,7 @@ _KEY_PACKAGES: Final = (
     "node/sql_tracing",
     "node/data_subjects",
 )
-"""The packages with constants that name a metadata key or a tag."""
+"""The packages that define constants for Dagster metadata keys and tags."""
 
 _SECTION: Final = re.compile(r"^(Args|Attributes|Raises):\n((?:(?: {4}.*)?(?:\n|\Z))*)", re.MULTILINE)
 _HEADERS: Final = {
@@ -57,11 +58,11 @@ _HEADERS: Final = {
     "Raises": ("Raises", "Condition"),
 }
 _SIGNATURE_CHARS: Final = 100
-"""A longer signature has a line for each parameter."""
+"""A signature that is longer than this is formatted with one parameter per line."""
 
 
 def page() -> str:
-    """Return the page."""
+    """Render the Python reference page as Markdown."""
     parts = [_INTRODUCTION]
     titles: dict[int, str] = {}
     for module, names in _MODULES.items():
@@ -73,7 +74,10 @@ def page() -> str:
 
 
 def _render_module(name: str, names: Sequence[str], shown: dict[int, str]) -> Iterator[str]:
-    """A section for each function and class: functions first, errors last. `shown` has the titles so far."""
+    """Yield a Markdown section for each public function and class of a module, with functions first and errors last.
+
+    `shown` maps the ID of each object that is already documented to its title, so that aliases can refer to it.
+    """
     module = importlib.import_module(name)
     values = {export: getattr(module, export) for export in names or module.__all__}
     callables = [export for export, value in values.items() if callable(value)]
@@ -81,7 +85,7 @@ def _render_module(name: str, names: Sequence[str], shown: dict[int, str]) -> It
         callables, key=lambda symbol: (symbol[0].isupper(), _get_exception_depth(values[symbol]), symbol)
     ):
         value, title = values[symbol], f"comity.{symbol}" if name == "comity" else symbol
-        # `comity.Step` and `comity.step` would have one anchor.
+        # Without the suffix, `comity.Step` and `comity.step` would have the same anchor.
         yield f"### `{title}`" + (" objects" if symbol != symbol.lower() and symbol.lower() in values else "")
         if shown.setdefault(id(value), title) != title:
             yield f"An alias for `{shown[id(value)]}`."
@@ -94,7 +98,7 @@ def _render_module(name: str, names: Sequence[str], shown: dict[int, str]) -> It
 
 
 def _get_exception_depth(value: object) -> int:
-    """The number of base classes of an error; 0 for any other value."""
+    """Return the length of an exception class's method resolution order, or 0 for any other value."""
     return len(value.__mro__) if isinstance(value, type) and issubclass(value, Exception) else 0
 
 
@@ -142,7 +146,7 @@ def _list_public_members(kind: type, names: Sequence[str] = ()) -> list[tuple[st
 
 
 def _render_client() -> Iterator[str]:
-    """The client of the local API, in tables: it has many small methods and forms."""
+    """Yield the Markdown for the local API client, as tables because it has many small methods and types."""
     module = importlib.import_module("comity.node.client")
     values = {name: getattr(module, name) for name in module.__all__}
     client = values.pop("NodeClient")
@@ -177,7 +181,7 @@ def _render_client() -> Iterator[str]:
 
 
 def _format_signature(name: str, function: Any, chars_max: int = 10_000) -> str:
-    """A call with the types as the source spells them, and the values of the defaults."""
+    """Format a signature, with type annotations as they are written in the source and with default values."""
     signature = inspect.signature(function)
     parts: list[str] = []
     for parameter in signature.parameters.values():
@@ -195,7 +199,7 @@ def _format_signature(name: str, function: Any, chars_max: int = 10_000) -> str:
 
 
 def _format_default(default: object) -> str:
-    """A default as source. Enums and factories have no such `repr`."""
+    """Format a default value as source code, including enums and factories, whose `repr` is not valid source."""
     text = repr(default).replace("'", '"')
     return text if not text.startswith("<") else str(default).replace("<factory>", "...")
 
@@ -208,13 +212,13 @@ def _format_code_block(text: str, language: str = "python") -> str:
 
 
 def _get_docstring_summary(value: object) -> str:
-    """The first paragraph of a docstring; empty if Python or `dataclass` has written it."""
+    """Return the first paragraph of an object's docstring, or an empty string if the docstring was auto-generated."""
     text = inspect.cleandoc(value.__doc__ or "").partition("\n\n")[0]
     return "" if text.startswith(f"{getattr(value, '__name__', '')}(") else text
 
 
 def _render_docstring(text: str | None) -> Iterator[str]:
-    """The blocks of a docstring. Its sections become tables."""
+    """Yield a docstring as Markdown blocks, with its `Args`, `Attributes`, and `Raises` sections as tables."""
     text = inspect.cleandoc(text or "")
     start = 0
     for match in _SECTION.finditer(text):
@@ -239,14 +243,14 @@ def _render_docstring_section(match: re.Match[str]) -> str:
     return format_table(_HEADERS[match[1]], rows)
 
 
-# Keys in Dagster
+# Dagster metadata keys and tags
 
 
 def _iter_dagster_keys() -> Iterator[tuple[str, str]]:
-    """Each public constant whose value is a key such as `comity/outcome`, with the words below it.
+    """Yield the value and docstring of each public constant that defines a Dagster key, such as `comity/outcome`.
 
     Raises:
-        TypeError: a constant has no such words.
+        TypeError: if one of the constants has no docstring.
     """
     for path in (path for package in _KEY_PACKAGES for path in (ROOT / package).rglob("*.py")):
         source = path.read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The tables and templates of `comity audit`, from node/audit."""
+"""Generates the reference for the tables and templates of `comity audit`, from the definitions in node/audit."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ what the records can and cannot show. A template does not change which rows are 
 
 
 def page() -> str:
-    """Return the page."""
+    """Render the audit report reference page as Markdown."""
     descriptions = _read_field_docstrings()
     laws = [(f"`{name}`", law.title, law.applies) for name, law in load_templates().items()]
     parts = (
@@ -46,7 +46,7 @@ def page() -> str:
 
 
 def _read_field_docstrings() -> dict[str, str]:
-    """Return the words that stand below each field of a row in the source."""
+    """Return the docstring of each field of an audit report row, by parsing the row class's source."""
     (class_node,) = ast.parse(inspect.getsource(ReportRow)).body
     meanings: dict[str, str] = {}
     for statement, next_statement in pairwise(ast.iter_child_nodes(class_node)):

@@ -1,4 +1,4 @@
-"""The names that a Cedar rule can use, and the keys of the files around it."""
+"""Generates the reference for the names that Cedar rules can use, and the keys of the policy and taxonomy files."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _RULE_VARIABLES: Final = {
     "Column": "resource",
     "Facts": "context",
 }
-"""The variable through which a rule reads the attributes of each type."""
+"""For each Cedar type, the variable through which a rule reads its attributes."""
 _POLICY_STRUCTS: Final[tuple[type[msgspec.Struct], ...]] = (
     PolicyFile,
     AssetEntry,
@@ -58,7 +58,7 @@ _GROUP_SIZE_EXAMPLES: Final = {
 
 
 def page() -> str:
-    """Return the page."""
+    """Render the rule attributes and policy keys reference page as Markdown."""
     schema = read_cedar_schema()
     actions = re.findall(r'^// (.*)\naction "(\w+)".*resource: \[(\w+)\]', schema, re.MULTILINE)
     entities = re.findall(r"^// (.*)\nentity (\w+)", schema, re.MULTILINE)
@@ -152,7 +152,10 @@ def _format_example(example: str) -> str:
 
 
 def _render_key_section(form: type[msgspec.Struct]) -> str:
-    """Return the section for one table of a file. The docstring of its form has to describe every key."""
+    """Render the section that lists the keys of one TOML table in a policy or taxonomy file.
+
+    The docstring of the struct `form` must describe every key.
+    """
     title, attributes = inspect.cleandoc(form.__doc__ or "").split("\n\nAttributes:\n")
     descriptions = dict(re.findall(r"^    (\w+): (.*(?:\n        .*)*)", attributes, re.MULTILINE))
     rows = (

@@ -1,4 +1,4 @@
-"""The keys of `node.toml`, from `comity.node.node_dir.config`."""
+"""Generates the reference for the keys of `node.toml` from `comity.node.node_dir.config`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ its key to an empty string."""
 
 
 def page() -> str:
-    """Return the page."""
+    """Render the settings reference page as Markdown."""
     parts = [_INTRODUCTION]
     for name, keys in groupby(iter_settings(), lambda setting: setting.table):
         parts += [f"## `[{name}]`" if name else "## Top level"]

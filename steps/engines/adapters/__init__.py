@@ -1,1 +1,4 @@
-"""One module for each engine. Its `ENGINE` is a subclass of `port.Engine`, and it imports no driver before use."""
+"""The database engine adapters, with one module for each engine.
+
+Each module's `ENGINE` is a subclass of `engine_base.Engine`, and imports its driver only when it is used.
+"""

@@ -1,6 +1,6 @@
-"""The adapter for a `comity.Table` in DuckDB: finds and hashes tables, and replaces their rows.
+"""DuckDB adapter for `comity.Table`, which finds and hashes tables and replaces their rows.
 
-DuckDB runs in this process, so it calls functions of Python with arrays of Arrow.
+DuckDB runs in this process, so it can call Python functions directly with Arrow arrays.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ from comity.steps.storage.dataset_names import build_table_dataset_name
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 _GROUP_ROWS: Final = 2_048
-"""Row hashes in a group. This number is a part of the digest's definition."""
+"""The number of row hashes in each group. This number is part of the definition of the digest."""
 _SIMPLE_TYPES: Final = re.compile(
     r"U?[A-Z]*INT(EGER)?|FLOAT|DOUBLE|DECIMAL\([0-9,]+\)|BOOLEAN|UUID|DATE|TIMESTAMP"
 )
-"""The types whose text is never empty, and has no comma."""
+"""The types whose text representation is never empty and never contains a comma."""
 _TIME_FORMAT_SETTINGS: Final = {"TimeZone": "UTC", "Calendar": "gregorian"}
-"""The settings that change the text of a time with a zone."""
+"""The session settings that affect how a timestamp with a time zone is formatted as text."""
 _ENUM: Final = re.compile(r"""("(?:[^"]|"")*")|ENUM\((?:'(?:[^']|'')*'(?:, )?)*\)""")
-"""An enum within a type, or the quoted name of a field."""
+"""Matches an enum inside a type name, or a quoted field name."""
 _TYPES_WITH_TEXT: Final = re.compile(r"VARCHAR|ENUM|JSON|VARIANT|BLOB")
 _TYPE_FAMILIES: Final[dict[TypeFamily, str]] = {
     "nested": r"(STRUCT|TUPLE|MAP|UNION)\(.*|(VARIANT|JSON)(\[.*)?",
@@ -49,7 +49,7 @@ _TYPE_FAMILIES: Final[dict[TypeFamily, str]] = {
     "time": r"DATE|TIMESTAMP(_S|_MS|_NS)?",
 }
 _WRITE_LOCKS: Final[dict[str, threading.Lock]] = {}
-"""A lock for each name of a table. DuckDB finds no conflict between two writers that have no rows to delete."""
+"""One lock per table name, because DuckDB detects no conflict between two writers that have no rows to delete."""
 
 
 class DuckDBEngine(Engine):
@@ -64,10 +64,13 @@ class DuckDBEngine(Engine):
         self._udf_errors: list[UnwritableError] = []
         self._locks, self._is_writing = ExitStack(), False
         self._constraints: list[tuple[str, str]] = []
-        """The kind and the columns of each constraint of the table that is replaced."""
+        """The type and the columns of each constraint on the table whose rows are being replaced."""
 
     def format_error(self, error: Exception, *, hide_values: bool) -> str:
-        """DuckDB keeps no names of constraints, and quotes the values of keys. So their columns are named."""
+        """Format a DuckDB error, identifying a violated key constraint by its columns.
+
+        DuckDB doesn't store constraint names, and its own message would reveal the key values.
+        """
         if type(error).__name__ != "ConstraintException":
             return super().format_error(error, hide_values=hide_values)
         if str(error).startswith(("Constraint Error: NOT NULL", "Constraint Error: CHECK")):
@@ -89,7 +92,7 @@ class DuckDBEngine(Engine):
 
     @contextmanager
     def open_transaction(self, *, writes: bool) -> Generator[None]:
-        # A second `begin` would abort the project's transaction.
+        # Check for an open transaction first, because a second `begin` would abort the user's transaction.
         if self.run("select txid_current()") == self.run("select txid_current()"):
             raise EngineFailedError("The connection has an open transaction. Commit it first.")
         self._is_writing = writes
@@ -100,17 +103,18 @@ class DuckDBEngine(Engine):
             self.unregister_udfs()
 
     def unregister_udfs(self) -> None:
-        """Other connections of this process could call a function, and get pseudonyms."""
+        """Unregister this adapter's Python UDFs, so that other connections can't call them to get pseudonyms."""
         while self._functions:
             with suppress(Exception):
                 self.connection.remove_function(self._functions.popitem()[0])
 
     def get_column_types(self, rows: str) -> dict[str, str]:
-        # In a subquery, DuckDB renames a second `id` to `id_1`. Models of dbt rely on that, and a `Query` is refused.
+        # In a subquery, DuckDB renames a second `id` column to `id_1`. dbt models rely on that behavior, but a `Query`
+        # with duplicate column names must be rejected.
         is_query = self._is_writing and rows[0] == "("
         sql = f"describe {rows}" if is_query else f"describe select * from {rows} comity_rows"
         if ";" in rows and len(self.connection.extract_statements(sql)) > 1:
-            # DuckDB may read quotes and comments unlike sqlglot.
+            # DuckDB may parse quotes and comments differently from sqlglot.
             raise build_unwritable_error(
                 "query_invalid",
                 "A Query must be a single read-only SELECT statement, but this one contains several"
@@ -166,10 +170,13 @@ class DuckDBEngine(Engine):
         return ComputedColumn(f"{name}({value})")
 
     def _build_udf_argument(self, rows: str, column: str) -> tuple[str, str]:
-        """A column as functions get it, and its type. Enums, UUIDs and numbers that Arrow cannot hold come as texts."""
+        """Return the SQL expression that passes a column to a Python UDF, and the type of that expression.
+
+        Enums, UUIDs, and numbers that Arrow can't represent are passed as strings.
+        """
         kind, value = self.get_column_types(rows)[column], f"comity_rows.{self.quote_identifier(column)}"
         is_text = kind in ("UUID", "UHUGEINT") or self.get_type_family(kind) == "text"
-        # The way through bytes drops a collation, which the result would inherit.
+        # The round trip through bytes removes any collation, which the result would otherwise inherit.
         return (f"decode(encode(cast({value} as varchar)))", "VARCHAR") if is_text else (value, kind)
 
     def build_pseudonym_test_sql(self, text: str) -> str:
@@ -184,7 +191,7 @@ class DuckDBEngine(Engine):
         return f'(cast({value} as varchar) collate "C")' if _TYPES_WITH_TEXT.search(type_name) else None
 
     def _extract_nested_text(self, value: str, type_name: str) -> list[str]:
-        """Return expressions for the text in the items or fields of a nested value."""
+        """Return SQL expressions that extract the text from the items or fields of a nested value."""
         kind = self.connection.type(type_name)
         parts: list[str | None] = []
         if kind.id in ("list", "array"):
@@ -215,10 +222,11 @@ class DuckDBEngine(Engine):
         return (batch.columns for batch in open_relation_reader(self.connection.sql(sql), BATCH_ROWS))
 
     def compute_group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
-        """A group is a run of the sorted row hashes, so equal rows make no group larger.
+        """Sort the row hashes, split them into fixed-size groups, and return each group's SHA-256 and row count.
 
-        DuckDB's sort can spill to the disk, and its joined texts cannot. So this process hashes the runs as they come.
-        It fetches plain rows, because importing Arrow takes as long as Arrow would save on a million rows.
+        Because groups are consecutive slices, duplicate rows don't make any group larger. DuckDB can spill a sort to
+        disk but not a string aggregation, so this process hashes each group as it arrives. It fetches plain rows,
+        because importing Arrow takes as long as Arrow would save on a million rows.
         """
         cells = ", ".join(
             _build_cell_concat_args(self.quote_identifier(name), kind) for name, kind in types.items()
@@ -234,7 +242,10 @@ class DuckDBEngine(Engine):
 
     @contextmanager
     def _use_utc_formatting(self, types: Mapping[str, str]) -> Generator[None]:
-        """Print times in UTC, if `_cell` prints any with a zone. A project may have locked its settings."""
+        """Temporarily switch the session to UTC if hashing these column types formats a time zone as text.
+
+        The settings are changed only when necessary, because the user may have locked them.
+        """
         is_needed = any(
             re.search("TIME ZONE|TZ", kind) and self.get_type_family(kind) != "zoned"
             for kind in types.values()
@@ -266,7 +277,7 @@ class DuckDBEngine(Engine):
         )
         folded_name, matches = tuple(map(self.fold_case, name)), dict[TableName, bool]()
         for database, schema, table, is_searched, *current in result_rows:
-            # Two parts are a schema and a table, or else a database and a table.
+            # A two-part name means either a schema and a table, or a database and a table.
             spellings: list[TableName] = [(database, schema, table)]
             spellings += [(table,)] if is_searched else []
             spellings += [(schema, table)] if is_searched or database == current[0] else []
@@ -297,7 +308,7 @@ class DuckDBEngine(Engine):
             return "its database is read-only"
         if kind in ("postgres", "mysql", "sqlite"):
             return f"DuckDB cannot list the triggers of a {kind} database"
-        # Older versions have no triggers.
+        # DuckDB 1.x has no triggers.
         if not self.run("select version()")[0][0].startswith("v1."):
             trigger_filter = f"{self._build_catalog_filter(name)} and event_manipulation <> 'UPDATE'"
             if triggers := self.run(f"select trigger_name from duckdb_triggers() where {trigger_filter}"):
@@ -316,14 +327,17 @@ class DuckDBEngine(Engine):
         ((path,),) = self.run(
             f"select path from duckdb_databases() where {self._build_catalog_filter(name[:1])}"
         )
-        # The options of a path may hold a token.
+        # Strip the query string from the path, because it may contain a token.
         return build_table_dataset_name(f"duckdb://{(path or ':memory:').partition('?')[0]}", *name)
 
     def lock_table(self, name: TableName) -> None:
         self._locks.enter_context(_WRITE_LOCKS.setdefault(self.fold_case(name[-1]), threading.Lock()))
 
     def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
-        """The old rows of a table without an index go last, so that a query can read them without a copy."""
+        """Replace the table's rows that match `where`, or all rows if `where` is empty, with the `staged` rows.
+
+        If the table has no index, the old rows are deleted last, so that a query can read them without a copy.
+        """
         table, names = self.quote_table_name(name), map(self.fold_case, columns)
         self._constraints = self.run(
             "select constraint_type, array_to_string(constraint_column_names, ', ') from duckdb_constraints()"
@@ -357,14 +371,17 @@ class DuckDBEngine(Engine):
 
 
 def _build_cell_concat_args(column: str, kind: str) -> str:
-    """The arguments of `concat` for one cell, which tell it from all other values. `concat` leaves out a null."""
+    """Return the SQL `concat` arguments that encode a column's value unambiguously for row hashing.
+
+    The encoding relies on `concat` skipping nulls.
+    """
     text = f"""(cast({column} as varchar) collate "C")"""
     if kind == "TIMESTAMP WITH TIME ZONE":
         return f"coalesce(cast(epoch_us({column}) as varchar), {text}), ','"
     if _SIMPLE_TYPES.fullmatch(kind):
         return f"{text}, ','"
     if re.search(r"UNION\(|VARIANT", kind):
-        # Their text does not show the type of the value.
+        # The text of a union or variant doesn't show the type of its value, so append its JSON too.
         text = f"({text} || cast(to_json({column}) as varchar))"
     return f"strlen({text}), ':', {text}, ','"
 

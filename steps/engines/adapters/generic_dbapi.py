@@ -1,6 +1,7 @@
-"""The adapter for any other DB-API connection, such as SQLite or MySQL: publishes whole queries, without a digest.
+"""Fallback adapter for DB-API connections, such as SQLite or MySQL, that have no dedicated adapter.
 
-Many databases commit when a table is made. So the transaction begins only when the old rows are replaced.
+It can only write the entire result of a query to a table, and it computes no digest. Many databases commit implicitly
+when a table is created, so the transaction begins only when the old rows are replaced.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _SQLGLOT_DIALECTS: Final = {
     "sqlite3": "sqlite",
     "oracledb": "oracle",
 }
-"""The name in sqlglot, by a part of the driver's name. Other drivers get standard SQL."""
+"""The sqlglot dialect for each known component of a driver's module name. Other drivers get standard SQL."""
 _REDSHIFT_SERVER_VERSION: Final = 80_002
 """The version of PostgreSQL that Redshift reports."""
 _MISSING_TABLE_ERROR: Final = re.compile(
@@ -55,7 +56,7 @@ class GenericDbApiEngine(Engine):
             ]
             driver = next((part for part in module_parts if part in _SQLGLOT_DIALECTS), module_parts[0])
             if not {"psycopg", "psycopg2"}.isdisjoint(module_parts):
-                # The adapter for PostgreSQL has not taken it.
+                # The PostgreSQL adapter rejected this connection, so work out which other server it leads to.
                 get_setting = connection.info.parameter_status
                 fallback_driver = (
                     "redshift"
@@ -65,11 +66,11 @@ class GenericDbApiEngine(Engine):
                 driver = "cockroachdb" if get_setting("crdb_version") else fallback_driver
             self.dialect, self.parser = re.sub(r"[^a-z0-9_]", "_", driver), _SQLGLOT_DIALECTS.get(driver, "")
         if not self.parser and self.accepts_connection(connection):
-            # Many drivers lead to SQLite.
+            # SQLite has many drivers, so probe the database instead of relying on the driver's name.
             connection.commit()
             try:
                 self.parser = self.run("select 'sqlite', sqlite_version()")[0][0]
-            except Exception:  # noqa: BLE001  # each driver has errors of its own
+            except Exception:  # noqa: BLE001  # each driver has its own exception types
                 self._try_rollback()
         self._sqlglot: Any = importlib.import_module("sqlglot")
 
@@ -96,7 +97,7 @@ class GenericDbApiEngine(Engine):
 
     def cast(self, value: str, family: TypeFamily) -> str:
         if (self.parser, family) == ("sqlite", "time"):
-            # SQLite keeps times as texts, and a cast would leave only the year.
+            # SQLite stores times as strings, and a cast would leave only the year.
             return f"datetime({value})"
         types = {"text": "char", "time": "datetime(6)"} if self.parser == "mysql" else self.widest_types
         return f"cast({value} as {types[family]})"
@@ -131,12 +132,16 @@ class GenericDbApiEngine(Engine):
             self.run("begin")
             self._has_begun = True
         except Exception:
-            # Some drivers begin by themselves, and refuse the statement. `lacking` has tried whether that holds.
+            # Some drivers begin transactions implicitly and reject `begin`. `Engine.describe_missing_privileges` has
+            # already tested that rollback works.
             if self.drivers or getattr(self.connection, "autocommit", False) is True:
                 raise
 
     def _finish_transaction(self, statement: str) -> None:
-        """A driver that commits each statement may ignore its own `commit` and `rollback`."""
+        """Commit or roll back, also sending the SQL statement if the transaction began with an explicit `begin`.
+
+        A driver in autocommit mode may ignore its own `commit` and `rollback` methods.
+        """
         has_begun, self._has_begun = self._has_begun, False
         if has_begun:
             self.run(statement)
@@ -159,7 +164,7 @@ class GenericDbApiEngine(Engine):
     def iter_distinct_values(self, rows: str, column: str) -> Iterator[Any]:
         from comity.steps.tables.arrow import pa
 
-        # With `distinct`, a collation could take two subjects for one.
+        # Deduplicate in Python, because under a collation `distinct` could merge the IDs of two data subjects.
         batches = self.iter_row_batches(
             f"select comity_rows.{self.quote_identifier(column)} from {rows} comity_rows"
         )
@@ -196,7 +201,7 @@ class GenericDbApiEngine(Engine):
                 if self.count_rows(probe_table)
                 else f"{requirement} did not roll back a test transaction. Return a DataFrame instead"
             )
-        except Exception as exc:  # each driver has errors of its own
+        except Exception as exc:  # each driver has its own exception types
             if self.is_transient(exc):
                 raise
             return (

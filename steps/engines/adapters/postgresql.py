@@ -1,6 +1,7 @@
-"""The adapter for PostgreSQL (psycopg 2 or 3): checks rights and triggers, locks and hashes tables, replaces rows.
+"""PostgreSQL adapter (psycopg 2 or 3), which checks, locks, and hashes tables and replaces their rows.
 
-Python computes the results for the distinct values of a column, and the server joins them from a temporary table.
+The checks cover privileges and triggers. To transform a column, Python computes a result for each distinct value, and
+the server joins the results from a temporary table.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ from comity.steps.storage.dataset_names import build_table_dataset_name
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 _NAME_BYTES_MAX: Final = 63
-"""The server cuts longer names, so that two of them may mean one table."""
+"""The server truncates longer names, so two different names could refer to the same table."""
 _VERSION_MIN: Final = 120_000
-"""PostgreSQL 12 has all that the statements need. Redshift calls itself version 8."""
+"""PostgreSQL 12 supports every statement in this module. Redshift reports itself as version 8."""
 _DIGITS_MAX: Final = 76
-"""Digits of Arrow's largest decimal type."""
+"""The precision of Arrow's largest decimal type."""
 _ARROW_TYPES: Final = {
     "boolean": "bool",
     "smallint": "int16",
@@ -48,7 +49,10 @@ _ARROW_TYPES: Final = {
     "date": "date32",
     "timestamp without time zone": "timestamp[us]",
 }
-"""The types that functions can get, apart from texts, `numeric`, and times with a zone."""
+"""The Arrow equivalent of each type that can be passed to a Python function.
+
+Strings, `numeric`, and timestamps with a time zone are handled separately.
+"""
 _TYPE_FAMILIES: Final[dict[str, TypeFamily]] = {
     **dict.fromkeys(("smallint", "integer", "bigint"), "whole"),
     **dict.fromkeys(("real", "double precision", "numeric"), "fraction"),
@@ -59,11 +63,11 @@ _TYPES_WITHOUT_TEXT: Final = re.compile(
     r"(smallint|integer|bigint|real|double precision|numeric|money|boolean|uuid|date|interval|time(stamp)? with.*)"
     r"(\[\])?"
 )
-"""The search of values reads all other types, because an extension's type may hold text."""
+"""The types that value searches skip. All other types are searched, because an extension's type may contain text."""
 _UTF8_IN_HEX: Final = (
     "^([0-7].|(c[2-9a-f]|d.|e0[ab].|ed[89].|(e[1-9abcef]|f0[9ab].|f[1-3][89ab].|f48.)[89ab].)[89ab].)*$"
 )
-"""Well-formed UTF-8. `convert_from` fails on anything else, including overlong forms and surrogates."""
+"""Matches hex-encoded, valid UTF-8. `convert_from` fails on anything else, including overlong forms and surrogates."""
 _HEX_BYTEA_PATTERN: Final = r"\\x((?:[0-9a-f]{2})+)"
 _NON_ASCII: Final = r"[^\x01-\x7f]"
 _TEXT_FORMAT_SETTINGS: Final = {
@@ -74,13 +78,20 @@ _TEXT_FORMAT_SETTINGS: Final = {
     "bytea_output": "hex",
     "lc_monetary": "C",
 }
-"""The settings that change the text of a value."""
+"""The session settings that affect how a value is formatted as text."""
 _JOIN_SETTINGS: Final = {"jit": "off", "work_mem": "64MB"}
-"""For Comity's own statements: a million hashes fit into memory, and compiling costs more than it saves."""
+"""Settings for Comity's own statements. A million hashes fit in memory, and JIT compilation costs more than it saves.
+"""
 _HASH_SETTINGS: Final = {**_JOIN_SETTINGS, "enable_hashagg": "off", "parallel_tuple_cost": "0"}
-"""The planner takes hashes for cheap, and for often equal. A sort in parallel workers takes half the time."""
+"""Settings that force a parallel sort, which halves the time needed to hash a table.
+
+The planner otherwise assumes that the hashes are cheap to compute and often equal.
+"""
 _SQLSTATES_WITHOUT_DATA: Final = ("08", "23", "25", "40", "42501", "53", "55", "57")
-"""SQLSTATEs about connections, constraints, transactions, rights, resources and locks. Their message has no value."""
+"""SQLSTATE prefixes of errors whose messages contain no data values.
+
+They cover connections, constraints, transactions, privileges, resources, and locks.
+"""
 _TYPE_INFO_SQL: Final = """
 select t.oid, case when nspname = 'pg_catalog' then format_type(t.oid, -1) else format('%I.%I', nspname, t.typname) end,
   case when t.typcategory in ('S', 'E') then 'text' when exists (
@@ -94,7 +105,11 @@ select t.oid, case when nspname = 'pg_catalog' then format_type(t.oid, -1) else 
 from pg_type t join pg_namespace n on n.oid = t.typnamespace
 where t.oid in ({numbers})
 """
-"""The names are in digests, so they must not depend on the search path. Arrays, domains and ranges can hold fields."""
+"""The query for the name and type family of each type OID.
+
+Type names are included in digests, so they must not depend on the search path. Arrays, domains, and ranges count as
+nested if they contain a type with fields.
+"""
 _LOSSY_COLUMNS_SQL: Final = """
 select old.attname, format_type(old.atttypid, old.atttypmod)
 from pg_attribute old join pg_attribute new using (attname) join pg_type t on t.oid = old.atttypid
@@ -102,7 +117,8 @@ where old.attrelid = {table}::regclass and new.attrelid = {staged}::regclass
   and (old.atttypid, old.atttypmod) <> (new.atttypid, new.atttypmod)
   and (old.atttypmod >= 0 or typtypmod >= 0 or typcategory in ('D', 'E', 'N', 'S', 'T', 'V'))
 """
-"""The columns in which a table might round or cut a value: their length, precision or domain differs."""
+"""The query for columns that might round or truncate staged values, because their length, precision, or domain differs.
+"""
 _MISSING_PRIVILEGES_SQL: Final = """
 with own as (
   select to_regclass({table}) as target, coalesce({schema}, current_schema()) as space, current_database() as base
@@ -132,7 +148,11 @@ union all select format('its column %I is generated', attname) from pg_attribute
 union all select format('%s inherits from it', inhrelid::regclass)
   from pg_inherits join own on own.oid = inhparent where inhrelid not in (select oid from own)
 """
-"""Triggers and rules count if they run on `INSERT` or `DELETE`. Before version 15, inherited triggers are internal."""
+"""The query for the reasons why a table's rows can't be replaced.
+
+Triggers and rules count if they fire on `INSERT` or `DELETE`. Before PostgreSQL 15, inherited triggers are flagged as
+internal.
+"""
 _MISSING_REPLICA_IDENTITY_SQL: Final = """
 with recursive own as (select {table}::regclass as oid union select relid from pg_partition_tree({table}::regclass)),
 above as (select oid from own union select pg_partition_ancestors({table}::regclass)),
@@ -169,22 +189,22 @@ select format('%s.%I', relnamespace::regnamespace, relname), relreplident = 'd' 
   limit 1
 ) from keyless c order by 1
 """
-"""The published tables and partitions that lack a replica identity.
+"""The query for tables and partitions that belong to a publication but have no replica identity.
 
-Each comes with whether Comity may give it one, and with the reason why `FULL` could stop a subscriber or the write.
-A publication may send the rows of partitions under the name and the identity of their parent.
+Each row contains the table's name, whether Comity may set its identity, and any reason why `FULL` could break a
+subscriber or the write. A publication may send a partition's rows under the name and identity of its parent.
 """
 _INFINITY_VALUES: Final = {
     "date": (date.min, date.max),
-    "timestamp": (datetime.min, datetime.max),  # noqa: DTZ901  # the type has no zone
+    "timestamp": (datetime.min, datetime.max),  # noqa: DTZ901  # the type has no time zone
     "timestamptz": (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)),
 }
-"""The values that psycopg 2 gives for `-infinity` and `infinity`."""
+"""The values that psycopg 2 returns for `-infinity` and `infinity`."""
 
 
 @cache
 def _build_infinity_loader(type_name: str, finite_loader: Any) -> Any:
-    """A loader of psycopg 3, whose own refuses infinite dates and times."""
+    """Build a psycopg 3 loader class that accepts infinite dates and timestamps, unlike the default loader."""
     infinities = dict[bytes, date](zip((b"-infinity", b"infinity"), _INFINITY_VALUES[type_name], strict=True))
 
     def init_loader(loader: Any, oid: int, context: Any = None) -> None:
@@ -208,11 +228,18 @@ class PostgreSQLEngine(Engine):
         self._type_families = dict(_TYPE_FAMILIES)
         self._type_names: dict[int, str] = {}
         self._column_cache: dict[str, dict[str, str]] | None = None
-        """The columns of the rows that `transaction` has asked for. Its locks keep others from changing them."""
+        """The cached column types of each table or query, or `None` outside this adapter's transactions.
+
+        The transaction's locks prevent other sessions from changing the columns.
+        """
 
     @classmethod
     def accepts_connection(cls, candidate: Any) -> bool:
-        """Other servers speak the protocol too, and lack the catalogue, the locks or the functions."""
+        """Check whether an object is a psycopg connection to PostgreSQL 12 or later, or a closed one.
+
+        Other servers, such as Redshift and CockroachDB, use the same protocol but lack the required catalog, locks, or
+        functions.
+        """
         if not super().accepts_connection(candidate):
             return False
         return bool(candidate.closed) or (
@@ -231,7 +258,7 @@ class PostgreSQLEngine(Engine):
 
     @contextmanager
     def _open_cursor(self) -> Generator[Any]:
-        """A cursor whose rows are tuples, whichever rows the project has chosen."""
+        """Open a cursor that returns rows as tuples, regardless of the connection's row factory."""
         if hasattr(self.connection, "row_factory"):
             options = {"row_factory": importlib.import_module("psycopg.rows").tuple_row}
         else:
@@ -244,7 +271,10 @@ class PostgreSQLEngine(Engine):
             yield cursor
 
     def _execute(self, sql: str) -> tuple[Any, list[tuple[Any, ...]]]:
-        """The description of a result, and its rows. A prepared statement would stay in the project's session."""
+        """Execute SQL and return the cursor's column description and the result rows.
+
+        The statement is never prepared, because a prepared statement would remain in the user's session.
+        """
         with self._open_cursor() as cursor:
             cursor.execute(sql, **({"prepare": False} if hasattr(cursor, "pgresult") else {}))
             return cursor.description, cursor.fetchall() if cursor.description else []
@@ -262,7 +292,7 @@ class PostgreSQLEngine(Engine):
         connection.commit()
         previous_autocommit, connection.autocommit, self._column_cache = connection.autocommit, False, {}
         try:
-            # A writer has to see the rows of the writer for whose lock it has waited.
+            # Writers use `read committed`, so that they see the rows of any writer whose lock they waited for.
             self.run(f"set transaction isolation level {'read committed' if writes else 'repeatable read'}")
             yield
             self.drop_temporaries()
@@ -270,16 +300,16 @@ class PostgreSQLEngine(Engine):
         finally:
             self._column_cache = None
             self.temporaries.clear()
-            # A lost connection has undone everything already.
+            # If the connection was lost, the server has already rolled back.
             with suppress(Exception):
                 connection.rollback()
                 connection.autocommit = previous_autocommit
 
     def create_temp_table(self, query: str) -> str:
         if self._column_cache is None:
-            # The transaction is that of dbt, whose models may call functions that write.
+            # The transaction belongs to dbt, whose models are allowed to call functions that write.
             return super().create_temp_table(query)
-        # The server refuses functions that write. The end of the savepoint allows writes again.
+        # Read-only mode makes the server reject functions that write. Releasing the savepoint allows writes again.
         self._execute(
             f"create temporary table {(name := generate_temp_name())} as {query} with no data; savepoint {name};"
             f" set local transaction_read_only = on; insert into {name} {query}; release {name}"
@@ -295,7 +325,7 @@ class PostgreSQLEngine(Engine):
                 if self.connection.closed
                 else super().format_error(error, hide_values=hide_values)
             )
-        # A function can raise any state with any text. Its errors have a context.
+        # A database function can raise any SQLSTATE with any message. Its errors are recognizable by their context.
         is_from_server = not diagnostics.context or diagnostics.source_function in (
             "PreventCommandIfReadOnly",
             "aclcheck_error",
@@ -317,7 +347,8 @@ class PostgreSQLEngine(Engine):
         if rows in column_cache:
             return dict(column_cache[rows])
         if ";" in rows:
-            # The server may read quotes and comments unlike sqlglot. It opens no cursor for several statements.
+            # The server may parse quotes and comments differently from sqlglot. It refuses to open a cursor for
+            # multiple statements, so opening one is a reliable check.
             block = f"declare c refcursor; begin open c for execute {self.quote_literal(query)}; close c; end"
             self._execute(f"do {self.quote_literal(block)}")
         column_oids = [(column[0], column[1]) for column in self._execute(query)[0] or ()]
@@ -362,24 +393,27 @@ class PostgreSQLEngine(Engine):
                     with cursor.copy(statement) as copy:
                         copy.write(lines.getvalue())
         self._execute(f"analyze {mapping} (original)")
-        # An inner join: a value that is not in the mapping takes its row with it.
+        # This is an inner join, so a row is dropped if its value is missing from the mapping.
         return ComputedColumn(
             f"{mapping}.changed", f"join {mapping} on {mapping}.original = {self._build_join_key(column)}"
         )
 
     def _build_join_key(self, column: str) -> str:
-        """A text for each value, and for null. It is compared by its bytes, whatever the collation is."""
+        """Return a SQL expression that encodes each value of a column, including null, as a distinct string.
+
+        The strings are compared byte by byte, regardless of the column's collation.
+        """
         return f"""(coalesce('=' || cast(comity_rows.{self.quote_identifier(column)} as text), '') collate "C")"""
 
     def _iter_keys_and_values(self, rows: str, column: str) -> Iterator[tuple[Any, Any]]:
-        """Yield pairs of arrays: the distinct `_key` texts of a column, and the value of each."""
+        """Yield a column's distinct values in batches, each a pair of Arrow arrays: string join keys and values."""
         from comity.steps.tables.arrow import pa, pc
 
         kind, key = self.get_column_types(rows)[column], self._build_join_key(column)
         is_text = kind == "uuid" or self.get_type_family(kind) == "text"
         value = f"comity_rows.{self.quote_identifier(column)}"
         if self.get_type_family(kind) in ("time", "zoned"):
-            # In the session's zone, the end of the year 9999 may lie in the next year.
+            # Convert to UTC, because in the session's time zone the end of the year 9999 may fall in the next year.
             time = f"({value} at time zone 'UTC')" if self.get_type_family(kind) == "zoned" else value
             value = f"case when not isfinite({time}) or extract(year from {time}) between 1 and 9999 then {time} end"
         select_list = key if is_text else f"on ({key}) {key}, {value}"
@@ -391,7 +425,7 @@ class PostgreSQLEngine(Engine):
             cells = {row[0]: row[1] for row in batch}
             if any(text and cell is None for text, cell in cells.items()):
                 raise _build_out_of_range_error(column, "dates outside the years 1 to 9999")
-            # Arrow's decimals are finite.
+            # Arrow decimals can't be infinite, so yield infinities separately as floats.
             if infinite := [
                 text for text in ("=-Infinity", "=Infinity") if kind == "numeric" and text in cells
             ]:
@@ -408,7 +442,7 @@ class PostgreSQLEngine(Engine):
         from comity.steps.tables.arrow import pa
 
         if kind == "numeric":
-            # Arrow's decimals have no NaN, which counts as a missing value.
+            # Arrow decimals can't represent NaN, so treat it as null.
             values = [None if value is None or value.is_nan() else value for value in values]
             scale = max((-value.as_tuple().exponent for value in values if value is not None), default=0)
             return pa.array(values, pa.decimal256(_DIGITS_MAX, scale))
@@ -418,11 +452,11 @@ class PostgreSQLEngine(Engine):
         return None if alias is None else pa.array(values, pa.type_for_alias(alias))
 
     def build_exact_match_key_sql(self, text: str) -> str:
-        # A server in FIPS mode has no MD5.
+        # Avoid MD5, which is unavailable on a server in FIPS mode.
         return f'({text} collate "C")'
 
     def build_pseudonym_test_sql(self, text: str) -> str:
-        # The server takes several times as long for a regular expression that counts.
+        # Check the length separately, because a regular expression with a repetition count is several times slower.
         expression = f"""(cast({text} as text) collate "C")"""
         return f"(octet_length({expression}) in (0, 34) and {expression} ~ '^$|^p_[0-9a-f]*$')"
 
@@ -443,7 +477,10 @@ class PostgreSQLEngine(Engine):
         return f"(select string_agg({self._build_decode_utf8_sql(item)}, chr(10)) from {items} comity_item)"
 
     def _build_decode_utf8_sql(self, value: str) -> str:
-        """Return an expression for bytes as text, or null unless they are UTF-8. NUL bytes become line breaks."""
+        """Return a SQL expression that decodes bytes as text, or evaluates to null if they aren't valid UTF-8.
+
+        NUL bytes become line breaks.
+        """
         is_text = self.build_regex_match_sql(f"encode({value}, 'hex')", _UTF8_IN_HEX)
         escaped = rf"replace(replace(encode({value}, 'escape'), E'\\\\', E'\\134'), E'\\000', E'\\012')"
         return f"case when {is_text} then convert_from(decode({escaped}, 'escape'), 'UTF8') end"
@@ -451,7 +488,8 @@ class PostgreSQLEngine(Engine):
     def build_regex_match_sql(self, text: str, pattern: str) -> str:
         if pattern.isascii():
             return f"{text} ~ {self.quote_literal(pattern)}"
-        # Other encodings may lack these characters or number them differently, so any non-ASCII text matches there.
+        # Encodings other than UTF-8 may lack these characters or use different code points, so any non-ASCII text
+        # counts as a match in those encodings.
         escaped = re.sub(_NON_ASCII, lambda match: f"\\u{ord(match[0]):04x}", pattern)
         ((encoding,),) = self.run("show server_encoding")
         return self.build_regex_match_sql(text, escaped if encoding == "UTF8" else f"{escaped}|{_NON_ASCII}")
@@ -483,7 +521,7 @@ class PostgreSQLEngine(Engine):
         return [(digest, int(count)) for digest, count in groups]
 
     def _apply_local_settings(self, settings: Mapping[str, str]) -> None:
-        """Change settings until the transaction ends."""
+        """Change server settings for the rest of the current transaction."""
         self.run(
             "select "
             + ", ".join(f"set_config('{k}', {self.quote_literal(v)}, true)" for k, v in settings.items())
@@ -520,7 +558,7 @@ class PostgreSQLEngine(Engine):
     def _find_missing_replica_identities(self, table: str) -> list[tuple[Any, ...]]:
         if not self.run("select 1 from pg_publication limit 1"):
             return []
-        # The planner expects many rows from each function, and would compile the statement.
+        # The planner expects many rows from each function, so it would JIT-compile the statement.
         self._apply_local_settings({"jit": "off"})
         return self.run(_MISSING_REPLICA_IDENTITY_SQL.format(table=self.quote_literal(table)))
 
@@ -549,7 +587,7 @@ class PostgreSQLEngine(Engine):
         )
 
     def lock_table(self, name: TableName) -> None:
-        # Names are locked before the transaction reads the catalogue, which it might otherwise see in an old state.
+        # Lock the names before the transaction reads the catalog, which could otherwise be out of date.
         schema = self.quote_literal(name[-2]) if name[:-1] else "current_schema()"
         lock = f"pg_advisory_xact_lock(hashtext('comity ' || {schema})"
         self.run(
@@ -562,7 +600,7 @@ class PostgreSQLEngine(Engine):
     def needs_staging(self, name: TableName | None, query: str) -> bool:
         if name is None:
             return True
-        # The checks of nested fields, and of types that round, read the rows.
+        # The checks for nested fields and for types that round values need to read the staged rows.
         if "nested" in map(self.get_type_family, self.get_column_types(f"({query})").values()):
             return True
         table, empty = (
@@ -571,18 +609,20 @@ class PostgreSQLEngine(Engine):
         )
         if self.run(_LOSSY_COLUMNS_SQL.format(table=table, staged=self.quote_literal(empty))):
             return True
-        # The trigger of a foreign key locks rows, which a read-only transaction must not.
+        # A foreign key's trigger locks rows, which isn't allowed in a read-only transaction.
         if self.run(
             f"select 1 from pg_class where oid = {table}::regclass and (relhastriggers or relkind <> 'r')"
         ):
             return True
-        # A volatile function would see the table half written. It keeps the planner from inlining a query.
+        # A volatile function would see the table half written. Such a function prevents the planner from inlining the
+        # query, so the name of the CTE then appears in the plan.
         return empty in str(self.run(f"explain with {empty} as ({query}) table {empty}"))
 
     def _replace_without_staging(self, table: str, columns: str, rows: str) -> None:
-        """Delete and insert in one statement, whose query reads the old rows.
+        """Delete a table's rows and insert the new rows in one statement, so that the query sees the old rows.
 
-        The server computes an offset before the first row. This one awaits the deletion, and then forbids writes.
+        The server evaluates `OFFSET` before it produces the first row. The offset expression waits for the deletion and
+        then makes the transaction read-only, so that the query can't write.
         """
         self.allow_deletes(table)
         self._execute(
@@ -593,7 +633,7 @@ class PostgreSQLEngine(Engine):
         )
 
     def create_table(self, name: TableName, query: str) -> None:
-        # `create schema if not exists` needs the right to create one, even if it exists.
+        # `create schema if not exists` requires the privilege to create a schema, even if the schema exists.
         if len(name) > 1 and not self.run(
             f"select 1 from pg_namespace where nspname = {self.quote_literal(name[-2])}"
         ):
@@ -647,7 +687,11 @@ class PostgreSQLEngine(Engine):
 
 
 def _describe_replica_identity_problem(keyless_tables: Sequence[tuple[Any, ...]]) -> str:
-    """The refusal for the rows of `_MISSING_REPLICA_IDENTITY_SQL`; empty if `FULL` serves for all of them."""
+    """Explain why `REPLICA IDENTITY FULL` won't work for one of the tables, or return "" if it works for all.
+
+    Args:
+        keyless_tables: the rows returned by `_MISSING_REPLICA_IDENTITY_SQL`.
+    """
     for table, _, reason in keyless_tables:
         if reason:
             return (

@@ -1,9 +1,8 @@
-"""The adapter for Snowflake: maps its types, uploads masked values, and hashes tables.
+"""Snowflake adapter, which maps Snowflake's types, uploads masked values, and hashes tables.
 
-It uses `snowflake.connector`, and is tested against fakesnow.
-
-The query history shows the text of statements, and bound values too. So Snowflake numbers the distinct values of a
-column, and Python uploads a file with the result for each number.
+It uses `snowflake.connector` and is tested against fakesnow. Snowflake's query history shows both statement text and
+bound values. To keep data out of that history, Snowflake numbers the distinct values of a column, and Python uploads a
+file with the result for each number.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from comity.steps.storage.dataset_names import build_table_dataset_name
 _TYPE_INFO: Final[dict[str, tuple[TypeFamily, str, str]]] = {
     "text": ("text", "string", "sha2({0}, 256)"),
     r"number\(\d+,0\)": ("whole", "int64", "cast({0} as text)"),
-    # The text of a float has only about ten digits. The difference from that text has the others.
+    # A float's text has only about ten digits. The difference between the float and that text supplies the rest.
     "double": (
         "fraction",
         "float64",
@@ -52,9 +51,12 @@ _TYPE_INFO: Final[dict[str, tuple[TypeFamily, str, str]]] = {
     "vector": ("other", "", "sha2(to_json(cast({0} as array)), 256)"),
     ".*": ("other", "", "sha2(cast({0} as text), 256)"),
 }
-"""By the form of a type: its family, its type in Arrow, and a text of a value that no format or collation changes."""
+"""The type family, Arrow type, and SQL template for each pattern of Snowflake type names.
+
+The template converts a value to text that doesn't depend on any format setting or collation.
+"""
 _NO_ACTIVE_WAREHOUSE: Final = "57P03"
-"""A configuration error. PostgreSQL uses the same SQLSTATE while it starts up, which is worth a retry."""
+"""This is a configuration error in Snowflake. PostgreSQL uses the same SQLSTATE during startup, where a retry helps."""
 
 
 class SnowflakeEngine(GenericDbApiEngine):
@@ -72,10 +74,13 @@ class SnowflakeEngine(GenericDbApiEngine):
     }
 
     _last_write: tuple[TableName, str] = ((), "")
-    """The table that the transaction has written, and its new rows."""
+    """The name of the table that the transaction has written, and the SQL that refers to its new rows."""
 
     def quote_table_name(self, name: TableName) -> str:
-        """A writer hashes the rows that it has inserted. The table may have those of another writer by then."""
+        """Return a table's quoted name, or a reference to the new rows if this transaction wrote the table.
+
+        A writer must hash the rows that it inserted, and by then the table may contain another writer's rows.
+        """
         is_written = self._last_write[0] and self._last_write[0] == self._qualify_table_name(name)
         return self._last_write[1] if is_written else super().quote_table_name(name)
 
@@ -157,7 +162,7 @@ class SnowflakeEngine(GenericDbApiEngine):
         return f"collate({value}, '')" if type_name == "text" else None
 
     def build_regex_match_sql(self, text: str, pattern: str) -> str:
-        # This function compares the whole text. With `s`, a dot also matches a line break.
+        # `regexp_like` matches the entire string. The `s` flag makes a dot match line breaks too.
         return f"regexp_like({text}, {self.quote_literal(f'.*({pattern}).*')}, 's')"
 
     def compute_group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
@@ -182,7 +187,7 @@ class SnowflakeEngine(GenericDbApiEngine):
     def _query_information_schema(
         self, expression: str, view: str, name: TableName, extra_condition: str = ""
     ) -> list[str]:
-        """A column of `information_schema`, for the rows about a schema or a table."""
+        """Select one expression from an `information_schema` view, filtered to the schema or table in `name`."""
         parts = zip(("table_schema", "table_name"), name[1:], strict=False)
         where = " and ".join(f"{column} = {self.quote_literal(part)}" for column, part in parts)
         return self.fetch_first_column(
@@ -228,7 +233,11 @@ class SnowflakeEngine(GenericDbApiEngine):
         self._last_write = name, staged
 
     def lock_table(self, name: TableName) -> None:
-        """`DELETE` takes the lock later. Temporary tables need a schema: that of the table, if the session has none."""
+        """Prepare to write a table by creating its schema if needed and making sure that the session has a schema.
+
+        No lock is acquired here, because `DELETE` acquires it later. Temporary tables need a current schema, so a
+        session without one uses the table's schema.
+        """
         full_name, session_schema = (
             self._qualify_table_name(name),
             (self.connection.database, self.connection.schema),
@@ -237,7 +246,7 @@ class SnowflakeEngine(GenericDbApiEngine):
             f"select schema_name from {self.quote_identifier(full_name[0])}.information_schema.schemata"
         )
         if (full_name[1],) not in schemata:
-            # This needs a right even if the schema exists, and it changes the schema of the session.
+            # This statement requires a privilege even if the schema exists, and it changes the session's schema.
             self.run(f"create schema if not exists {self.quote_table_name(full_name[:2])}")
         if (full_name[1],) not in schemata or not all(session_schema):
             self.run(
@@ -246,7 +255,7 @@ class SnowflakeEngine(GenericDbApiEngine):
 
 
 def _get_type_name(column: Any) -> str:
-    """The name of a column's type. All texts have one name, and so have all whole numbers."""
+    """Return the normalized name of a column's type. All string types share one name, as do all integer types."""
     kind: str = (
         importlib.import_module("snowflake.connector.constants").FIELD_ID_TO_NAME[column.type_code].lower()
     )

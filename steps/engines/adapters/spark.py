@@ -1,9 +1,10 @@
-"""The adapter for a session of PySpark: masks and hashes rows, and replaces tables through a staging table.
+"""PySpark adapter, which masks and hashes rows and replaces tables through a staging table.
 
-Spark's executors call functions of Python, so they need Comity too.
+Spark's executors call Python functions, so Comity must be installed on them too.
 
-Spark has no transactions, and an overwrite that fails leaves no rows. So new rows go into a staging table, and one
-change in the catalogue gives its folder to the table. The staging table is also the lock of the table's writers.
+Spark has no transactions, and a failed overwrite leaves a table empty. New rows therefore go into a staging table, and
+a single catalog change points the target table at the staging table's directory. The staging table also acts as a lock
+between writers of the same table.
 """
 
 from __future__ import annotations
@@ -38,17 +39,17 @@ from comity.steps.storage.dataset_names import build_table_dataset_name
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 LEASE_SECONDS = 30.0
-"""A staging table without a heartbeat for so long is a leftover. Its writer sends six heartbeats in that time."""
+"""A staging table with no heartbeat for this long is considered abandoned. Its writer sends six in that time."""
 TASK_ROWS = 250_000
-"""Row hashes that a task keeps in memory, in about 60 MB."""
+"""The number of row hashes that each task keeps in memory, which takes about 60 MB."""
 _GROUPS: Final = 16**3
 _TASKS_MIN: Final = 48
-"""Each task then has under 128 groups. With more, Spark sorts all its rows before it collects them."""
+"""Gives each task fewer than 128 groups. With more groups, Spark sorts all of a task's rows before collecting them."""
 _REPARTITION_THRESHOLD_TASKS: Final = 8
-"""With rows for fewer tasks, that sort costs less than the start of `_TASKS_MIN` tasks."""
+"""If the rows need fewer tasks than this, sorting them costs less than starting `_TASKS_MIN` tasks."""
 _FILE_FORMATS: Final = ("parquet", "orc", "avro", "json", "csv")
 _LAKE_FORMATS: Final = ("delta", "iceberg")
-"""These formats replace rows in one commit of their own."""
+"""The table formats that can replace rows in a single commit without a staging table."""
 _TYPE_FAMILIES: Final[dict[TypeFamily, str]] = {
     "nested": r".*\b(struct<|map<|variant\b).*",
     "text": r"string( collate .*)?|(var)?char\(.*",
@@ -69,9 +70,12 @@ _ARROW_TYPES: Final = {
     "timestamp_ntz": "timestamp[us]",
     "void": "string",
 }
-"""The types that functions can get, apart from texts, decimals, and times with a zone."""
+"""The Arrow equivalent of each type that can be passed to a Python function.
+
+Strings, decimals, and timestamps with a time zone are handled separately.
+"""
 _SIMPLE_TYPES: Final = r"(tiny|small|big)?int|boolean|float|double|date|timestamp(_ntz)?|decimal\(\d+,[0-6]\)"
-"""Types whose text has no comma, and is the same in every session. That of longer decimals may have an exponent."""
+"""The types whose text has no comma and is the same in every session. Decimals of larger scale may use an exponent."""
 _TYPES_WITH_TEXT: Final = r"string|char|variant|binary"
 _AS_JSON: Final = (
     "to_json(named_struct('v', {}), map('timeZone', 'UTC', 'ignoreNullFields', 'false', 'timestampFormat',"
@@ -97,7 +101,7 @@ class SparkEngine(Engine):
         super().__init__(connection)
         self._cleanups = ExitStack()
         self._pending_writes: dict[TableName, tuple[str, Callable[[], object]]] = {}
-        """The new rows of each table that the transaction has written, and the function that commits them."""
+        """The new rows of each table that the transaction has written, and the function that commits those rows."""
 
     @classmethod
     def accepts_connection(cls, candidate: object) -> bool:
@@ -112,7 +116,7 @@ class SparkEngine(Engine):
         return "`" + name.replace("`", "``") + "`"
 
     def quote_table_name(self, name: TableName) -> str:
-        """A transaction reads its own rows in place of a table that it has written."""
+        """Return a table's quoted name, or a reference to the uncommitted rows if this transaction wrote the table."""
         pending_rows = (
             rows
             for full_name, (rows, _) in self._pending_writes.items()
@@ -138,26 +142,29 @@ class SparkEngine(Engine):
         return (condition[0] if condition else "") + super().format_error(error, hide_values=hide_values)
 
     def _register_cleanup(self, cleanup: Callable[..., object], *arguments: object) -> None:
-        """Release something when the transaction ends."""
+        """Register a cleanup function to call when the transaction ends. Its errors are ignored."""
         self._cleanups.callback(_call_ignoring_errors, cleanup, *arguments)
 
     def to_dataframe(self, rows: str) -> Any:
         return self.connection.sql(f"select * from {rows} comity_rows")
 
     def create_temporary_view(self, frame: Any) -> str:
-        """A name for a data frame, until the transaction ends."""
+        """Register a DataFrame as a view that lasts until the transaction ends, and return the view's name."""
         frame.createTempView(name := generate_temp_name())
-        # `DROP VIEW` would also take the project's own frame out of Spark's cache.
+        # Avoid `DROP VIEW`, which would also evict the user's own DataFrame from Spark's cache.
         self._register_cleanup(_drop_view, self.connection, name)
         return name
 
     def checkpoint_query(self, query: str, *, eager: bool) -> Any:
-        """The rows of a query, kept by the executors. Unlike a cache, they are never computed again."""
+        """Return a DataFrame of a query's rows, checkpointed on the executors.
+
+        Unlike cached rows, checkpointed rows are never recomputed.
+        """
         with _translate_executor_errors():
             return self.connection.sql(query).localCheckpoint(eager=eager)
 
     def create_temp_table(self, query: str) -> str:
-        # The first job that reads it fills it.
+        # The checkpoint is lazy, so the first job that reads it populates it.
         frame = self.checkpoint_query(query, eager=False)
         self._register_cleanup(free_checkpoint, frame)
         return self.create_temporary_view(frame)
@@ -168,7 +175,10 @@ class SparkEngine(Engine):
 
     @contextmanager
     def open_transaction(self, *, writes: bool) -> Generator[None]:
-        """Only `create` and `replace` wait for the end of the block."""
+        """Emulate a transaction by committing table creations and row replacements only when the block ends.
+
+        All other statements take effect immediately.
+        """
         del writes
         try:
             yield
@@ -202,7 +212,10 @@ class SparkEngine(Engine):
         return None if alias is None else pa.array([], pa.type_for_alias(alias))
 
     def _build_string_cast(self, column: str, kind: str) -> str:
-        """Values travel as texts, which neither pandas nor the session's time zone changes."""
+        """Return a SQL expression that casts a column to a string for transfer to Python.
+
+        Strings are used because neither pandas nor the session's time zone alters them.
+        """
         value = f"comity_rows.{self.quote_identifier(column)}"
         return (
             f"cast({f'unix_micros({value})' if self.get_type_family(kind) == 'zoned' else value} as string)"
@@ -236,7 +249,7 @@ class SparkEngine(Engine):
                 cause = json.dumps([exc.cause.code, str(exc), dict(exc.cause.parameters)])
                 raise ValueError(f"comity_cause_{cause.encode().hex()}") from None
 
-        # The optimizer must not call it before a filter, with rows that are left out.
+        # Mark the UDF as nondeterministic, so that the optimizer can't call it on rows that a filter would remove.
         udf = (
             importlib.import_module("pyspark.sql.functions")
             .pandas_udf(run_udf, "string")
@@ -249,12 +262,13 @@ class SparkEngine(Engine):
         )
 
     def build_pseudonym_test_sql(self, text: str) -> str:
-        # In Java, `$` also matches before a last line break, and a list of characters is faster than two ranges.
+        # In Java, `$` also matches before a trailing line break, and an explicit character list is faster than two
+        # ranges.
         pattern = PSEUDONYM_PATTERN.replace("$", r"\z").replace("0-9a-f", "0123456789abcdef")
         return f"cast({text} as string) rlike {self.quote_literal(pattern)}"
 
     def build_text_extraction_sql(self, value: str, type_name: str) -> str | None:
-        # The way through bytes drops a collation.
+        # The round trip through bytes removes any collation.
         text = f"cast(cast(cast({value} as string) as binary) as string)"
         if type_name == "binary":
             # Only valid UTF-8 survives the round trip through a Java string.
@@ -303,9 +317,12 @@ class SparkEngine(Engine):
         return [(digest, int(count)) for digest, count in groups]
 
     def _build_task_count_hint(self, rows: str) -> str:
-        """The number of tasks for the groups of a digest, with a comma. It is empty if Spark may choose."""
+        """Return the task count for the `repartition` hint of the digest query, followed by a comma.
+
+        Return an empty string to let Spark choose the number of tasks.
+        """
         ((plan,),) = self.run(f"explain cost select * from {rows} comity_rows")
-        # A count is worth no job if the size is small, or unknown.
+        # Counting the rows isn't worth a Spark job if the estimated size is small or unknown.
         if not re.search(r"sizeInBytes=[\d.]+ [MGT]iB", plan):
             return ""
         tasks_needed = self.count_rows(rows) // TASK_ROWS
@@ -322,7 +339,7 @@ class SparkEngine(Engine):
         catalog, table = self.connection.catalog, super().quote_table_name(name)
         if not catalog.tableExists(table):
             return None
-        # The session may still know the files that another process has replaced.
+        # The session may have cached a list of files that another process has since replaced.
         catalog.refreshTable(table)
         entry = catalog.getTable(table)
         return (entry.name,) if entry.isTemporary else (entry.catalog, *entry.namespace, entry.name)
@@ -332,7 +349,7 @@ class SparkEngine(Engine):
         return [table for _, table, is_temporary in result_rows if not is_temporary]
 
     def _read_table_metadata(self, table: str) -> dict[str, str]:
-        """The catalogue's entry for a table, without its columns."""
+        """Return a table's catalog metadata from `DESCRIBE TABLE EXTENDED`, without its columns."""
         lines = [(key, value) for key, value, _ in self.run(f"describe table extended {table}")]
         return dict(
             lines[next((n for n, (key, _) in enumerate(lines) if key[:1] in ("", "#")), len(lines)) :]
@@ -364,7 +381,7 @@ class SparkEngine(Engine):
         }
 
     def get_dataset(self, name: TableName) -> DatasetLocation | None:
-        # The address of a warehouse may hold a password.
+        # The warehouse URL may contain a password.
         folder = re.sub(r"^\w+:(//)?(.*@)?", "", self.connection.conf.get("spark.sql.warehouse.dir", ""))
         return build_table_dataset_name(f"spark://{folder}", *name)
 
@@ -444,7 +461,12 @@ class SparkEngine(Engine):
     def _acquire_staging_table(
         self, name: TableName, definition: str, *, relocate: bool = False
     ) -> tuple[str, Callable[[], None]]:
-        """Wait for other writers, and make an empty staging table. The function checks that it is still this one's."""
+        """Wait for other writers of a table, then create an empty staging table and start sending heartbeats.
+
+        Returns:
+            The staging table's name, and a function that stops the heartbeats and checks that this writer still owns
+                the staging table.
+        """
         name_hash, writer = (
             hashlib.sha256(self.fold_case(name[-1]).encode()).hexdigest()[:16],
             generate_temp_name(),
@@ -494,10 +516,10 @@ class SparkEngine(Engine):
         return staging, confirm_ownership
 
     def _read_table_properties(self, table: str) -> dict[str, str]:
-        """The properties of a table; none if it does not exist."""
+        """Return a table's properties, or an empty dictionary if the table doesn't exist."""
         exists = self.connection.catalog.tableExists
         try:
-            # PySpark logs each statement that fails.
+            # Check that the table exists first, because PySpark logs every failed statement.
             return {"": table, **dict(self.run(f"show tblproperties {table}"))} if exists(table) else {}
         except Exception:
             if exists(table):
@@ -505,7 +527,10 @@ class SparkEngine(Engine):
             return {}
 
     def _drop_staging_table(self, name: TableName, staging: str, writer: str | None) -> None:
-        """Drop the staging table of a writer, with the folder that the table does not use: the new or the old one."""
+        """Drop a staging table if it belongs to `writer`, together with the data directory that is no longer used.
+
+        That is the target table's old directory if the write was committed, and the new directory otherwise.
+        """
         if (
             not (properties := self._read_table_properties(staging))
             or properties.get("comity.writer") != writer
@@ -522,7 +547,7 @@ class SparkEngine(Engine):
 
 
 def _parse_strings(texts: Any, kind: Any) -> Any:
-    """The values behind the texts of `SparkEngine._build_string_cast`."""
+    """Parse the strings produced by `SparkEngine._build_string_cast` into an Arrow array of type `kind`."""
     from comity.steps.tables.arrow import pa
 
     values = pa.array(texts, pa.string())
@@ -535,7 +560,10 @@ def _call_ignoring_errors(function: Callable[..., object], *arguments: object) -
 
 
 def free_checkpoint(frame: Any) -> None:
-    """Free the checkpoint that a frame reads. Spark Connect frees it with its last reference."""
+    """Free the local checkpoint behind a Spark DataFrame, ignoring errors.
+
+    Spark Connect frees a checkpoint automatically when its last reference is gone.
+    """
     with suppress(Exception):
         frame._jdf.queryExecution().analyzed().collectLeaves().head().rdd().unpersist(False)  # noqa: SLF001
 
@@ -547,7 +575,11 @@ def _drop_view(session: Any, view: str) -> None:
 
 @contextmanager
 def _translate_executor_errors() -> Generator[None]:
-    """Raise the `UnwritableError` of a function as itself, and explain a package that executors lack."""
+    """Convert errors from Spark executors into Comity errors.
+
+    An `UnwritableError` from a UDF is raised again as the same type. A package that is missing on the executors raises
+    an `EngineFailedError` that explains the fix.
+    """
     try:
         yield
     except Exception as exc:

@@ -1,1 +1,1 @@
-"""Files and folders of this machine: names, rights, locks, and how a file is replaced at once. Knows no tables."""
+"""Local file handling: names, permissions, locks, and atomic replacement. This package doesn't deal with tables."""

@@ -1,28 +1,27 @@
-"""Stages, replaces and reads an asset's files and sidecars on disk; keeps, prunes and rolls back its versions.
+"""Stages, commits, and reads an asset's files on disk, and retains, prunes, and rolls back its versions.
 
-    <base>/<asset path>[/partition=<partition>].<ending>                  the organization's own
-    <exchange>/<member>/<asset path>[/partition=<partition>].<ending>     the copy for partners
-    <file>.comity                                                         the sidecar: records that prove its lineage
-    .next/<file>.<random>[.comity]                                        staged: to take the place of both
-    .next/<file>.<random>.lock, .part                                     while the writer runs (`locks`)
-    .versions/<file>.<number>[.comity]                                    earlier versions, as many as configured
-    .versions/<file>.<number>.back                                        an empty file: that version was rolled back
-    .results/<file>/<digest>                                              a version that waits, or was approved last
-    <staged file or result>.salt                                          the salt of a file that has no sidecar
+    <base>/<asset path>[/partition=<partition>].<ext>                the organization's own file
+    <exchange>/<member>/<asset path>[/partition=<partition>].<ext>   the copy for partners
+    <file>.comity                                                    the sidecar: records that prove its lineage
+    .next/<file>.<random>[.comity]                                   a staged file and sidecar, to replace both
+    .next/<file>.<random>.lock, .part                                exist while the writer is running
+    .versions/<file>.<number>[.comity]                               earlier versions, as many as configured
+    .versions/<file>.<number>.back                                   an empty marker for a rolled-back version
+    .results/<file>/<digest>                                         a version awaiting approval, or approved last
+    <staged file or result>.salt                                     the salt of a file that has no sidecar
 
-No part of an asset's key begins with `partition=`, so a partition and an asset below never share a file. Long names of
-partitions are several parts of the path (`file_names`). In `.next` and `.versions`, a digest stands for a long name.
+No component of an asset's key begins with `partition=`, so a partition and a nested asset never share a file. A long
+partition name is split into several path components (see `steps/storage/disk/file_names.py`). In `.next` and
+`.versions`, a long name is replaced by its digest. A new version inherits the previous file's mode, group, and ACL.
 
-A version gets the rights that somebody gave to the file before it: mode, group and access list.
+A file and its sidecar replace the previous pair only after the node has recorded the new version. Until then, only the
+data is staged, and afterward its sidecar is staged too. If a process exits before it has moved the pair, the next
+process completes the commit (`AssetFolder.commit_pending`).
 
-A file and its sidecar replace the earlier pair only when the node has recorded the new version. Until then, only the
-new bytes are staged. After that, their sidecar is staged with them. If a process ends in between, the next process
-finishes its work (`AssetFolder.commit_pending`).
+Only one process at a time moves files in a folder (see `steps/storage/disk/locks.py`). A version never replaces a later
+version, unless the later version was rolled back (`AssetFolder.restore_version`).
 
-Only one process at a time moves pairs in a folder. A version never replaces a later version, unless the later one was
-rolled back (`AssetFolder.restore_version`).
-
-This module trusts no names and no files that a partner made.
+This module doesn't trust any name or file that a partner created.
 """
 
 from __future__ import annotations
@@ -98,25 +97,35 @@ if TYPE_CHECKING:
 SIDECAR_SUFFIX: Final = ".comity"
 
 STAGING_FOLDER: Final = ".next"
-"""Folder for staged versions, next to the file. No part of an asset's key begins with a dot."""
+"""The folder for staged versions, next to the asset's file. It can't collide with an asset, because no component of an
+asset's key begins with a dot.
+"""
 VERSIONS_FOLDER: Final = ".versions"
-"""Folder for earlier versions, next to the file. Their ascending numbers (hex) are their generations, if known."""
+"""The folder for earlier versions, next to the asset's file. They have ascending hex numbers, which are their
+generations if those are known.
+"""
 RESULTS_FOLDER: Final = ".results"
-"""Folder for versions whose copies need an approval of each version, next to the file."""
+"""The folder, next to the asset's file, for versions that each need an approval before they are copied to partners."""
 INTERMEDIATE_FOLDER: Final = ".intermediate"
-"""Folder below the root for the values between the ops of a graph."""
+"""The folder under the root for the values that are passed between the ops of a graph."""
 _ROLLED_BACK_SUFFIX: Final = ".back"
 ISOLATED_FOLDER: Final = ".apart"
-"""Folder below the root for results that are not promoted, because they were made in another way."""
+"""The folder under the root for the results of previews and other execution modes, which are never committed as the
+current version.
+"""
 STAGED_VERSIONS_MAX: Final = 16
-"""Most unfinished writes of one file that a read looks at. Each one is left by a crash between two lines of code."""
+"""The maximum number of unfinished writes of one file that a read inspects. Each one results from a crash between two
+consecutive lines of code.
+"""
 ABANDONED_AFTER_S: Final = 86_400
-"""Age of staged bytes after which their writer must have ended: no write lasts a day."""
+"""The age after which a staged file's writer is assumed to have exited, because no write takes a day."""
 
 SIDECAR_BYTES_MAX: Final = 8 * 1_048_576
-"""Largest sidecar. It holds an actuation with its decision, so it fits into a request to the node."""
+"""The maximum size of a sidecar. A sidecar contains a materialization record and its decision, so it fits in a request
+to the node.
+"""
 NAME_BYTES_MAX: Final = 255
-"""Longest name in a directory that common file systems allow. It includes the sidecar's ending."""
+"""The longest file name that common file systems allow. The sidecar suffix counts toward this limit."""
 
 _READ_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _CHUNK_BYTES: Final = 1_048_576
@@ -124,13 +133,14 @@ _CHUNK_BYTES: Final = 1_048_576
 
 @dataclass(frozen=True, slots=True)
 class AssetFolder:
-    """A directory that assets are kept in. If it is shared, other users of the machine can read the files.
+    """A directory that stores asset files and their versions.
 
-    Each method that writes raises `FileError` if the disk refuses.
+    Every method that writes raises `FileError` if a file operation fails.
 
     Attributes:
-        versions: how many versions before the newest are kept of each file.
-        group: whether the group of the folder can read the files.
+        shared: whether other users of the machine can read the files.
+        versions: the number of earlier versions to retain for each file.
+        group: whether the directory's group can read the files.
     """
 
     root: Path
@@ -145,21 +155,22 @@ class AssetFolder:
 
     @property
     def _minimum_mode(self) -> int:
-        """Rights that each file gets, whatever the one before had."""
+        """The permission bits that every file gets, regardless of the permissions of the file that it replaces."""
         return GROUP_MODES.file if self.group else 0
 
     def get_isolated_folder(self, name: str) -> AssetFolder:
-        """The directory below this one for results of another way. It keeps no earlier versions."""
+        """Return the subdirectory for the results of the preview or execution mode `name`. It retains no old versions."""
         return AssetFolder(self.root / ISOLATED_FOLDER / name, shared=False)
 
     def resolve_path(self, asset: Sequence[str], partition: str, suffix: str) -> Path:
-        """The file of one partition of an asset.
+        """Return the path of the file for one partition of an asset.
 
-        On a case-insensitive disk, a new partition gets an escaped name if its plain name has capitals or is taken.
-        Existing files keep their names. An exchange always uses plain names, because partners derive them too.
+        On a case-insensitive disk, a new partition gets an escaped name if its plain name has capital letters or is
+        already taken. Existing files keep their names. An exchange always uses plain names, because partners derive the
+        same names.
 
         Raises:
-            ConfigError: the names do not make a file below the root.
+            `ConfigError`: if the names don't form a valid path under the root.
         """
         plain = self._build_path(asset, partition, suffix, escape_case=False)
         if self.shared or not is_case_sensitive_name(partition):
@@ -178,7 +189,7 @@ class AssetFolder:
         return plain if is_usable else escaped
 
     def prepare_partition(self, asset: Sequence[str], partition: str) -> None:
-        """Create the staging folder before a write, because `path` uses it to detect a case-insensitive disk."""
+        """Create the staging folder before a write, because `resolve_path` uses it to detect a case-insensitive disk."""
         if is_case_sensitive_name(partition):
             folder = self.root.joinpath(*map(validate_key_segment, asset))
             with translate_disk_errors(f"Cannot write to {folder}"):
@@ -200,10 +211,10 @@ class AssetFolder:
         return self.root.joinpath(*parts[:-1], f"{parts[-1]}.{suffix}")
 
     def write(self, path: Path, data: bytes | ContentWriter, *, temp_path: Path | None = None) -> None:
-        """Put a file in place at once: it is written beside its place, flushed to disk and renamed.
+        """Write a file atomically, by writing a temporary file next to it, flushing that to disk, and renaming it.
 
         Args:
-            through: the path that is written first; by default it has a random name.
+            temp_path: the temporary file to use. By default, it has a random name.
         """
         write_path = temp_path or path.with_name(f".{secrets.token_hex(16)}.partial")
         with translate_disk_errors(f"Cannot write {path}"):
@@ -228,7 +239,10 @@ class AssetFolder:
             flush_folder(path.parent)
 
     def stage_without_lock(self, path: Path, data: bytes | Path) -> Path:
-        """Stage the bytes of a file, or link another file. `finish` puts them in place once their sidecar is staged."""
+        """Stage `data` (bytes, or a file to hard-link) as the next version of `path`, and return the staged path.
+
+        `commit_pending` commits the staged file once its sidecar has been staged too.
+        """
         staged_path = _generate_staged_path(path)
         if isinstance(data, bytes):
             self.write(staged_path, data)
@@ -243,23 +257,27 @@ class AssetFolder:
             self._create_folder(folder.parent)
         folder.mkdir(self._modes.folder, parents=True, exist_ok=True)
         if self.group:
-            # The umask may have taken the group's rights.
+            # The umask may have removed the group's permissions.
             set_mode(folder, stat.S_IMODE(folder.stat().st_mode) | GROUP_MODES.folder)
 
     def _link_or_copy(self, source: Path, target: Path) -> None:
-        """Link a file to a second path. It is copied if the file system has no links, or no more of them."""
+        """Hard-link `source` to `target`, or copy it if the file system doesn't support links or has reached its limit."""
         with translate_disk_errors(f"Cannot write {target}"):
             self._create_folder(target.parent)
             target.unlink(missing_ok=True)
             try:
                 os.link(source, target)
             except OSError:
-                # Each file system says so with another error. If the disk refuses, the copy fails as well.
+                # Each file system reports missing link support with a different error. If the disk itself is failing,
+                # the copy fails too.
                 self.write(target, create_copy_writer(OpenFile(source)))
                 copy_permissions(target, source)
 
     def stage(self, path: Path, data: bytes | ContentWriter, salt: bytes = b"") -> tuple[Path, WriterLock]:
-        """Stage the bytes of a file until the node has recorded them. A lock shows that their writer still runs."""
+        """Stage the data for a new version of `path` until the node has recorded it.
+
+        Returns the staged path, and a lock that shows other processes that the writer is still running.
+        """
         staged_path = _generate_staged_path(path)
         with translate_disk_errors(f"Cannot write {path}"):
             self._create_folder(staged_path.parent)
@@ -275,9 +293,9 @@ class AssetFolder:
         return staged_path, lock
 
     def commit_pending(self, path: Path) -> bool:
-        """Put recorded versions in place: pairs of staged bytes and sidecar, the oldest first.
+        """Commit the staged versions of `path` that the node has recorded, oldest first, and return whether any moved.
 
-        Returns whether there were any.
+        A staged version counts as recorded if its sidecar (the file of signed records) is staged with it.
         """
         _delete_abandoned_files(path)
         if not list_staged_files(path, sidecars=True):
@@ -286,10 +304,13 @@ class AssetFolder:
             return self._commit_pending_locked(path)
 
     def commit_version(self, path: Path, staged_path: Path, sidecar: bytes) -> bool:
-        """Put staged bytes in place, with the sidecar that proves their lineage.
+        """Make a staged file the current version of `path`, together with the sidecar that proves its lineage.
 
-        If a later version is already in place, this version joins the versions that are kept. Another process may have
-        done all of this already. Returns whether the version, or a later one, is there.
+        If a later version is already current, the staged file is retained as an earlier version instead. Another
+        process may already have done all of this.
+
+        Returns:
+            Whether this version, or a later one, is now stored.
         """
         with _lock_parent_folder(path):
             if not staged_path.exists():
@@ -301,9 +322,9 @@ class AssetFolder:
             return True
 
     def commit_copy(self, path: Path, file: VersionFile, sidecar: bytes) -> None:
-        """Put a recorded version in place as a copy.
+        """Make a copy of a recorded version's file the current version of `path`.
 
-        The staged file with the same bytes stays for its writer, which may still be running.
+        The staged file with the same data is left for its writer, which may still be running.
         """
         with _lock_parent_folder(path):
             generation = parse_generation(sidecar)
@@ -312,15 +333,16 @@ class AssetFolder:
                 self._commit_pending_locked(path)
 
     def restore_version(self, path: Path, digest: str) -> bool:
-        """Put a kept version with a digest (hex) and its sidecar back in place. Returns whether it is kept.
+        """Make the retained version with this hex digest current again, and return whether that version was found.
 
-        The versions after it are rolled back. They are kept as well, but do not count among the others.
+        Its sidecar is restored with it. Later versions are marked as rolled back. They are retained too, but are
+        counted separately from the other versions.
         """
         if not list_earlier_versions(path):
             return False
         with _lock_parent_folder(path):
             earlier_versions = sorted(list_earlier_versions(path), reverse=True)
-            # Several versions can have the same bytes: prefer one that was not rolled back.
+            # Several versions can have the same data, so prefer one that was not rolled back.
             for version in sorted(earlier_versions, key=is_rolled_back):
                 file, sidecar = _read_or_none(version), _read_sidecar_or_none(version)
                 if file is None or sidecar is None or file.digest != digest:
@@ -330,7 +352,7 @@ class AssetFolder:
                     if other.name > version.name:
                         _get_rollback_marker_path(other).touch(PRIVATE_MODES.file)
                 _get_rollback_marker_path(version).unlink(missing_ok=True)
-                # Use the same steps as for a new version, so that the next process can finish them after a crash.
+                # Use the same procedure as for a new version, so that the next process can complete it after a crash.
                 staged_path = self.stage_without_lock(path, file.version_source)
                 self.write(get_sidecar_path(staged_path), sidecar)
                 self._move_into_place(path, staged_path)
@@ -339,7 +361,10 @@ class AssetFolder:
         return False
 
     def retain_for_approval(self, path: Path, digest: str) -> None:
-        """Keep the version of a file with a digest (hex) in `get_results_folder`, if the version is still there."""
+        """Retain the version of `path` with this hex digest in the folder for versions that await approval.
+
+        Nothing is retained if the version no longer exists.
+        """
         result_path = get_results_folder(path) / digest
         with _lock_parent_folder(path):
             newest, existing = open_if_sealed(path), open_if_sealed(result_path)
@@ -355,13 +380,13 @@ class AssetFolder:
                 flush_folder(result_path.parent)
 
     def save_salt(self, path: Path, salt: bytes, *, like: Path | None = None) -> None:
-        """Put the salt of a version beside its file, or remove it from there if `salt` is empty.
+        """Store the salt of a version's digest next to its file, or remove the stored salt if `salt` is empty.
 
         Args:
-            like: the file whose rights the salt gets, if the version is not at `path` yet.
+            like: the file whose permissions the salt file gets, if the version is not at `path` yet.
 
         Raises:
-            FileError, OSError: the disk refuses.
+            `FileError`, OSError: if a file operation fails.
         """
         from comity.protocol.exchange.sidecar import read_sidecar_salt, replace_sidecar_salt
 
@@ -380,7 +405,8 @@ class AssetFolder:
             file.with_name(file.name.removesuffix(SIDECAR_SUFFIX))
             for file in list_staged_files(path, sidecars=True)
         ]
-        # First finish interrupted moves: the new bytes are in place, but with the sidecar of the version before.
+        # Complete interrupted moves first, in which the new data is current but still has the previous version's
+        # sidecar.
         for staged_path in sorted(pairs, key=Path.exists):
             if staged_path.exists():
                 staged = _read_generation(staged_path)
@@ -389,7 +415,8 @@ class AssetFolder:
                     self._archive_superseded_version(path, staged_path, staged.number)
                     continue
                 if staged is None or current != staged:
-                    # Otherwise the same version is in place, and somebody may have changed its bytes since.
+                    # If the generations are equal, the same version is already current, and someone may have modified
+                    # its data since.
                     self._archive_current_version(path)
             self._move_into_place(path, staged_path)
             moved = True
@@ -399,7 +426,7 @@ class AssetFolder:
     def _move_into_place(self, path: Path, staged_path: Path) -> None:
         pair = ((staged_path, path), (get_sidecar_path(staged_path), get_sidecar_path(path)))
         if not path.exists():
-            # Only the sidecar was written with the rights of a new file.
+            # Only the sidecar was created with the permissions of a new file.
             inherit_folder_group(get_sidecar_path(staged_path), path.parent)
             copy_permissions(staged_path, get_sidecar_path(staged_path))
         for source, target in pair:
@@ -410,35 +437,38 @@ class AssetFolder:
         flush_folder(path.parent)
 
     def _has_version(self, path: Path, sidecar: bytes) -> bool:
-        """Whether a version is in place or kept, or a later version is in place."""
+        """Check whether the version that `sidecar` describes is current or retained, or a later version is current."""
         current = _read_generation(path)
         if current is not None and current.is_later_than(parse_generation(sidecar)):
             return True
         return any(_read_sidecar_or_none(file) == sidecar for file in (path, *list_earlier_versions(path)))
 
     def _archive_current_version(self, path: Path) -> None:
-        """Keep the current version as a pair of links before it is replaced."""
+        """Retain the current version before it is replaced, by hard-linking the file and its sidecar into `.versions`."""
         sidecar = get_sidecar_path(path)
         if not (self.versions and path.is_file() and sidecar.is_file()):
-            # No versions are kept, or the file has no sidecar and so is not a version.
+            # Either no versions are retained, or the file has no sidecar and therefore isn't a version.
             return
         earlier_versions = list_earlier_versions(path)
         valid_versions = [version for version in earlier_versions if not is_rolled_back(version)]
         if any(
             _has_same_sidecar(path, version) for version in (*earlier_versions[-1:], *valid_versions[-1:])
         ):
-            # It is kept already: it was put back, or a process ended between keeping it and replacing it.
+            # The version is already retained: it was restored, or a process exited between archiving and replacing it.
             return
         last = int(earlier_versions[-1].name.rpartition(".")[2], 16) if earlier_versions else 0
         archive_path = self._prepare_archive_path(
             path, compute_next_version_number(last, _read_generation(path))
         )
-        # In this order, so that every kept file has its sidecar.
+        # Link the sidecar first, so that every retained file has one.
         self._link_or_copy(sidecar, get_sidecar_path(archive_path))
         self._link_or_copy(path, archive_path)
 
     def _archive_superseded_version(self, path: Path, staged_path: Path, number: int) -> None:
-        """Keep a version that arrives when a later version is already in place."""
+        """Move a staged version directly to `.versions`, because a later version is already current.
+
+        The staged version is deleted instead if no versions are retained or its number is already archived.
+        """
         archive_path = self._prepare_archive_path(path, number)
         if self.versions and not archive_path.exists():
             replace_file(get_sidecar_path(staged_path), get_sidecar_path(archive_path))
@@ -454,9 +484,10 @@ class AssetFolder:
         return folder / f"{get_short_name(path)}.{number:0{NUMBER_DIGITS}x}"
 
     def _delete_oldest_versions(self, path: Path, *, is_writer: bool = False) -> None:
-        """Delete the oldest versions if too many are kept, separately for rolled-back versions and the others.
+        """Delete the oldest versions beyond the retention limit, counting rolled-back versions separately.
 
-        Only the writer knows that none are to be kept. Readers have the number 0, too.
+        A limit of 0 is applied only if `is_writer` is true, because readers also have a limit of 0 and don't know how
+        many versions the writer retains.
         """
         if not self.versions and not is_writer:
             return
@@ -475,9 +506,9 @@ def get_sidecar_path(path: Path) -> Path:
 
 
 def require_no_alias(path: Path, asset: str, partition: str) -> None:
-    """Raise `FileError` if the disk resolves a path to the file of another asset or partition.
+    """Raise `FileError` if `path` resolves to another asset's or partition's file, as on a case-insensitive disk.
 
-    `asset` is the asset's path, without its member.
+    `asset` is the asset's path, without the member's name.
     """
     stored = read_materialization_record(path)
     if stored is None:
@@ -492,7 +523,11 @@ def require_no_alias(path: Path, asset: str, partition: str) -> None:
 
 
 def iter_files(root: Path, excluded_folders: Collection[str] = ()) -> Iterator[Path]:
-    """The files below a folder, but not in folders with some names. Raises: FileError: a folder cannot be listed."""
+    """Yield all files under `root`, skipping directories whose name is in `excluded_folders`.
+
+    Raises:
+        `FileError`: if a directory can't be listed.
+    """
 
     def raise_listing_error(exc: OSError) -> None:
         raise FileError(f"Cannot list {exc.filename}: {exc.strerror}") from exc
@@ -503,16 +538,18 @@ def iter_files(root: Path, excluded_folders: Collection[str] = ()) -> Iterator[P
 
 
 def iter_files_with_sidecars(root: Path, excluded_folders: Collection[str] = ()) -> Iterator[Path]:
-    """The paths below a folder that have a sidecar, as `iter_files` finds them."""
+    """Yield the paths under `root` that have a `.comity` sidecar, skipping directories named in `excluded_folders`."""
     sidecars = (file for file in iter_files(root, excluded_folders) if file.name.endswith(SIDECAR_SUFFIX))
     return (file.with_name(file.name.removesuffix(SIDECAR_SUFFIX)) for file in sidecars)
 
 
 def list_staged_files(path: Path, *, sidecars: bool = False) -> list[Path]:
-    """The staged files that are to replace a file, the oldest first; with `sidecars`, their sidecars instead.
+    """Return the staged files that are waiting to replace `path`, oldest first.
+
+    If `sidecars` is true, the staged sidecar files are returned instead.
 
     Raises:
-        FileError: the folder cannot be read.
+        `FileError`: if the staging folder can't be read.
     """
     return _list_staged_by_suffix(path, SIDECAR_SUFFIX if sidecars else "")
 
@@ -522,7 +559,7 @@ def _generate_staged_path(path: Path) -> Path:
 
 
 def _delete_abandoned_files(path: Path) -> None:
-    """Delete what writers left that ended before their bytes were complete, or after the bytes were in place."""
+    """Delete the lock and temporary files left by writers that exited before staging finished or after committing."""
     for lock in _list_staged_by_suffix(path, LOCK_SUFFIX):
         staged_path = lock.with_name(lock.name.removesuffix(LOCK_SUFFIX))
         with contextlib.suppress(OSError):
@@ -531,9 +568,10 @@ def _delete_abandoned_files(path: Path) -> None:
 
 
 def has_writer_exited(staged_path: Path, now: float, age_reference: Path | None = None) -> bool:
-    """Whether the writer of a staged file has ended.
+    """Check whether the process that wrote a staged file has exited.
 
-    If its lock does not tell, it has once `dated`, by default the staged file, is older than `ABANDONED_AFTER_S`.
+    If its lock is inconclusive, the writer is assumed to have exited once `age_reference` (by default, the staged file)
+    is older than `ABANDONED_AFTER_S`.
     """
     has_exited = is_lock_abandoned(get_lock_path(staged_path))
     with contextlib.suppress(OSError):
@@ -556,7 +594,7 @@ def _list_staged_by_suffix(path: Path, suffix: str) -> list[Path]:
 
 @contextlib.contextmanager
 def _lock_parent_folder(path: Path) -> Generator[None]:
-    """Lock the folder of a file, so that no other process moves versions in it."""
+    """Lock the directory that contains `path`, so that no other process moves versions in it."""
     with translate_disk_errors(f"Cannot move {path} into place"), lock_folder(path.parent):
         yield
 
@@ -574,13 +612,13 @@ def _read_generation(path: Path) -> Generation | None:
 
 
 def _has_same_sidecar(path: Path, archive_path: Path) -> bool:
-    """Whether both files have a sidecar, and it is the same."""
+    """Check whether both files have a sidecar, and the two sidecars are identical."""
     sidecar = _read_sidecar_or_none(path)
     return sidecar is not None and sidecar == _read_sidecar_or_none(archive_path)
 
 
 def _read_or_none(path: Path) -> VersionFile | None:
-    """Read a file. Returns None if it cannot be read, as if it did not exist."""
+    """Read a version's file, or return `None` if it is missing or can't be read."""
     try:
         return read_own_version(path)
     except FileError:
@@ -588,10 +626,11 @@ def _read_or_none(path: Path) -> VersionFile | None:
 
 
 def _read_sidecar_or_none(path: Path) -> bytes | None:
-    """The sidecar of a file; None if there is none, or if something else is in its place.
+    """Return a file's `.comity` sidecar, or `None` if it is missing or is not a usable regular file.
 
     Raises:
-        FileError: the disk refuses. It may hold a later version.
+        `FileError`: if there is an I/O error. This isn't treated as a missing sidecar, because the sidecar may describe
+            a later version.
     """
     try:
         return read_sidecar(path)
@@ -609,17 +648,20 @@ def _has_same_bytes(path: Path, file: VersionFile) -> bool:
 
 
 def list_earlier_versions(path: Path) -> list[Path]:
-    """The versions before a file that are kept, the oldest first."""
+    """Return the paths of a file's retained earlier versions, oldest first."""
     return list_numbered_files(path, VERSIONS_FOLDER)
 
 
 def get_results_folder(path: Path) -> Path:
-    """The folder with the versions of a file that wait for an approval, and the last approved one, by digest."""
+    """Return the folder that stores, by digest, a file's versions that await approval and its last approved version."""
     return path.parent / RESULTS_FOLDER / get_short_name(path)
 
 
 def find_version_by_digest(path: Path, digest: str) -> VersionFile | None:
-    """The version of an own file whose bytes have a digest (hex), wherever it is kept; None if it is gone."""
+    """Return the version of this organization's file that has this hex digest, or `None` if it no longer exists.
+
+    The search covers the versions that await approval, the current version, and the retained earlier versions.
+    """
     files = map(
         _read_or_none, (get_results_folder(path) / digest, path, *reversed(list_earlier_versions(path)))
     )
@@ -627,10 +669,10 @@ def find_version_by_digest(path: Path, digest: str) -> VersionFile | None:
 
 
 def has_exact_content(path: Path, data: bytes) -> bool:
-    """Whether a regular file has exactly these bytes. It is read in parts, and never in memory as a whole.
+    """Check whether `path` is a regular file that contains exactly `data`, reading it in chunks.
 
     Raises:
-        FileError: it cannot be read.
+        `FileError`: if the file can't be read.
     """
     try:
         with os.fdopen(os.open(path, _READ_FLAGS), "rb", buffering=0) as file:
@@ -649,12 +691,12 @@ def has_exact_content(path: Path, data: bytes) -> bool:
 
 
 def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> InMemoryFile | None:
-    """Read a regular file into memory, once, and hash it. Returns None if it does not exist.
+    """Read a regular file into memory once and hash it, or return `None` if it doesn't exist.
 
-    Links are not followed, and pipes are not waited for, because a shared folder may contain both.
+    A shared folder may contain symbolic links and pipes, so this never follows a link or blocks on a pipe.
 
     Raises:
-        FileError: the file is not a regular file, is larger than `bytes_max`, or cannot be read.
+        `FileError`: if the file is not a regular file, is larger than `bytes_max`, or can't be read.
     """
     try:
         handle = os.open(path, _READ_FLAGS)
@@ -680,7 +722,10 @@ def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> InMemoryFile | Non
 
 
 def read_version_into_memory(path: Path) -> InMemoryFile | SealedFile | None:
-    """Read a version into memory. A sealed one stays on disk until it is opened. Raises as `read_file`."""
+    """Read a version's file into memory, except that a sealed file stays on disk until it is decrypted.
+
+    Returns `None` if the file doesn't exist, and raises the same errors as `read_file`.
+    """
     if (sealed := open_if_sealed(path)) is not None:
         return sealed
     file = read_file(path)
@@ -688,7 +733,10 @@ def read_version_into_memory(path: Path) -> InMemoryFile | SealedFile | None:
 
 
 def read_salt(path: Path) -> bytes:
-    """The salt of a version in clear; empty if it has none. Raises as `read_file`."""
+    """Return the salt of an unsealed version's digest, or empty bytes if it has none.
+
+    Raises the same errors as `read_file`.
+    """
     from comity.protocol.exchange.sidecar import read_sidecar_salt
 
     if (sidecar := _read_sidecar_or_none(path)) is not None:
@@ -698,13 +746,16 @@ def read_salt(path: Path) -> bytes:
 
 
 def read_sidecar(path: Path) -> bytes | None:
-    """The sidecar of a file; None if it has none. Raises as `read_file`."""
+    """Return the contents of a file's `.comity` sidecar, or `None` if it has none.
+
+    Raises the same errors as `read_file`.
+    """
     file = read_file(get_sidecar_path(path), SIDECAR_BYTES_MAX)
     return file.data if file is not None else None
 
 
 def read_materialization_record(path: Path) -> MaterializationRecord | None:
-    """The actuation in the sidecar of a file; None if there is none that can be read. Nothing in it is verified."""
+    """Return the unverified materialization record from a file's sidecar, or `None` if none can be read."""
     try:
         record = parse_materialization_record(read_sidecar(path) or b"")
     except FileError:
@@ -713,10 +764,13 @@ def read_materialization_record(path: Path) -> MaterializationRecord | None:
 
 
 def read_own_version(path: Path) -> VersionFile | None:
-    """As `read_version_into_memory`, for the organization's own folder: a large file is hashed, and stays on disk."""
+    """Read a version's file from this organization's own folder, leaving a large file on disk after hashing it.
+
+    Other files are read as in `read_version_into_memory`.
+    """
     if (sealed := open_if_sealed(path)) is not None:
         return sealed
-    # If a large file cannot be read, `read_file` says why.
+    # If a large file can't be read, `read_file` reports the reason.
     with contextlib.suppress(OSError):
         if (opened := open_if_large(path)) is not None:
             return apply_salt(LargeFile(path, opened, opened.compute_digest()), read_salt(path))

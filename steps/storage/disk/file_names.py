@@ -1,4 +1,4 @@
-"""The names of files, from the keys of assets and partitions, and back."""
+"""Converts asset keys and partition keys to file names, and back."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from typing import Final
 from comity.protocol.errors import ConfigError
 
 NUMBER_DIGITS: Final = 16
-"""Hexadecimal digits that tell apart the staged files and earlier versions of one file."""
+"""The number of hex digits in the suffix that distinguishes a file's staged and earlier versions."""
 _PREFIX_BYTES_MAX: Final = 231
-"""Longest name to which a number and `.comity` can be added. File systems allow 255 bytes."""
+"""The longest file name to which a number and `.comity` can be appended within the file system's limit of 255 bytes."""
 PARTITION_PREFIX: Final = "partition="
 _SEGMENT_CHARS: Final = 200
-"""Characters of a long partition key in each part of its path."""
+"""The number of characters of a long partition key in each component of its path."""
 _CONTINUATION_MARKER: Final = "="
 
 
 def validate_key_segment(part: str) -> str:
-    """Check a part of an asset key as the name of a file or folder: it stays inside the root and is not hidden."""
+    """Return a segment of an asset key, after checking that as a file name it isn't hidden and can't escape the root."""
     if not part or part.startswith(".") or any(char in part for char in "/\\") or not part.isprintable():
         raise ConfigError(f"The asset key segment {part!r} cannot be used as a file name.")
     if part.startswith(PARTITION_PREFIX):
@@ -37,10 +37,11 @@ def validate_key_segment(part: str) -> str:
 
 
 def encode_partition_path(partition: str, max_length: int, *, escape_case: bool = False) -> list[str]:
-    """The name of a partition's file, without its ending. Special characters are written as %XX.
+    """Return the path components of a partition's file, without the extension. Special characters become %XX.
 
-    If the name is too long, folders have its first parts. They end with a character that no file's name has there.
-    `escape_case` also escapes capitals and the first letter, so that no other name differs from this one only in case.
+    A name longer than `max_length` is split, and its leading pieces become directories. These end with `=`, which no
+    partition's file name ends with. If `escape_case` is true, capital letters and the first letter are escaped too, so
+    that no other name differs from this one only in case.
     """
     name = urllib.parse.quote(partition, safe="")
     if escape_case and (first := re.search("[A-Za-z]", partition)):
@@ -60,12 +61,15 @@ def encode_partition_path(partition: str, max_length: int, *, escape_case: bool 
 
 
 def is_case_sensitive_name(partition: str) -> bool:
-    """Check whether a partition's file name depends on case. Letters outside ASCII are always escaped."""
+    """Check whether a partition key has ASCII letters, which make its file name case-sensitive.
+
+    Non-ASCII letters are always escaped.
+    """
     return re.search("[A-Za-z]", partition) is not None
 
 
 def has_exact_name(path: Path, folder: Path) -> bool:
-    """Check whether an existing file below a folder is stored with exactly this spelling."""
+    """Check whether an existing file under `folder` is stored with exactly the spelling and case of `path`."""
     components = takewhile(lambda part: part != folder, (path, *path.parents))
     return all(part.name in os.listdir(part.parent) for part in components)  # noqa: PTH208  # much faster than `iterdir`
 
@@ -79,7 +83,10 @@ def are_aliases(first: str, second: str) -> bool:
 def parse_asset_file_path(
     relative_path: PurePath, suffixes: Iterable[str]
 ) -> tuple[tuple[str, ...], str] | None:
-    """The asset's path and the partition of a file below a root; None for any other file."""
+    """Return the asset key and the partition key for a path relative to a store's root.
+
+    Returns `None` if the file's extension is not one of `suffixes`.
+    """
     suffix = next((suffix for suffix in suffixes if relative_path.name.endswith(f".{suffix}")), None)
     if suffix is None:
         return None
@@ -92,16 +99,16 @@ def parse_asset_file_path(
 
 
 def get_short_name(path: Path) -> str:
-    """The beginning of the names of files that are named after another one: its own name, or a digest of a long one."""
+    """Return the name prefix for a file's staged and earlier versions: its name, or its digest if the name is too long."""
     name = os.fsencode(path.name)
     return path.name if len(name) <= _PREFIX_BYTES_MAX else hashlib.sha256(name).hexdigest()
 
 
 def list_numbered_files(path: Path, folder: str, suffix: str = "") -> list[Path]:
-    """The files in a folder beside a file that have its name, a number and an ending; sorted by name.
+    """Return the files named `<name>.<number><suffix>` for `path` in its sibling directory `folder`, sorted by name.
 
     Raises:
-        OSError: the folder cannot be read.
+        OSError: if the directory can't be read.
     """
     pattern = re.compile(
         rf"{re.escape(get_short_name(path))}\.[0-9a-f]{{{NUMBER_DIGITS}}}{re.escape(suffix)}"

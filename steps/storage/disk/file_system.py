@@ -1,6 +1,6 @@
-"""Sets the modes, groups and access lists of data files, and renames and flushes them on any file system.
+"""Sets the modes, groups, and ACLs of data files, and renames and flushes files on any file system.
 
-Some file systems have no links or modes, or cannot flush a folder.
+Some file systems don't support links or modes, or can't flush a directory.
 """
 
 from __future__ import annotations
@@ -16,34 +16,36 @@ from typing import Final, NamedTuple
 UNSUPPORTED_ERRNOS: Final = frozenset(
     {errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL, errno.EBADF, errno.EPERM}
 )
-"""Errors of file systems that lack an operation: network drives, mounted buckets, and other file systems of FUSE."""
+"""The error numbers that indicate an unsupported operation on network drives, mounted buckets, and other FUSE file
+systems.
+"""
 _IN_USE_ERRNOS: Final = frozenset({errno.EBUSY, errno.ETXTBSY})
 _IN_USE_MAX_S: Final = 10.0
-"""How long to wait for the readers of a file, on a network drive that replaces no open file."""
+"""How long to wait for a file's readers on a network drive that can't replace an open file."""
 _RETRY_INTERVAL_S: Final = 0.05
 
 
 class PermissionModes(NamedTuple):
-    """The mode of a new file, and that of a new folder. The umask of the process applies to both."""
+    """The permission modes for new files and new directories. The process's umask applies to both."""
 
     file: int
     folder: int
 
 
 PRIVATE_MODES: Final = PermissionModes(0o600, 0o700)
-"""Only the owner reads: a table may hold what a permit withholds from everybody else."""
+"""Readable only by the owner, because a table may contain data that a permit withholds from everyone else."""
 GROUP_MODES: Final = PermissionModes(0o640, 0o750)
 SHARED_MODES: Final = PermissionModes(0o644, 0o755)
-"""For the exchange with partners."""
+"""Readable by everyone, for the exchange with partners."""
 
 _ACL_ATTRIBUTES: Final = ("system.posix_acl_access", "system.nfs4_acl")
 
 
 def replace_file(source: Path, target: Path) -> None:
-    """Rename a file, over another one if that exists.
+    """Rename `source` to `target`, replacing any existing file and retrying while that file is in use.
 
     Raises:
-        OSError: the disk refuses, or the other file stays in use.
+        OSError: if the rename fails, or `target` remains in use.
     """
     deadline = time.monotonic() + _IN_USE_MAX_S
     while True:
@@ -64,7 +66,7 @@ def replace_file(source: Path, target: Path) -> None:
 
 
 def flush_folder(folder: Path) -> None:
-    """Make a rename durable, if the file system can do that."""
+    """Call `fsync` on a directory to make a rename durable, if the file system supports it."""
     handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(handle)
@@ -76,10 +78,12 @@ def flush_folder(folder: Path) -> None:
 
 
 def set_mode(path: Path, mode: int) -> None:
-    """Set the mode of a file or folder. If the file system has no modes, its mount decides who can read.
+    """Set the permission mode of a file or directory.
+
+    If the file system doesn't support modes, this does nothing, and the mount options determine who can read.
 
     Raises:
-        OSError: somebody else owns it, or the disk refuses.
+        OSError: if another user owns the path, or the operation fails.
     """
     try:
         path.chmod(mode)
@@ -89,21 +93,23 @@ def set_mode(path: Path, mode: int) -> None:
 
 
 def copy_permissions(file: Path, like: Path, least: int = 0) -> None:
-    """Give a file the owner, group, mode and access list of another, as far as this user and the file system can.
+    """Copy the owner, group, mode, and ACL of `like` to `file`, as far as this user and the file system allow.
 
-    If the group cannot be given, its rights are not given either. A link, and the file of a stranger, give no rights.
+    If the group can't be copied, neither are the group's permission bits. Nothing is copied from a symbolic link, or
+    from another user's file in a sticky directory.
 
     Args:
-        least: rights that the file gets in any case.
+        minimum_mode: permission bits to add to the copied mode.
     """
     with contextlib.suppress(OSError):
         source_status, folder = like.lstat(), like.parent.stat()
         if not stat.S_ISREG(source_status.st_mode):
             return
         if folder.st_mode & stat.S_ISVTX and source_status.st_uid not in (folder.st_uid, os.geteuid()):
-            # In a folder such as /tmp, anybody can lay a file there to read what replaces it.
+            # In a directory such as /tmp, anyone could plant a file in order to gain access to the file that replaces
+            # it.
             return
-        # Only root can give a file to another owner.
+        # Only root can change a file's owner.
         for owner in (source_status.st_uid, -1):
             with contextlib.suppress(OSError):
                 os.chown(file, owner, source_status.st_gid)
@@ -118,7 +124,7 @@ def copy_permissions(file: Path, like: Path, least: int = 0) -> None:
 
 
 def inherit_folder_group(file: Path, folder: Path) -> None:
-    """Give a new file the group of a folder whose files belong to its group (`chmod g+s`)."""
+    """Assign a new file to the group of `folder`, if that directory has the setgid bit (`chmod g+s`)."""
     with contextlib.suppress(OSError):
         status = folder.stat()
         if status.st_mode & stat.S_ISGID:
@@ -126,7 +132,7 @@ def inherit_folder_group(file: Path, folder: Path) -> None:
 
 
 def create_private_folder(folder: Path) -> None:
-    """Make a folder that no other user can enter, whatever is written into it."""
+    """Create a directory that no other user can enter, regardless of the permissions of the files in it."""
     folder.parent.mkdir(PRIVATE_MODES.folder, parents=True, exist_ok=True)
     folder.mkdir(PRIVATE_MODES.folder, exist_ok=True)
     set_mode(folder, PRIVATE_MODES.folder)

@@ -1,4 +1,4 @@
-"""Files that were read: small ones in memory, and large ones in parts, so that they are never in memory as a whole."""
+"""Represents files that were read and hashed. Small files are loaded into memory, and large ones are streamed."""
 
 from __future__ import annotations
 
@@ -17,19 +17,22 @@ from comity.protocol.exchange.sealing import compute_salted_digest
 from comity.steps.tables.open_file import READ_CHUNK_BYTES, OpenFile
 
 FILE_BYTES_MAX: Final = 4 * 1_073_741_824
-"""Largest file that is held in memory, so that exactly the hashed bytes are parsed."""
+"""The largest file that is loaded into memory, which is done so that exactly the hashed bytes are parsed."""
 LARGE_FILE_BYTES: Final = 16 * 1_048_576
-"""Size from which on a file stays on disk while it is used. The table in it takes several times its bytes."""
+"""The size at which a file stays on disk while it is used. The table in it takes several times as much memory."""
 _PENDING_WRITES_MAX: Final = 8
-"""Most writes that wait to be hashed."""
+"""The maximum number of writes that can be waiting to be hashed."""
 
 ContentWriter: TypeAlias = Callable[[BinaryIO], None]
-"""Writes the content of a file into the open file."""
+"""A function that writes content to an open binary file."""
 
 
 @dataclass(frozen=True, slots=True)
 class InMemoryFile:
-    """The bytes of a file with their digest (hex), read once. It is their SHA-256, unless it has a `salt`."""
+    """A file's contents, read into memory once, with their hex digest.
+
+    The digest is the SHA-256 of the contents, unless the file has a `salt`.
+    """
 
     path: Path
     data: bytes
@@ -42,18 +45,21 @@ class InMemoryFile:
 
     @property
     def version_source(self) -> bytes | Path:
-        """Its content for another version: the bytes."""
+        """The source from which to store this file as another version, which is its bytes."""
         return self.data
 
     @property
     def content(self) -> bytes | ContentWriter:
-        """Its content for a copy."""
+        """The bytes to write when copying this file."""
         return self.data
 
 
 @dataclass(frozen=True, slots=True)
 class LargeFile:
-    """As `InMemoryFile`. The file stays open, so a version that replaces it makes no difference."""
+    """A large file that was hashed but stays on disk, with the same interface as `InMemoryFile`.
+
+    The file is kept open, so it can still be read after another version replaces it.
+    """
 
     path: Path
     opened: OpenFile
@@ -66,17 +72,17 @@ class LargeFile:
 
     @property
     def version_source(self) -> bytes | Path:
-        """Its content for another version: the file itself, which is linked and not copied."""
+        """The source from which to store this file as another version: its path, so that it is linked, not copied."""
         return self.path
 
     @property
     def content(self) -> bytes | ContentWriter:
-        """Its content for a copy."""
+        """A function that writes this file's contents, for copying the file."""
         return create_copy_writer(self.opened)
 
     @property
     def is_unchanged(self) -> bool:
-        """Whether the file is still at its path, and nobody has changed it since it was opened."""
+        """Whether the file is still at its path and hasn't been modified since it was opened."""
         try:
             status = self.path.stat(follow_symlinks=False)
         except OSError:
@@ -85,10 +91,10 @@ class LargeFile:
 
     @property
     def data(self) -> bytes:
-        """All bytes, in memory.
+        """The file's entire contents, read into memory.
 
         Raises:
-            OSError: the file cannot be read, or was changed.
+            OSError: if the file can't be read or was modified.
         """
         return self.opened.open_view().read()
 
@@ -97,12 +103,12 @@ F = TypeVar("F", InMemoryFile, LargeFile)
 
 
 def apply_salt(file: F, salt: bytes) -> F:
-    """A file that was hashed without a salt, with the digest that it has as a version. The salt may be empty."""
+    """Return a copy of a hashed file object with `salt` applied to its unsalted digest. The salt may be empty."""
     return replace(file, digest=compute_salted_digest(file.digest, salt), salt=salt)
 
 
 def open_if_large(path: Path) -> OpenFile | None:
-    """Open a large file. Returns None if it cannot be opened, is not a regular file, or is not large."""
+    """Open a regular file of at least `LARGE_FILE_BYTES`. Return `None` for other files, or if opening fails."""
     with contextlib.suppress(OSError):
         status = path.stat(follow_symlinks=False)
         if stat.S_ISREG(status.st_mode) and status.st_size >= LARGE_FILE_BYTES:
@@ -111,7 +117,7 @@ def open_if_large(path: Path) -> OpenFile | None:
 
 
 def create_copy_writer(source: OpenFile) -> ContentWriter:
-    """Writes a copy of an open file."""
+    """Return a function that copies the contents of `source`, in chunks, to another open file."""
 
     def write_copy(file: BinaryIO) -> None:
         view = source.open_view()
@@ -122,7 +128,7 @@ def create_copy_writer(source: OpenFile) -> ContentWriter:
 
 
 class HashingWriter:
-    """A file that is written, and hashed by another thread meanwhile, within a context."""
+    """A file wrapper that hashes everything written to it in a background thread. Use it as a context manager."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -140,7 +146,7 @@ class HashingWriter:
 
     @property
     def digest(self) -> str:
-        """SHA-256 (hex) of everything that was written, after the context."""
+        """The SHA-256 hex digest of everything that was written. It is valid only after the context has exited."""
         return self._hash.hexdigest()
 
     def write(self, data: bytes) -> int:
@@ -157,4 +163,4 @@ class HashingWriter:
         return self._size
 
     def close(self) -> None:
-        """Do nothing: whoever has opened the file closes it."""
+        """Do nothing, because the code that opened the underlying file is responsible for closing it."""

@@ -1,7 +1,7 @@
-"""Parses the local paths of a store's settings (`~`, `file://`), refuses URLs, and checks that a file is writable.
+"""Parses local paths in a store's settings (`~`, `file://`), rejects URLs, and checks that a file is writable.
 
-An address such as `s3://lake/orders` is a valid name of a local folder, too. Written there, a table is lost with the
-machine that the step ran on. So such a setting is an error when the definitions are loaded.
+A URL such as `s3://lake/orders` is also a valid name for a local directory. A table written there would be lost along
+with the machine that ran the step, so such a setting raises an error when the definitions are loaded.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from comity.protocol.errors import ConfigError
 _NON_LOCAL_PREFIX: Final = re.compile(
     r"(:memory:|(?:md|motherduck|ducklake):|[a-z][a-z0-9+.-]+:(?=/))", re.IGNORECASE
 )
-"""How addresses begin. `pathlib` makes `s3:/lake` of `s3://lake`."""
+"""Matches the start of a URL or a non-local database address. `pathlib` turns `s3://lake` into `s3:/lake`."""
 _FILE_URL: Final = re.compile(r"file:(?://(?:localhost)?)?(/(?!/).*)", re.IGNORECASE)
 _WINDOWS_PATH: Final = re.compile(r"([a-z]):[\\/]|\\\\", re.IGNORECASE)
 
 
 def parse_local_path(setting: str, value: Path | str) -> str:
-    """The path that a setting names: `file:///data` is `/data`, and `~/data` is below the user's home.
+    """Return the local path that a setting's value refers to, expanding `~` and converting a `file://` URL.
 
     Raises:
-        ConfigError: the setting names no place on this machine.
+        `ConfigError`: if the value is not a path on this machine.
     """
     original, value = str(value), str(value).strip()
     if value.lower().startswith("file:"):
@@ -45,7 +45,7 @@ def parse_local_path(setting: str, value: Path | str) -> str:
             f" /mnt/{drive}."
         )
     if non_local := _NON_LOCAL_PREFIX.match(value):
-        # The rest of an address may hold a password.
+        # Show only the prefix, because the rest of the URL may contain a password.
         raise ConfigError(
             f"{setting} starts with {non_local[1]} and is not a local path. Object stores, remote databases,"
             " and in-memory databases are not supported here. Specify a path on a local or mounted file"
@@ -57,28 +57,32 @@ def parse_local_path(setting: str, value: Path | str) -> str:
 
 
 def validate_local_path_setting(value: Any, info: Any) -> Any:
-    """A validator of pydantic for such settings. A variable that is set is looked at now, and again in each run."""
+    """Validate a pydantic field that must be a local path.
+
+    If the value is a Dagster `EnvVar` that is set, it is checked now and again in each run.
+    """
     if hasattr(value, "get_value"):
-        # Dagster's EnvVar is the name of a variable.
+        # A Dagster `EnvVar` contains only the name of a variable.
         parse_local_path(info.field_name, value.get_value("") or "")
         return value
     return parse_local_path(info.field_name, value) if isinstance(value, str) else value
 
 
 def require_writable_path(path: Path) -> None:
-    """Check that the paths of a file and its sidecar are free, or hold files that can be replaced.
+    """Check that the paths of a file and its sidecar either don't exist or are files that can be replaced.
 
-    A folder would block the file forever. A device or a pipe would be replaced like a file. If root did this to
-    `/dev/null`, the whole machine would lose it.
+    A directory at either path would block the write permanently. A device or pipe would be replaced like a regular
+    file, and if root did that to `/dev/null`, it would be gone for the whole machine.
 
     Raises:
-        ConfigError: a folder, a device, a pipe or a socket is there, or this user may not write in the folder.
+        `ConfigError`: if a directory, device, pipe, or socket is at either path, or the user can't write to the parent
+            directory.
     """
     from comity.node.os_utils.local_files import is_special_file
     from comity.steps.storage.disk.asset_folder import get_sidecar_path
 
     for target in (path, get_sidecar_path(path)):
-        if os.path.isdir(target) and not os.path.islink(target):  # noqa: PTH112, PTH114  # raise nothing
+        if os.path.isdir(target) and not os.path.islink(target):  # noqa: PTH112, PTH114  # these never raise
             raise ConfigError(
                 f"Cannot write the file {target}, because a directory with that name exists. Move or rename"
                 " the directory."
@@ -88,7 +92,7 @@ def require_writable_path(path: Path) -> None:
                 f"{target} is a device or pipe, and writing to it would replace it with a regular file."
                 " Specify a different path."
             )
-    folder = next(parent for parent in path.absolute().parents if os.path.isdir(parent))  # noqa: PTH112  # raises nothing
+    folder = next(parent for parent in path.absolute().parents if os.path.isdir(parent))  # noqa: PTH112  # never raises
     if not os.access(folder, os.W_OK | os.X_OK):
         raise ConfigError(
             f"Cannot write {path}, because the current user has no write access to {folder}. Comity stages"

@@ -1,16 +1,15 @@
-"""Locks folders and staged files between processes, and tells whether a writer has ended.
+"""Cross-process locks for folders and staged files, and a check for whether a writer has exited.
 
-The system releases a lock when its process ends, however it ends.
-
-`lock_folder` locks a folder: only the process that holds the lock may move versions in the folder.
-
-`WriterLock` shows whether the process that writes something still runs:
+The operating system releases a lock when its process exits for any reason. `lock_folder` locks a folder, and only the
+process that holds that lock may move versions in the folder. `WriterLock` shows whether the process that is writing a
+staged file is still running:
 
     <staged>.lock     locked by the writer of a staged file
-    <staged>.part     the bytes while they are written
+    <staged>.part     the data while it is being written
 
-It names the machine, because some network drives do not show locks to other machines. If the writer runs on another
-machine, or the file system has no locks, nobody can tell whether the writer has ended.
+The lock file contains the writer's hostname, because some network drives don't make locks visible to other machines. If
+the writer runs on another machine, or the file system doesn't support locks, there is no way to know whether the writer
+has exited.
 """
 
 from __future__ import annotations
@@ -27,26 +26,31 @@ from typing import Final
 from comity.steps.storage.disk.file_system import PRIVATE_MODES
 
 LOCK_WAIT_MAX_S: Final = 600.0
-"""How long to wait for another process. It renames files, or copies one version if the file system has no links."""
+"""How long to wait for another process's folder lock. That process only renames files, or copies one version if the
+file system doesn't support links.
+"""
 _RETRY_DELAY_S: Final = 0.002
 _RETRY_DELAY_MAX_S: Final = 0.1
-"""Pauses between tries, doubled each time: renaming takes a few milliseconds."""
+"""The initial and maximum delay between attempts to lock. The delay doubles each time, and starts small because a
+rename takes a few milliseconds.
+"""
 _LOCKING_UNSUPPORTED_ERRNOS: Final = frozenset(
     {errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL, errno.EBADF}
 )
-"""Errors of file systems whose folders cannot be locked, such as some network drives."""
+"""The error numbers from file systems that can't lock directories, such as some network drives."""
 LOCK_SUFFIX: Final = ".lock"
 _NAME_BYTES_MAX: Final = 256
 
 
 @contextlib.contextmanager
 def lock_folder(folder: Path, wait_max_s: float = LOCK_WAIT_MAX_S) -> Generator[None]:
-    """Lock a folder against all other processes and threads that use this lock, until the context ends.
+    """Hold an exclusive advisory lock on a directory, across processes and threads, until the context exits.
 
-    If the file system has no locks, the context begins at once.
+    If the file system doesn't support locks, the context is entered immediately.
 
     Raises:
-        OSError: there is no such folder; `TimeoutError`: another process held the lock for the whole time.
+        OSError: if the directory doesn't exist.
+        TimeoutError: if another process holds the lock for all of `wait_max_s`.
     """
     handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -54,7 +58,7 @@ def lock_folder(folder: Path, wait_max_s: float = LOCK_WAIT_MAX_S) -> Generator[
         yield
     finally:
         with contextlib.suppress(OSError):
-            # Unlock explicitly, because a process that was forked meanwhile holds the same handle.
+            # Unlock explicitly, because a process that was forked in the meantime shares the file descriptor.
             fcntl.flock(handle, fcntl.LOCK_UN)
         os.close(handle)
 
@@ -81,13 +85,13 @@ def _acquire_lock(handle: int, wait_max_s: float) -> None:
 
 
 class WriterLock:
-    """The lock of a process that writes something.
+    """A lock file that shows other processes that the writer of a staged file is still running.
 
-    It lasts until it is released or not used any more, or until the process ends.
+    The lock is held until it is released or garbage collected, or until the process exits.
     """
 
     def __init__(self, path: Path) -> None:
-        """Take the lock, which is a file of its own. Its folder has to exist."""
+        """Create the lock file at `path` and lock it. The parent directory must exist."""
         self._handle = -1
         self._path = path
         while self._handle < 0:
@@ -104,16 +108,16 @@ class WriterLock:
                 self._handle = handle
                 os.write(handle, _get_hostname())
             else:
-                # Before it was locked, another process deleted the file as one that was left over.
+                # Another process deleted the file as a leftover before it was locked, so try again.
                 os.close(handle)
 
     def release(self) -> None:
-        """Delete the lock when the work is settled. Then no process has to look at it any more."""
+        """Delete the lock file and release the lock, once the write is complete and no other process needs to check it."""
         self._path.unlink(missing_ok=True)
         self.abandon()
 
     def abandon(self) -> None:
-        """Release the lock but keep its file, as when a process ends. Then other processes settle the work."""
+        """Release the lock but leave its file, as a process exit would, so that other processes clean up the write."""
         handle, self._handle = self._handle, -1
         if handle >= 0:
             os.close(handle)
@@ -123,7 +127,7 @@ class WriterLock:
 
 
 def is_lock_abandoned(lock: Path) -> bool | None:
-    """Whether the writer that held a lock has ended; None if nobody can tell."""
+    """Check whether the writer that created a lock file has exited. Return `None` if that can't be determined."""
     try:
         handle = os.open(lock, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
     except OSError:
@@ -135,8 +139,8 @@ def is_lock_abandoned(lock: Path) -> bool | None:
     except OSError:
         return None
     else:
-        # The file is empty if its writer ended right after locking it, or is about to lock it. Then there are no staged
-        # bytes yet.
+        # The file is empty if its writer exited right after locking it, or is about to lock it. In both cases, no data
+        # has been staged yet.
         return True if os.read(handle, _NAME_BYTES_MAX) in (_get_hostname(), b"") else None
     finally:
         os.close(handle)
@@ -147,7 +151,7 @@ def _get_hostname() -> bytes:
 
 
 def delete_staged(staged: Path) -> None:
-    """Delete a staged file, and the files that its writer has put next to it."""
+    """Delete a staged file, along with its partial, salt, and lock files."""
     for path in (staged, get_partial_path(staged), get_salt_path(staged), get_lock_path(staged)):
         path.unlink(missing_ok=True)
 
@@ -157,7 +161,10 @@ def get_lock_path(staged: Path) -> Path:
 
 
 def get_salt_path(path: Path) -> Path:
-    """The file with the salt of a version in clear that has no sidecar: a staged one, or a result."""
+    """Return the path of the salt file for an unsealed version that has no sidecar, such as a staged version.
+
+    Versions that are retained for approval use a salt file too.
+    """
     return path.with_name(f"{path.name}.salt")
 
 

@@ -1,4 +1,4 @@
-"""Encrypts and decrypts sealed files, and recognises them without a key. Plaintext is only ever in memory."""
+"""Encrypts and decrypts sealed files, and detects them without a key. Plaintext exists only in memory."""
 
 from __future__ import annotations
 
@@ -32,12 +32,15 @@ from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.open_file import OpenFile
 
 CHUNK_BYTES: Final = 262_144
-"""Bytes that are encrypted or decrypted at once. They stay in the processor's cache."""
+"""The number of bytes to encrypt or decrypt at a time, chosen to fit in the CPU cache."""
 
 
 @dataclass(frozen=True, slots=True)
 class SealedFile:
-    """A sealed file. `digest` (hex) and `size` are what it says of its plaintext: only `opened` finds out."""
+    """A sealed (encrypted) file that hasn't been decrypted yet.
+
+    `digest` (hex) and `size` are the file's own claims about its plaintext, and are verified only by `decrypt`.
+    """
 
     path: Path
     source: OpenFile | bytes = field(repr=False)
@@ -47,25 +50,25 @@ class SealedFile:
 
     @property
     def salt(self) -> bytes:
-        """No salt lies beside it: the ciphertext has it."""
+        """Empty bytes, because a sealed file's salt is inside the ciphertext instead of being stored next to it."""
         return b""
 
     @property
     def version_source(self) -> bytes | Path:
-        """Its content for another version, still sealed."""
+        """The bytes or path from which to store this file as another version, still sealed."""
         return self.source if isinstance(self.source, bytes) else self.path
 
     @property
     def content(self) -> bytes | ContentWriter:
-        """Its content for a copy, still sealed."""
+        """The still-sealed bytes to write when copying this file, or a function that writes them."""
         return self.source if isinstance(self.source, bytes) else create_copy_writer(self.source)
 
     def decrypt(self, key: bytes) -> InMemoryFile:
-        """The plaintext, after its last chunk and its digest were verified.
+        """Decrypt the file into memory, and return the plaintext once its last chunk and its digest are verified.
 
         Raises:
-            FileError: the file is cut or changed, the key is another one, or the plaintext is too large.
-            ConfigError: as `ciphers`.
+            `FileError`: if the file was truncated or modified, the key is wrong, or the plaintext is too large.
+            `ConfigError`: if `import_crypto_module` can't provide the cipher.
         """
         require_sealable_size(self.path, self.size)
         heading, end = self.heading.to_bytes(), _get_size(self.source) - SEALED_FOOTER.size
@@ -82,9 +85,10 @@ class SealedFile:
 def decrypt_chunks(
     path: Path, chunks: Iterable[bytes], key: bytes, context: bytes, size: int
 ) -> InMemoryFile:
-    """The plaintext of a ciphertext, once its last chunk is verified. Raises as `SealedFile.decrypt`.
+    """Decrypt a sequence of ciphertext chunks, and return the plaintext once the last chunk is verified.
 
-    The bytes after the first `size` are the salt of its digest.
+    Any plaintext after the first `size` bytes is the salt for the digest. Raises the same errors as
+    `SealedFile.decrypt`.
     """
     from cryptography.exceptions import InvalidTag
 
@@ -113,7 +117,7 @@ def decrypt_chunks(
 
 
 VersionFile: TypeAlias = InMemoryFile | LargeFile | SealedFile
-"""The file of a version, as it was found."""
+"""The file that contains an asset version, which is in memory, on disk, or still sealed."""
 
 
 def _build_corruption_error(path: Path) -> FileError:
@@ -124,7 +128,7 @@ def _build_corruption_error(path: Path) -> FileError:
 
 
 def require_sealable_size(path: Path, size: int) -> None:
-    """Raises: FileError: a plaintext of this size could not be opened."""
+    """Raise `FileError` if a plaintext of `size` bytes is too large to be decrypted in memory."""
     if size > FILE_BYTES_MAX:
         raise FileError(
             f"{path} is too large to seal. Sealed files are decrypted in memory and are limited to"
@@ -145,11 +149,11 @@ def _read_range(source: OpenFile | bytes, at: int, size: int) -> bytes:
 
 
 def parse_sealed_file(path: Path, source: OpenFile | bytes) -> SealedFile | None:
-    """A file as a sealed one; None if it does not begin like one.
+    """Parse the header and trailer of a sealed file, or return `None` if `source` doesn't start like a sealed file.
 
     Raises:
-        FileError: it is cut or changed.
-        OSError: it cannot be read.
+        `FileError`: if the file was truncated or modified.
+        OSError: if the file can't be read.
     """
     first, length = _read_range(source, 0, SEALED_HEADER_BYTES_MAX), _get_size(source)
     if not first.startswith(MAGIC):
@@ -165,8 +169,12 @@ def parse_sealed_file(path: Path, source: OpenFile | bytes) -> SealedFile | None
 
 
 def open_if_sealed(path: Path) -> SealedFile | None:
-    """Open a file if it is sealed. Raises: FileError: as `parse_sealed_file`."""
-    # If it cannot be read, the reader of plain files says why.
+    """Open `path` without decrypting it if it is a sealed file. Return `None` if it isn't, or if it can't be read.
+
+    Raises:
+        `FileError`: if the sealed file was truncated or modified.
+    """
+    # If the file can't be read, the code that reads unsealed files reports the reason.
     with contextlib.suppress(OSError):
         return parse_sealed_file(path, OpenFile(path))
     return None
@@ -175,7 +183,7 @@ def open_if_sealed(path: Path) -> SealedFile | None:
 def create_sealing_writer(
     data: bytes, digest: str, heading: SealedFileHeader, key: bytes, salt: bytes = b""
 ) -> ContentWriter:
-    """Writes a plaintext with its digest (hex), and the salt of that digest, as a sealed file."""
+    """Return a function that writes `data` as a sealed (encrypted) file, including its hex digest and the salt."""
 
     def write_sealed(file: BinaryIO) -> None:
         encryptor, view = (
@@ -193,7 +201,7 @@ def create_sealing_writer(
 
 
 class PlaintextBuffer(io.BytesIO):
-    """A file in memory that takes no more than can be opened again."""
+    """An in-memory file for data that will be sealed, which rejects writes beyond the size that can be decrypted."""
 
     def __init__(self, path: Path, data: bytes = b"") -> None:
         super().__init__(data)

@@ -1,4 +1,4 @@
-"""The store of tables in a DuckDB database file.
+"""Comity's store for tables in a DuckDB database file.
 
-Begin with `store`. `storage` stages and promotes its versions.
+Start with `steps/storage/duckdb/store.py`. `steps/storage/duckdb/storage.py` stages and commits the store's versions.
 """

@@ -1,8 +1,8 @@
-"""Opens a DuckDB database file by attaching it to an engine that this process has started before.
+"""Opens a DuckDB database file by attaching it to an engine (DuckDB instance) that this process already started.
 
-To start an engine takes ten times as long as to attach a file, and a step opens its database six times. An idle engine
-has no file open, holds no lock and runs no thread, so other processes notice no difference. An engine
-works in the calling thread alone, which is faster for small tables, until `use_all_cores` is called.
+Starting an engine takes ten times as long as attaching a file, and a step opens its database six times. An idle engine
+has no open files, locks, or threads, so it doesn't affect other processes. An engine uses only the calling thread,
+which is faster for small tables, until `use_all_cores` is called.
 """
 
 from __future__ import annotations
@@ -17,16 +17,18 @@ from typing import Any, Final
 from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
 IDLE_ENGINES_MAX: Final = 4
-"""Most idle engines. Each takes some megabytes, and a step seldom uses more than two databases."""
+"""The maximum number of idle engines. Each uses a few megabytes, and a step rarely uses more than two databases."""
 _MIN_ATTACH_VERSION: Final = (1, 4, 1)
-"""An older DuckDB attaches a file that another engine of this process has open, and the two would damage it."""
+"""The oldest DuckDB version that is safe to use this way. Older versions attach a file that another engine in this
+process has open, and the two engines would corrupt it.
+"""
 _ASYNC_THREADS_VERSION: Final = (2,)
 _ENGINE_CATALOG: Final = "memory"
 
 _idle_engines: Final[dict[Path, Any]] = {}
-"""An engine can reach the files of one database only."""
+"""The idle engines by database path. Each engine can access the files of only one database."""
 _inherited_engines: Final[list[Any]] = []
-"""The engines of the parent process. A forked process neither uses nor ends them."""
+"""The engines inherited from the parent process, which a forked process must neither use nor close."""
 
 
 def _reset_engines_after_fork() -> None:
@@ -38,14 +40,14 @@ os.register_at_fork(after_in_child=_reset_engines_after_fork)
 
 
 class _AttachedConnection:
-    """A connection to an attached database. When it is closed, the file is closed, and the engine is idle."""
+    """A connection to an attached DuckDB file. Closing it detaches the file and leaves the engine idle for reuse."""
 
     def __init__(self, engine: Any, path: Path, catalog: str) -> None:
         self._engine, self._path, self._catalog = engine, path, catalog
         self._connection = engine.cursor()
         self._connection.execute(f"USE {catalog}")
         self.reusable = True
-        """False once the settings of the engine have changed."""
+        """False once the engine's settings have changed."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._connection, name)
@@ -54,7 +56,7 @@ class _AttachedConnection:
         self._connection.close()
         try:
             self._engine.execute(f"DETACH {self._catalog}")
-        except Exception:  # noqa: BLE001  # after a fatal error, such as a full disk, DuckDB refuses everything
+        except Exception:  # noqa: BLE001  # DuckDB rejects everything after a fatal error
             self.reusable = False
         if not self.reusable:
             self._engine.close()
@@ -65,20 +67,24 @@ class _AttachedConnection:
 
 
 def use_all_cores(connection: Any) -> None:
-    """Prepare a connection for many rows. Its engine ends with it, so the caller may change other settings, too."""
+    """Enable multithreading on a DuckDB connection that will process many rows.
+
+    The connection's DuckDB instance is then closed with it instead of being reused, so the caller may change other
+    settings too.
+    """
     if isinstance(connection, _AttachedConnection) and connection.reusable:
         connection.reusable = False
         connection.execute("RESET threads")
 
 
 def connect(duckdb: Any, path: Path, catalog: str, settings: Mapping[str, str], *, writes: bool) -> Any:
-    """Open a database file as `duckdb.connect` does, and without access to other files.
+    """Open a database file as `duckdb.connect` does, but with access to other files disabled.
 
     Args:
         catalog: the name that DuckDB gives the database.
 
     Raises:
-        duckdb.Error: it cannot be opened.
+        duckdb.Error: if the file can't be opened.
     """
     version = tuple(map(int, re.findall(r"\d+", duckdb.__version__)))
     if version < _MIN_ATTACH_VERSION or catalog.casefold() in (_ENGINE_CATALOG, ""):
@@ -88,7 +94,7 @@ def connect(duckdb: Any, path: Path, catalog: str, settings: Mapping[str, str], 
     attach = f"ATTACH {quote_literal(path)} AS {name} (TYPE duckdb{'' if writes else ', READ_ONLY'})"
     engine = _idle_engines.pop(path, None)
     if engine is not None:
-        # A new engine says what is wrong, or follows a link that has changed.
+        # If this fails, a new engine either reports the error or follows a symbolic link that has changed.
         with contextlib.suppress(duckdb.Error):
             return _AttachedConnection(engine.execute(attach), path, name)
         engine.close()
@@ -100,7 +106,8 @@ def connect(duckdb: Any, path: Path, catalog: str, settings: Mapping[str, str], 
         ":memory:", config={**settings, **single_thread_settings, "temp_directory": f"{path}.tmp"}
     )
     try:
-        # DuckDB keeps the files of an attached database within reach, whatever its version calls its logs.
+        # Attach first: DuckDB still allows access to an attached database's files, whatever its version names the log
+        # files.
         return _AttachedConnection(
             engine.execute(f"{attach}; SET enable_external_access = false"), path, name
         )

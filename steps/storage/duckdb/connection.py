@@ -1,9 +1,8 @@
-"""Opens the DuckDB store's file for a short time, waits while it is busy (`busy_max_s`), and sets its rights.
+"""Opens short-lived connections to the DuckDB store's database file, and sets the file's permissions.
 
-Only this module translates DuckDB's exceptions.
-
-DuckDB lets one process write at a time, and no other process can read meanwhile. So a connection is open only during a
-read or write, never during other work. A process that finds the file in use waits for its turn, for a limited time.
+DuckDB allows one writing process at a time, and no other process can read in the meantime. A connection is therefore
+open only during a read or a write. A process that finds the file in use waits for up to `busy_max_s` seconds. This is
+the only module that translates DuckDB's exceptions.
 """
 
 from __future__ import annotations
@@ -32,30 +31,34 @@ from comity.steps.storage.duckdb.attaching import connect
 from comity.steps.storage.interfaces import FileError, translate_disk_errors
 
 Connection: TypeAlias = Any
-"""A duckdb.DuckDBPyConnection. Nothing of DuckDB's types leaves the modules that are named after it."""
+"""A `duckdb.DuckDBPyConnection`. DuckDB's types are used only inside the DuckDB-specific modules."""
 
 BUSY_MAX_S: Final = 60.0
-"""How long to wait for a database that another process has open. Writing a large version takes seconds."""
+"""The default time to wait for a database that another process has open. Writing a large version takes seconds."""
 BUSY_LIMIT_S: Final = 3_600.0
-"""Longest wait that can be configured: as long as a step may wait for its decision."""
+"""The largest allowed `busy_max_s`, which equals the longest time that a step may wait for its decision."""
 _PAUSE_S: Final = 0.01
 _PAUSE_MAX_S: Final = 0.5
-"""Pauses between tries, doubled each time: a free file is taken soon, and a busy file costs little."""
+"""The longest pause between connection attempts. The pause doubles after each attempt, so that a free file is opened
+quickly and a busy file is cheap to poll.
+"""
 _RESERVED_CATALOGS: Final = frozenset({"main", "system", "temp"})
 _WAL_SUFFIX: Final = ".wal"
-"""Ending of the write-ahead log: the file next to a database that DuckDB writes first."""
+"""The suffix of the write-ahead log (WAL), the file next to a database that DuckDB writes changes to first."""
 
 _SETTINGS: Final = {
-    # The content of a database cannot load code, even if somebody planted it. `connect` keeps it from other files.
+    # Prevent a database's content, even if malicious, from loading code. `connect` also blocks access to other files.
     "autoinstall_known_extensions": "false",
     "autoload_known_extensions": "false",
-    # Rows are read in the order in which they were written: it is part of a version's digest.
+    # Rows must be read in the order in which they were written, because a version's digest depends on row order.
     "preserve_insertion_order": "true",
-    # A new database can be opened by other programs with an older DuckDB, down to the oldest that Comity works with.
+    # Let other programs open a new database with an older DuckDB release, down to the oldest that Comity supports.
     "storage_compatibility_version": "v1.3.0",
 }
 _SAFE_ERROR_TYPES: Final = ("IOException", "ConnectionException", "CatalogException", "PermissionException")
-"""Errors whose text names files and tables. The text of other errors may hold values, and is not repeated."""
+"""The DuckDB errors whose messages mention only files and tables. Other messages may contain data values, so they are
+not shown.
+"""
 _DISK_FULL: Final = os.strerror(errno.ENOSPC)
 _LOCKED_PATTERN: Final = re.compile(r"Could not set lock on file")
 _ALREADY_OPEN_MESSAGE: Final = "Unique file handle conflict"
@@ -63,7 +66,7 @@ _LOCK_HOLDER_PATTERN: Final = re.compile(r"PID (\d+)")
 
 _database_locks_guard: Final = threading.Lock()
 _database_locks: Final[dict[Path, threading.Lock]] = {}
-"""One lock for each database, because this process can open a database in only one way at a time."""
+"""One lock per database file, because a process can have a database open in only one mode at a time."""
 
 
 class DatabaseBusyError(FileError):
@@ -73,7 +76,7 @@ class DatabaseBusyError(FileError):
 
 
 def require_duckdb() -> Any:
-    """Import `duckdb`, or raise a `ConfigError` that says what to install."""
+    """Import and return `duckdb`, or raise `ConfigError` with installation instructions if it is missing."""
     if importlib.util.find_spec("duckdb") is None:
         raise ConfigError(
             "Storing tables in DuckDB requires the duckdb package. Install the extras from the same source"
@@ -86,15 +89,17 @@ def require_duckdb() -> Any:
 def open_duckdb(
     path: Path, *, writes: bool, busy_max_s: float = BUSY_MAX_S, group: bool = False
 ) -> Generator[Connection]:
-    """Open a database file until the context ends. For writing, a missing file is created.
+    """Open a DuckDB database file and yield a connection that is closed when the context exits.
+
+    If `writes` is true and the file doesn't exist, it is created.
 
     Args:
-        group: whether the group of the file can read it.
+        group: whether the file's Unix group may read it.
 
     Raises:
-        DatabaseBusyError: the database was in use for the whole time.
-        FileError: it cannot be opened, read or written.
-        ConfigError: DuckDB is not installed.
+        DatabaseBusyError: if the database is still in use after `busy_max_s` seconds.
+        `FileError`: if the database cannot be opened, read, or written.
+        `ConfigError`: if DuckDB is not installed.
     """
     duckdb = require_duckdb()
     deadline = time.monotonic() + busy_max_s
@@ -112,7 +117,7 @@ def open_duckdb(
 
 @contextlib.contextmanager
 def translate_duckdb_errors(path: Path) -> Generator[None]:
-    """Turn DuckDB's errors within the context into a `FileError` that names the database."""
+    """Convert DuckDB errors raised inside the context to a `FileError` that includes the database path."""
     try:
         yield
     except require_duckdb().Error as exc:
@@ -120,23 +125,23 @@ def translate_duckdb_errors(path: Path) -> Generator[None]:
 
 
 def get_catalog_name(path: Path) -> str:
-    """DuckDB's name for the database in a file: the first part of the file's name.
+    """Return DuckDB's catalog name for a database file, which is the first dot-separated part of the file name.
 
-    If DuckDB itself uses this name, it appends `_db`.
+    DuckDB appends `_db` if that name is reserved.
     """
     name = next((part for part in path.name.split(".") if part), "")
     return f"{name}_db" if name.casefold() in _RESERVED_CATALOGS else name
 
 
 def fetch_all_rows(connection: Connection, sql: str, *parameters: object) -> list[tuple[Any, ...]]:
-    """Return all rows of a query. An unfinished result would block the connection."""
+    """Run a query and return all of its rows, because a partially fetched result would block the connection."""
     rows: list[tuple[Any, ...]] = connection.execute(sql, list(parameters)).fetchall()
     return rows
 
 
 @contextlib.contextmanager
 def run_in_transaction(connection: Connection) -> Generator[None]:
-    """Run the context as one transaction. At its end, all changes are on disk, or none."""
+    """Run the enclosed statements in one transaction, which commits on success and rolls back on an exception."""
     connection.execute("BEGIN TRANSACTION")
     try:
         yield
@@ -182,7 +187,7 @@ def _connect(duckdb: Any, path: Path, modes: PermissionModes, *, writes: bool) -
     wal_path = _get_wal_path(path)
     with translate_disk_errors(f"Cannot set the permissions of {path}"):
         if wal_path.exists():
-            # A process left this log when it ended before DuckDB had moved all rows into the database.
+            # The WAL was left by a process that exited before DuckDB had moved all rows into the database.
             copy_permissions(wal_path, path)
         connection = connect(duckdb, path, get_catalog_name(path), _SETTINGS, writes=writes)
         if writes:
@@ -190,7 +195,8 @@ def _connect(duckdb: Any, path: Path, modes: PermissionModes, *, writes: bool) -
                 set_mode(path, modes.file)
             elif modes is GROUP_MODES:
                 copy_permissions(path, path, least=GROUP_MODES.file)
-            # DuckDB would create the log readable for everyone, and the log holds rows. DuckDB uses an existing file.
+            # The WAL contains rows, and DuckDB would create it world-readable. Create it first, because DuckDB reuses
+            # an existing file.
             wal_path.touch(PRIVATE_MODES.file)
             copy_permissions(wal_path, path)
     return connection
@@ -201,7 +207,7 @@ def _get_wal_path(path: Path) -> Path:
 
 
 def _remove_empty_wal(path: Path) -> None:
-    """Delete an empty log while no other process can have the database open."""
+    """Delete the write-ahead log if it is empty. Call this only while no other process can open the database."""
     wal_path = _get_wal_path(path)
     with contextlib.suppress(OSError):
         if wal_path.stat().st_size == 0:
@@ -224,10 +230,10 @@ def _acquire_database_lock(path: Path, busy_max_s: float) -> Generator[None]:
 
 
 def _format_redacted_error(exc: Exception) -> str:
-    """DuckDB's error message in one line, without text that may hold values."""
+    """Format a DuckDB error as one line, omitting any text that could contain data values."""
     kind = type(exc).__name__
     if _DISK_FULL in str(exc):
-        # DuckDB reports a full disk with several kinds of errors.
+        # Match on the message, because DuckDB reports a full disk with several exception types.
         return f"DuckDB error: {_DISK_FULL}"
     if kind not in _SAFE_ERROR_TYPES:
         return f"DuckDB error ({kind})"

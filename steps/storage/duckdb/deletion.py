@@ -1,7 +1,8 @@
-"""Finds and deletes the tables of versions that are out of date, in a DuckDB store and its separate databases.
+"""Finds and deletes the tables of out-of-date versions in a DuckDB store and its separate databases.
 
-A dropped table leaves its rows in the file, so the database is written anew. The entry of a version stays in
-`comity.versions`: no earlier version becomes the current one, and a second try finds the version again.
+The separate databases contain the results of previews and other execution modes. Dropping a table leaves its rows in
+the file, so the whole database is rewritten. The version's entry stays in `comity.versions`, so that no earlier version
+becomes current and a retry finds the version again.
 """
 
 from __future__ import annotations
@@ -34,12 +35,14 @@ from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
 @dataclass(slots=True)
 class OutOfDateTables:
-    """The tables of one version.
+    """The DuckDB tables that still store the rows of one out-of-date version.
 
     Attributes:
-        tables: by each database that has its partition, and so may hold its rows, the tables that are left.
-        slot: its place in these databases.
-        doubt: why another table may hold its rows. Then nothing of the version is deleted.
+        tables: the names of the remaining tables, for each database that has the version's partition and so may contain
+            its rows.
+        slot: the asset partition under which these databases store the version.
+        skip_reason: an explanation of why another table may also contain the version's rows. If it is set, none of the
+            version's tables are deleted.
     """
 
     version: OutOfDateVersion
@@ -54,13 +57,15 @@ class OutOfDateTables:
 def find_out_of_date_tables(
     store: Path, outdated: Mapping[tuple[str, str, int], OutOfDateVersion]
 ) -> list[OutOfDateTables]:
-    """The old versions of those partitions that a store has records of. A version may have no table left.
+    """Find the remaining tables of each out-of-date version whose partition the DuckDB store has an entry for.
+
+    A returned version may have no tables left.
 
     Args:
-        old: by asset, partition and generation.
+        outdated: the out-of-date versions, keyed by asset, partition, and generation.
 
     Raises:
-        FileError: a database cannot be read.
+        `FileError`: if a database cannot be read.
     """
     by_partition = defaultdict[tuple[str, str], list[OutOfDateTables]](list)
     for key in sorted(outdated):
@@ -110,11 +115,14 @@ def _collect_out_of_date_tables(
 
 
 def delete_tables(client: NodeClient, outdated: Sequence[OutOfDateTables]) -> int:
-    """Drop the tables, write their databases anew, and only then have the node sign. Returns the number of tables.
+    """Drop the tables of out-of-date versions and rewrite their databases, then have the node record the deletion.
+
+    Returns:
+        The number of tables that were dropped.
 
     Raises:
-        FileError: a database is busy, has a second name, or cannot be written anew.
-        NodeError: the node does not answer.
+        `FileError`: if a database is busy, has another hard link, or cannot be rewritten.
+        `NodeError`: if the node doesn't respond.
     """
     for database in sorted({database for version in outdated for database in version.tables}):
         in_database = [version for version in outdated if database in version.tables]
@@ -128,7 +136,7 @@ def delete_tables(client: NodeClient, outdated: Sequence[OutOfDateTables]) -> in
 
 
 def _rewrite_without_versions(database: Path, outdated: Sequence[OutOfDateTables]) -> None:
-    # A connection reaches other files only in this folder.
+    # Write the copy in the database's `.tmp` directory, the only place where a connection can access other files.
     file, temp_path = database.resolve(), Path(f"{database}.tmp", "anew")
     original_stat = file.stat()
     if original_stat.st_nlink > 1:
@@ -136,7 +144,8 @@ def _rewrite_without_versions(database: Path, outdated: Sequence[OutOfDateTables
             f"{database} has another hard link, through which the deleted rows would remain readable. Remove"
             " that link first."
         )
-    # To close any descriptor of a file ends this process's lock on it, so both are closed after the connection.
+    # Closing any descriptor of a file releases this process's lock on the file, so both files are closed after the
+    # connection.
     with ExitStack() as descriptors, open_duckdb(database, writes=True) as connection:
         with run_in_transaction(connection):
             for name in (name for version in outdated for name in version.tables[database]):
@@ -160,5 +169,5 @@ def _rewrite_without_versions(database: Path, outdated: Sequence[OutOfDateTables
         os.fsync(new_file.fileno())
         temp_path.replace(file)
         flush_folder(file.parent)
-        # A process that has just opened the old file fails, instead of writing where nobody reads.
+        # Make a process that has just opened the old file fail, instead of writing to a file that nobody will read.
         old_file.truncate(0)

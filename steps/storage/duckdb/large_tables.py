@@ -1,7 +1,7 @@
-"""Large tables in a DuckDB database: written and read in batches, and never in memory as a whole.
+"""Reads and writes large DuckDB tables in batches, without loading a whole table into memory.
 
-Records name another digest of them than of small tables (docs/spec/table.md). So the name of the table of a large
-version begins with `large_`. Every function here takes a connection.
+Large tables use a different digest than small tables (docs/spec/table.md), so the table name of a large version starts
+with `large_`.
 """
 
 from __future__ import annotations
@@ -36,17 +36,18 @@ _READ_BATCH_ROWS: Final = 16_384
 _BASE_MEMORY_MB: Final = 192
 _MEMORY_PER_COLUMN_MB: Final = 4
 _BUFFERED_ROWS: Final = 8 * 122_880
-"""The memory that DuckDB may use for a large table: so much, more for each column, and so many rows. DuckDB writes
-rows in groups of 122,880, and fails without memory for some groups."""
+"""The number of rows that DuckDB's memory limit leaves room for, on top of the base and per-column amounts. DuckDB
+writes rows in groups of 122,880, and fails unless it has memory for several groups.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredTable:
-    """A table of an open database. Its rows are read on demand, in the order in which they were written."""
+    """A table in an open DuckDB database, whose rows are read lazily in the order in which they were written."""
 
     connection: Connection
     source: str
-    """The table in SQL."""
+    """The table's quoted SQL name."""
 
     @property
     def schema(self) -> Any:
@@ -55,10 +56,10 @@ class StoredTable:
         return convert_timestamps_to_utc(self._open_reader("*", "LIMIT 0").schema.empty_table()).schema
 
     def __len__(self) -> int:
-        return int(fetch_all_rows(self.connection, f"SELECT count(*) FROM {self.source}")[0][0])  # noqa: S608  # a quoted name
+        return int(fetch_all_rows(self.connection, f"SELECT count(*) FROM {self.source}")[0][0])  # noqa: S608  # the name is quoted
 
     def iter_batches(self, names: Sequence[str] | None = None) -> Generator[Table]:
-        """The rows of some columns, or of all, in batches."""
+        """Yield the table's rows in batches, with only the columns in `names`, or all columns if `names` is `None`."""
         from comity.steps.tables.arrow import pa
         from comity.steps.tables.original_types import convert_timestamps_to_utc
 
@@ -66,16 +67,18 @@ class StoredTable:
             yield convert_timestamps_to_utc(pa.Table.from_batches([batch]))
 
     def _open_reader(self, columns: str, more: str = "") -> Any:
-        relation = self.connection.sql(f"SELECT {columns} FROM {self.source} {more}")  # noqa: S608  # quoted names
+        relation = self.connection.sql(f"SELECT {columns} FROM {self.source} {more}")  # noqa: S608  # the names are quoted
         _limit_memory(self.connection, len(relation.columns))
         return open_relation_reader(relation, _READ_BATCH_ROWS)
 
 
 def write_large_table(connection: Connection, table: BatchedTable) -> tuple[str, TableDigest]:
-    """Write a large table into a table that no view shows. Returns the name of the new table, and its digest.
+    """Stream a large table into a new database table, and return the new table's name and digest.
+
+    No view exposes the new table yet.
 
     Raises:
-        UnwritableError: the rows cannot be had, or the database cannot hold one of them.
+        `UnwritableError`: if the rows cannot be read, or the database cannot store one of them.
     """
     from comity.steps.tables.arrow import pa
     from comity.steps.tables.digest import LargeTableHasher, cast_to_canonical_types
@@ -90,7 +93,7 @@ def write_large_table(connection: Connection, table: BatchedTable) -> tuple[str,
             for group in groups:
                 yield from group.to_batches()
         except BaseException as exc:
-            # DuckDB reads the batches, and replaces the error by its own.
+            # Save the original exception, because DuckDB consumes this generator and raises its own error instead.
             errors.append(exc)
             raise
 
@@ -110,7 +113,7 @@ def write_large_table(connection: Connection, table: BatchedTable) -> tuple[str,
 
 
 def compute_large_digest(table: BatchedTable) -> TableDigest:
-    """The digest of a large table that is not written."""
+    """Compute the digest of a large table by streaming its batches, without writing the table anywhere."""
     from comity.steps.tables.digest import LargeTableHasher
 
     with LargeTableHasher(table.schema) as digest:
@@ -122,18 +125,19 @@ def compute_large_digest(table: BatchedTable) -> TableDigest:
 def read_large_table(
     connection: Connection, name: str, folder: Path | None, types: str
 ) -> tuple[ParquetTable | None, TableDigest]:
-    """Read the table of a large version once: a copy of exactly the rows that were hashed, and their digest.
+    """Copy a large version's rows to a temporary file while hashing them, and return the copy and the digest.
 
-    The copy is a file without a name, which ends with its last reader. So the database is free while a step reads.
+    The table is read once, so the copy contains exactly the rows that were hashed. The copy is an unnamed file that
+    disappears when its last reader closes it. Reading from the copy leaves the database free while a step runs.
 
     Args:
-        folder: the place of the copy; None if only the digest is wanted. If the folder cannot be written, the copy is
-            among the temporary files of the system.
-        types: the types that the table had before the database kept it, as text.
+        folder: the directory for the copy, or `None` to compute only the digest. If the directory is not writable, the
+            system's temporary directory is used.
+        types: the serialized column types that the table had before it was stored in the database.
 
     Raises:
-        FileError: the disk refuses the copy.
-        UnwritableError: the table has a column type that no version can have.
+        `FileError`: if the copy cannot be written.
+        `UnwritableError`: if the table has a column type that versions don't support.
     """
     from comity.steps.tables.batches import BatchedTable
     from comity.steps.tables.digest import LargeTableHasher
@@ -155,14 +159,15 @@ def read_large_table(
             file.flush()
             return ParquetTable(OpenFile(file.fileno())), digest.compute_digest()
     except TypesChangedError:
-        # Somebody else has changed the text. The values are verified, and have the types of the database.
+        # Someone has modified the saved types. Use the database's types instead, since the values are verified either
+        # way.
         return read_large_table(connection, name, folder, "")
     except OSError as exc:
         raise FileError(f"Cannot create a temporary copy of {name} for reading: {exc.strerror}") from exc
 
 
 def _limit_memory(connection: Connection, columns: int, row_bytes: int = 0) -> None:
-    """Bound the memory of DuckDB, which otherwise keeps all that it has read or written."""
+    """Set DuckDB's memory limit to fit the table's width, because DuckDB otherwise caches all that it reads or writes."""
     megabytes = _BASE_MEMORY_MB + _MEMORY_PER_COLUMN_MB * columns + _BUFFERED_ROWS * row_bytes // 1_000_000
     use_all_cores(connection)
     connection.execute(f"SET memory_limit = '{megabytes}MB'")

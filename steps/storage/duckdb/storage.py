@@ -1,6 +1,7 @@
-"""Stages, verifies, promotes and reads versions in the DuckDB store, and takes in a `WrittenTable`.
+"""Implements the DuckDB store's operations: staging, verifying, committing, and reading asset versions.
 
-Each version has its own table in one database file; a view shows the current one.
+Each version has its own table in a single database file, and a view exposes the current version. The store can also
+import a `WrittenTable`, which a step wrote to a separate database.
 """
 
 from __future__ import annotations
@@ -91,12 +92,15 @@ class WrittenTable:
 
 @dataclass(frozen=True, slots=True)
 class PreparedTable:
-    """A table in the types that the database holds, or a large table as it came.
+    """A table that is ready to be staged in DuckDB.
+
+    A small table has been converted to the types that the database stores. A large table is left unchanged.
 
     Attributes:
-        types: the types that it had before, as text. Those of a large table are known when it is written.
-        beyond: why the table exceeds its permit. Then none of it is written.
-        restricted: nothing is taken out of a table that the work has written.
+        types: the table's original column types, serialized. For a large table, they are known only after it is
+            written.
+        permit_violation: the error that explains how the table exceeds its permit. If it is set, no rows are written.
+        restricted: always `None`, because this store never removes data from a table that the step wrote directly.
     """
 
     table: Table | BatchedTable
@@ -106,16 +110,16 @@ class PreparedTable:
 
     @property
     def size(self) -> int:
-        # Nothing joins a large table.
+        # A large table has no `nbytes`. Report the batch limit, so that no further version is added to its batch.
         return int(getattr(self.table, "nbytes", BATCH_BYTES))
 
 
 @dataclass(frozen=True, slots=True)
 class StagedTable:
-    """The name of a table that no view shows, and the digest of the rows that were written into it.
+    """A new version's database table, which no view exposes yet, and the digest of the rows written to it.
 
-    `beyond`: why nothing was written. Then there is no such table, and the digest is that of the rows that the work
-    made.
+    If `permit_violation` is set, it explains why nothing was written. In that case the table doesn't exist, and
+    `digest` is the digest of the rows that the step produced.
     """
 
     slot: AssetPartition
@@ -126,10 +130,13 @@ class StagedTable:
 
 @dataclass(frozen=True, slots=True)
 class LoadedTable:
-    """A version as it was read, once: its entry with the sidecar, its rows, and their digest.
+    """A version that was read from DuckDB in one pass: its catalog entry (with the sidecar), rows, and digest.
 
-    `table`: the rows of a large version are in a copy that only this process has, or None if only the digest is wanted.
-    `types`: the types that the table had before the database kept it, as text. A large version has them already.
+    Attributes:
+        table: the rows. For a large version, this is a copy that is private to this process, or `None` if only the
+            digest was requested.
+        types: the serialized column types that the table had before it was stored. They are already applied to a large
+            version's copy.
     """
 
     version: VersionEntry
@@ -138,7 +145,7 @@ class LoadedTable:
     types: str
 
     def to_typed_table(self) -> object:
-        """The table with the types that it had before the database kept it."""
+        """Return the table with the column types that it had before it was stored in the database."""
         from comity.steps.tables.original_types import restore_original_types
 
         return self.table if self.version.is_large else restore_original_types(self.table, self.types)
@@ -146,20 +153,23 @@ class LoadedTable:
 
 @dataclass(frozen=True, slots=True)
 class _Transaction:
-    """A transaction, and the state that several changes within it share."""
+    """An open DuckDB transaction, with the state that the operations inside it share."""
 
     connection: Connection
     checked_assets: set[tuple[str, ...]] = field(default_factory=set[tuple[str, ...]])
-    """The assets whose names were checked."""
+    """The keys of the assets whose names have already been checked for conflicts."""
     stale_views: dict[tuple[str, ...], AssetPartition] = field(
         default_factory=dict[tuple[str, ...], AssetPartition]
     )
-    """One slot of each asset whose view has to be made again."""
+    """The assets whose views must be recreated before the commit, each with one of its partitions."""
 
 
 @dataclass(frozen=True, slots=True)
 class _ReadAheadBuffer:
-    """Slots that are about to be read, and versions that were read ahead. Each version is returned once."""
+    """The partitions that are about to be read, and the versions prefetched for them.
+
+    Each prefetched version is returned only once.
+    """
 
     pending: list[AssetPartition]
     loaded: dict[AssetPartition, LoadedTable | None] = field(
@@ -169,14 +179,14 @@ class _ReadAheadBuffer:
 
 @dataclass(frozen=True, slots=True)
 class DuckDBStorage(Storage[PreparedTable, StagedTable]):
-    """Tables in a database file.
+    """Storage for asset versions as tables in a DuckDB database file.
 
     Attributes:
-        versions: how many versions before the newest are kept of each slot.
-        busy_max_s: how long to wait while another process has the database open.
-        group: whether the group of the database can read it.
-        change: the transaction that includes all changes, if there is one (`together`).
-        ahead: the slots that are read together (`expecting`).
+        versions: the number of previous versions to retain for each partition.
+        busy_max_s: the number of seconds to wait while another process has the database open.
+        group: whether the database file's Unix group may read it.
+        active_transaction: the transaction that all operations share inside `Storage.open_batch`, if any.
+        read_ahead: the prefetch buffer that `Storage.with_expected_reads` sets up, if any.
     """
 
     path: Path
@@ -261,7 +271,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             )
         source = f"{quote_identifier(written.schema)}.{quote_identifier(written.table)}"
         with open_duckdb(path, writes=False, busy_max_s=self.busy_max_s) as connection:
-            relation = connection.sql(f"SELECT * FROM {source}")  # noqa: S608  # a quoted name
+            relation = connection.sql(f"SELECT * FROM {source}")  # noqa: S608  # the name is quoted
             require_lossless_arrow_types(relation)
             table = StoredTable(connection, source)
             schema, rows = table.schema, table.iter_batches()
@@ -269,7 +279,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             if rest is None or path.resolve() == self.path.resolve():
                 cells = collect_table(BatchedTable(schema, chain(first, rows)))
             else:
-                # The connection has to be free for the next query.
+                # Close the reader to free the connection for the next query.
                 rows.close()
                 cells = BatchedTable(schema, self._iter_written_batches(path, source))
             if permitted is None:
@@ -277,13 +287,13 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             try:
                 require_within_permit(TableToCheck(schema.names, table.iter_batches, "written"), permitted)
             except UnwritableError as exc:
-                # Rows stay in a database file even after their table is dropped. So this table is never written.
+                # Never write this table, because rows remain in a database file even after their table is dropped.
                 return replace(self.prepare(cells), permit_violation=exc)
             require_no_unrestrictable_columns(
                 iter_nested_columns(with_relation_type_markers(schema.empty_table(), relation).schema),
                 permitted,
             )
-        # The type of an enum also lists values that no row has.
+        # Rebuild the table if data is withheld, because an enum type also lists values that appear in no row.
         return self.prepare(
             restrict_table(cells, with_obligations_satisfied(permitted)).table
             if is_withholding_data(permitted)
@@ -291,7 +301,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         )
 
     def _iter_written_batches(self, path: Path, source: str) -> Iterator[Table]:
-        """The rows of a table in another database, which is open while they are read."""
+        """Yield batches of a table that a step wrote to another database, which stays open during the iteration."""
         with open_duckdb(path, writes=False, busy_max_s=self.busy_max_s) as connection:
             yield from StoredTable(connection, source).iter_batches()
 
@@ -319,13 +329,13 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             raise staged.permit_violation
         with self._open_connection(writes=False) as connection:
             if staged.digest.media_type != TABLE_MEDIA_TYPE:
-                # The next reader finds out whether somebody else has changed the table since it was written.
+                # A large table is not hashed again here. The next reader detects any change made since it was written.
                 stored = StoredTable(connection, quote_version_table(staged.name))
                 result = TableToCheck(stored.schema.names, stored.iter_batches)
                 return _verify_and_measure(staged, result, stored, permitted, declared)
             table = read_all_rows(connection, quote_version_table(staged.name))
         if compute_table_digest(table) != staged.digest:
-            # Somebody else has changed the table since it was written.
+            # Someone else has modified the table since it was written.
             raise build_unwritable_error(
                 "staged_bytes_changed", "The staged data was modified after it was written."
             )
@@ -357,7 +367,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             raise FileError(f"The staged data for {slot.describe()} is no longer in {self.path}.")
 
     def put_ungoverned(self, slot: AssetPartition, prepared: PreparedTable) -> None:
-        # Without a policy, no record covers the staged versions, so old ones can be deleted.
+        # No policy applies, so no record refers to the staged versions, and old ones are safe to delete.
         self._delete_abandoned(slot, "")
         self.commit_version(slot, self.stage(slot, prepared), b"")
 
@@ -372,12 +382,15 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             )
 
     def _commit_version(self, txn: _Transaction, slot: AssetPartition, name: str, sidecar: bytes) -> bool:
-        """Put a version in place. Returns whether it is in place, now or before, or a later version has followed it."""
+        """Commit the staged version whose table is called `name`, and return whether the commit took effect.
+
+        The result is also true if the version was already committed, or if a later version has superseded it.
+        """
         new = parse_generation(sidecar)
         versions = list_partition_versions(txn.connection, slot, sidecars=False)
         last = max((entry.number for entry in versions), default=0)
         if [entry.number for entry in versions if entry.name == name] != [0] or (new and new.number <= last):
-            # The version may be in place already, or a later one may be. The sidecars of the other versions tell.
+            # This version or a later one may already be committed. Load the other versions' sidecars to find out.
             versions = list_partition_versions(txn.connection, slot)
         if any(entry.number and (entry.name, entry.sidecar) == (name, sidecar) for entry in versions):
             return True
@@ -402,11 +415,11 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
                 version for version in _list_versions_if_initialized(connection, slot) if version.number
             ]
             newest_first = versions[::-1]
-            # Several versions can have the same rows: prefer one that was not rolled back.
+            # Several versions can have the same rows, so prefer a version that was not rolled back.
             for version in sorted(newest_first, key=lambda version: version.rolled_back):
                 if version.digest != digest or not version.sidecar:
                     continue
-                # A version whose table was dropped or changed since cannot be put back.
+                # A version cannot be restored if its table has been dropped or modified.
                 loaded = self._try_read_version(connection, version)
                 if loaded is None or loaded.digest.digest != digest:
                     continue
@@ -420,7 +433,10 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         self._delete_abandoned(slot, staged.content.version.name)
 
     def _delete_abandoned(self, slot: AssetPartition, name: str) -> None:
-        """Delete a staged version if it is older than any write lasts; without a name, all such of the slot."""
+        """Delete the staged version called `name` if it is too old to belong to a write that is still running.
+
+        If `name` is empty, delete all of the partition's staged versions that are that old.
+        """
         with self._open_transaction() as txn:
             duckdb_versions.delete_abandoned_entries(
                 txn.connection, slot, name, _get_current_time_ms() - _ABANDONED_AFTER_MS
@@ -433,7 +449,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             duckdb_versions.delete_entry(txn.connection, staged.name)
 
     def release_staged(self, staged: StagedTable) -> None:
-        """Do nothing: the database does not record whether the writer of a staged version still runs."""
+        """Do nothing, because the database doesn't track whether a staged version's writer is still running."""
 
     def read_current(self, slot: AssetPartition, description: str) -> StoredVersion[LoadedTable]:
         loaded = self.load_current_table(slot)
@@ -451,11 +467,13 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         )
 
     def load_current_table(self, slot: AssetPartition) -> LoadedTable | None:
-        """The current version of a slot, read once; None if there is none. The slots expected next are read with it.
+        """Read the current version of a partition, or return `None` if the partition has no version.
+
+        If read-ahead is enabled, the partitions that are expected next are prefetched on the same connection.
 
         Raises:
-            FileError: the database cannot be read.
-            UnwritableError: its table has a column type that no version can have.
+            `FileError`: if the database cannot be read.
+            `UnwritableError`: if the version's table has a column type that versions don't support.
         """
         if self.read_ahead is not None and slot in self.read_ahead.loaded:
             return self.read_ahead.loaded.pop(slot)
@@ -477,15 +495,15 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
                 with translate_duckdb_errors(self.path):
                     loaded = _read_current(connection, slot, self.path.parent)
             except (FileError, UnwritableError):
-                # The error is raised again when this slot itself is read.
+                # Stop prefetching. The error is raised again when this partition is actually requested.
                 return
             buffer.loaded[slot] = loaded
             size += loaded.digest.size if loaded is not None else 0
 
     def iter_staged_versions(self, slot: AssetPartition) -> Iterator[StoredVersion[LoadedTable]]:
-        """Small versions are read together, because opening the database takes longer than reading them.
+        """Yield a partition's most recent staged but uncommitted versions, skipping missing or unreadable versions.
 
-        Versions that are gone or cannot be read are skipped.
+        Small versions are read several at a time, because opening the database takes longer than reading them.
         """
         remaining: list[VersionEntry] | None = None
         while self.path.exists() and remaining != []:
@@ -512,7 +530,10 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             return None
 
     def _require_distinct_catalog_name(self, slot: AssetPartition) -> None:
-        """Refuse a database file with the name of the asset's schema, or of Comity's. DuckDB would confuse them."""
+        """Raise `ConfigError` if the database file is named like the asset's schema or one of Comity's schemas.
+
+        DuckDB names the catalog after the file, and would confuse the catalog with the schema.
+        """
         schema, catalog = get_asset_view(slot.path).schema, get_catalog_name(self.path)
         for name in (COMITY_SCHEMA, VERSIONS_SCHEMA, schema):
             if name.casefold() == catalog.casefold():
@@ -528,7 +549,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
 
     @contextmanager
     def _open_transaction(self) -> Generator[_Transaction]:
-        """Open a transaction for one change, or use the transaction of `together`."""
+        """Open a transaction for one operation, or reuse the shared transaction inside `Storage.open_batch`."""
         if self.active_transaction is not None:
             yield self.active_transaction
             return
@@ -552,7 +573,7 @@ def _compute_digest(table: Table | BatchedTable) -> TableDigest:
 
 
 def _write_table(connection: Connection, prepared: PreparedTable) -> tuple[str, TableDigest]:
-    """Write the rows of a new version. Returns the name of its table, and its digest."""
+    """Write a new version's rows to a new database table, and return the table's name and digest."""
     from comity.steps.tables.batches import BatchedTable
 
     if isinstance(prepared.table, BatchedTable):
@@ -565,7 +586,7 @@ def _write_table(connection: Connection, prepared: PreparedTable) -> tuple[str, 
 
 
 def _list_versions_if_initialized(connection: Connection, slot: AssetPartition) -> list[VersionEntry]:
-    """All versions of a slot; empty if the database has no tables for versions."""
+    """Return all versions of a partition, or an empty list if the database has no version-tracking tables."""
     return list_partition_versions(connection, slot) if duckdb_versions.has_version_tables(connection) else []
 
 
@@ -575,7 +596,10 @@ def _read_current(connection: Connection, slot: AssetPartition, folder: Path) ->
 
 
 def _read_version(connection: Connection, version: VersionEntry, folder: Path | None) -> LoadedTable:
-    """Read a version. Without a folder for the copy, only the digest of a large version is read."""
+    """Read a version's rows and compute their digest.
+
+    A large version is copied to a temporary file in `folder`. If `folder` is `None`, only its digest is computed.
+    """
     from comity.steps.tables.digest import compute_table_digest
 
     types = duckdb_versions.read_original_types(connection, version.name)
@@ -591,7 +615,7 @@ def _find_current_version(versions: list[VersionEntry]) -> VersionEntry | None:
 
 
 def _filter_uncommitted(versions: list[VersionEntry]) -> list[VersionEntry]:
-    """Those of all versions of a slot that are staged and not in place."""
+    """Return the entries, out of all of a partition's versions, that are staged and have not been committed."""
     committed = {version.name for version in versions if version.number}
     return [version for version in versions if version.name not in committed]
 

@@ -1,4 +1,4 @@
-"""`comity.DuckDB`: the options of the store that keeps tables in a DuckDB database file."""
+"""Defines `comity.DuckDB`, which configures the store that saves tables in a DuckDB database file."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class DuckDB(Store):
             raise ConfigError(
                 f"busy_max_s must be greater than 0 and at most {BUSY_LIMIT_S:g}, got {self.busy_max_s:g}."
             )
-        # A step may change its working directory.
+        # Store an absolute path, because a step may change its working directory.
         object.__setattr__(self, "database", Path(parse_local_path("database", self.database)).absolute())
 
     @property

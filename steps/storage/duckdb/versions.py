@@ -1,18 +1,18 @@
-"""The DuckDB store's SQL: lists, prunes and rolls back versions, and names and makes each asset's view.
+"""The DuckDB store's SQL for listing, committing, pruning, and rolling back versions, and for creating views.
 
-    comity.versions                  a row for each version: slot, digest, sidecar, number
-    comity_versions.v_<random>       its rows, in a table that is never changed; large_<random> for a large version
-    <schema>.<name>                  a view of the current version; the last part of the asset's key is its name
+    comity.versions                  one row per version: asset, partition, digest, sidecar, and number
+    comity_versions.v_<random>       a version's rows, in an immutable table (large_<random> for a large version)
+    <schema>.<name>                  a view of the current version, named after the last part of the asset key
 
-A version with the number 0 is staged. The numbers of the other versions ascend in the order in which the versions were
-made. If the generations are known, they are the numbers. The current version has the highest number of all versions
-that were not rolled back. The other versions are kept.
+A version with the number 0 is staged. The other versions are numbered in the order in which they were created, using
+their generations if those are known. The current version is the highest-numbered version that was not rolled back. The
+remaining versions are retained.
 
-To promote a version, the store gives it a number and makes the view again, in one transaction. No rows are moved. If
-another process than its writer promotes a version, the version also stays staged, and both entries share one table. The
-view of a partitioned asset shows all of its partitions, with their keys in the column `comity_partition`.
+To commit a version, the store assigns it a number and recreates the view in one transaction, without moving any rows.
+If a process other than the writer commits a version, the staged entry remains too, and both entries share one table.
+The view of a partitioned asset contains all partitions, with their keys in the `comity_partition` column.
 
-Every function here takes a connection. Functions that change anything are called within a transaction.
+Functions that modify the database must be called inside a transaction.
 """
 
 from __future__ import annotations
@@ -38,21 +38,24 @@ COMITY_SCHEMA: Final = "comity"
 VERSIONS_SCHEMA: Final = "comity_versions"
 DEFAULT_SCHEMA: Final = "main"
 PARTITION_COLUMN: Final = "comity_partition"
-"""The column with the partition's key, in the view of a partitioned asset."""
+"""The column that contains the partition key in the view of a partitioned asset."""
 FORMAT_VERSION: Final = 1
-"""The form of these tables. A program that knows only an older form does not touch the database."""
+"""The format version of the version-tracking tables. A release that supports only an older format refuses to use the
+database.
+"""
 
 VIEW_PARTITIONS_MAX: Final = 1_000
-"""Most partitions that the view of one asset shows. With more, every query would take seconds, so the view only says
-that there are too many."""
+"""The maximum number of partitions in an asset's view. With more, every query would take seconds, so the view only
+raises an error that says there are too many.
+"""
 SMALL_TABLE_PREFIX: Final = "v_"
 LARGE_TABLE_PREFIX: Final = "large_"
-"""Beginnings of the names of versions' tables. They tell which digest a version has."""
+"""The table name prefix for large versions. A table's prefix determines which kind of digest its version has."""
 _ROW_GROUP_SIZE: Final = 122_880
-"""DuckDB gives each core a group of so many rows."""
+"""DuckDB's row group size. DuckDB assigns one row group to each CPU core."""
 _RANDOM_BYTES: Final = 8
 _RESERVED_SCHEMAS: Final = ("information_schema", "pg_catalog", "system", "temp")
-"""Schemas of DuckDB's own."""
+"""The schema names that DuckDB reserves."""
 
 _CREATE_TABLES_SQL: Final = f"""
 CREATE SCHEMA IF NOT EXISTS {COMITY_SCHEMA};
@@ -72,7 +75,11 @@ _Row: TypeAlias = tuple[str, str, str, str, int, bool, bytes]
 
 @dataclass(frozen=True, slots=True)
 class VersionEntry:
-    """One version: the name of its table, its slot, the digest that it was staged with, its number and its sidecar."""
+    """A row of `comity.versions`, which describes one staged or committed version of an asset partition.
+
+    `name` is the name of the table that contains the version's rows, and `digest` is the digest that the version was
+    staged with.
+    """
 
     name: str
     asset: str
@@ -84,13 +91,13 @@ class VersionEntry:
 
     @property
     def is_large(self) -> bool:
-        """Whether it was written in batches, and has the digest of a large table."""
+        """Whether the version was written in batches, and therefore uses the digest format for large tables."""
         return self.name.startswith(LARGE_TABLE_PREFIX)
 
 
 @dataclass(frozen=True, slots=True)
 class AssetView:
-    """The view in which users of DuckDB find an asset."""
+    """The schema and name of the view through which DuckDB users query an asset."""
 
     schema: str
     name: str
@@ -101,15 +108,17 @@ class AssetView:
 
     @property
     def casefolded_name(self) -> tuple[str, str]:
-        """The name as DuckDB compares it: without a difference between upper and lower case."""
+        """The schema and view name, case-folded because DuckDB compares names case-insensitively."""
         return self.schema.casefold(), self.name.casefold()
 
 
 def get_asset_view(path: Sequence[str]) -> AssetView:
-    """The schema and name of an asset's view. Two assets have different names, perhaps only in upper and lower case.
+    """Return the schema and name of the view for the asset whose key is `path`.
+
+    Different assets get different view names, although the names may differ only in case.
 
     Raises:
-        ConfigError: a part of the key cannot be used in these names.
+        `ConfigError`: if a part of the key cannot be used in a schema or view name.
     """
     for part in path:
         if not part or "/" in part or not part.isprintable() or len(part.encode()) > NAME_BYTES_MAX:
@@ -128,12 +137,15 @@ def get_asset_view(path: Sequence[str]) -> AssetView:
 
 
 def quote_version_table(name: str) -> str:
-    """The table of a version, in SQL."""
+    """Return the quoted, schema-qualified SQL name of the table that stores a version's rows."""
     return f"{quote_identifier(VERSIONS_SCHEMA)}.{quote_identifier(name)}"
 
 
 def list_table_names(connection: Connection) -> set[str]:
-    """The names of the tables of versions. An entry in the list of versions may have lost its table."""
+    """Return the names of the existing tables that store versions' rows.
+
+    An entry in `comity.versions` may refer to a table that no longer exists.
+    """
     sql = (
         "SELECT table_name FROM duckdb_tables() WHERE database_name = current_database() AND schema_name = ?"
     )
@@ -141,10 +153,10 @@ def list_table_names(connection: Connection) -> set[str]:
 
 
 def has_version_tables(connection: Connection) -> bool:
-    """Whether the database has versions.
+    """Check whether the database contains Comity's version-tracking tables.
 
     Raises:
-        FileError: a newer program has made them.
+        `FileError`: if the tables use an unsupported format, as written by a newer release of Comity.
     """
     count = fetch_all_rows(
         connection,
@@ -154,7 +166,7 @@ def has_version_tables(connection: Connection) -> bool:
     )
     if count != [(2,)]:
         return False
-    format_rows = fetch_all_rows(connection, f"SELECT max(form) FROM {COMITY_SCHEMA}.form")  # noqa: S608  # our own name
+    format_rows = fetch_all_rows(connection, f"SELECT max(form) FROM {COMITY_SCHEMA}.form")  # noqa: S608  # the name is a constant
     if format_rows != [(FORMAT_VERSION,)]:
         raise FileError(
             f"The database uses format version {format_rows[0][0]}, but this version of Comity supports only format"
@@ -164,29 +176,33 @@ def has_version_tables(connection: Connection) -> bool:
 
 
 def create_version_tables(connection: Connection) -> None:
-    """Make the tables for versions if they do not exist. Raises as `has_version_tables`."""
+    """Create Comity's version-tracking tables if they don't exist.
+
+    Raises:
+        `FileError`: if the tables already exist in an unsupported format.
+    """
     if has_version_tables(connection):
         return
     connection.execute(_CREATE_TABLES_SQL)
-    connection.execute(f"INSERT INTO {COMITY_SCHEMA}.form VALUES (?)", [FORMAT_VERSION])  # noqa: S608  # our own name
+    connection.execute(f"INSERT INTO {COMITY_SCHEMA}.form VALUES (?)", [FORMAT_VERSION])  # noqa: S608  # the name is a constant
 
 
 def list_partition_versions(
     connection: Connection, slot: AssetPartition, *, sidecars: bool = True
 ) -> list[VersionEntry]:
-    """All versions of a slot: first the staged versions, the oldest first, then the others by number.
+    """Return all versions of a partition: staged versions first (oldest first), then committed versions by number.
 
-    The tables for versions have to exist (`has_version_tables`, `make`).
+    The version-tracking tables must exist (see `has_version_tables` and `create_version_tables`).
 
     Args:
-        sidecars: whether the sidecars are read. DuckDB then reads the sidecars of all other slots, too.
+        sidecars: whether to load the sidecars. Loading them makes DuckDB read the sidecars of all other partitions too.
 
     Raises:
-        FileError: the table has a row that this program did not write.
+        `FileError`: if `comity.versions` contains a row that Comity didn't write.
     """
     rows = fetch_all_rows(
         connection,
-        f"SELECT {_COLUMNS}, {_SIDECAR_SQL if sidecars else _EMPTY_SIDECAR_SQL} FROM {COMITY_SCHEMA}.versions"  # noqa: S608  # our own names
+        f"SELECT {_COLUMNS}, {_SIDECAR_SQL if sidecars else _EMPTY_SIDECAR_SQL} FROM {COMITY_SCHEMA}.versions"  # noqa: S608  # the names are constants
         " WHERE asset = ? AND partition = ? ORDER BY number, staged_at, name",
         slot.name,
         slot.partition,
@@ -200,17 +216,17 @@ def list_partition_versions(
 
 
 def iter_all_entries(connection: Connection) -> Iterator[VersionEntry]:
-    """The entries of all slots, one by one. The connection serves nothing else meanwhile."""
+    """Iterate over every row of `comity.versions`. The connection can't run other queries during the iteration."""
     columns = f"{_COLUMNS}, coalesce({_SIDECAR_SQL}, {_EMPTY_SIDECAR_SQL})"
-    rows = connection.execute(f"SELECT {columns} FROM {COMITY_SCHEMA}.versions")  # noqa: S608  # our own names
+    rows = connection.execute(f"SELECT {columns} FROM {COMITY_SCHEMA}.versions")  # noqa: S608  # the names are constants
     return (VersionEntry(*row) for row in iter(rows.fetchone, None))
 
 
 def list_staged_partitions(connection: Connection, asset: str) -> set[str]:
-    """The partitions of an asset that have staged versions which are not in place."""
+    """Return the keys of an asset's partitions that have staged versions that are not yet committed."""
     rows = fetch_all_rows(
         connection,
-        f"SELECT partition FROM {COMITY_SCHEMA}.versions WHERE asset = ? GROUP BY partition, name HAVING max(number) = 0",  # noqa: S608  # our own name
+        f"SELECT partition FROM {COMITY_SCHEMA}.versions WHERE asset = ? GROUP BY partition, name HAVING max(number) = 0",  # noqa: S608  # the name is a constant
         asset,
     )
     return {str(partition) for (partition,) in rows}
@@ -219,21 +235,22 @@ def list_staged_partitions(connection: Connection, asset: str) -> set[str]:
 def require_view_name_available(
     connection: Connection, slot: AssetPartition, staged_after_ms: int, *, tables_exist: bool = False
 ) -> None:
-    """Check that an asset can be shown under its name.
+    """Check that the name of an asset's view doesn't conflict with another asset, table, or view.
 
     Args:
-        staged_after_ms: assets with versions staged since this time count as well, because these may be promoted.
-        exist: whether the tables for versions are known to exist.
+        staged_after_ms: also consider assets with versions staged since this time, because those versions may still be
+            committed.
+        tables_exist: whether the version-tracking tables are already known to exist.
 
     Raises:
-        ConfigError: another asset has that name, or a table or view that Comity did not make.
+        `ConfigError`: if the name is used by another asset, or by a table or view that Comity didn't create.
     """
     view = get_asset_view(slot.path)
     committed: dict[str, bool] = {}
     if tables_exist or has_version_tables(connection):
         rows = fetch_all_rows(
             connection,
-            f"SELECT asset, max(number) > 0 FROM {COMITY_SCHEMA}.versions"  # noqa: S608  # our own name
+            f"SELECT asset, max(number) > 0 FROM {COMITY_SCHEMA}.versions"  # noqa: S608  # the name is a constant
             " WHERE number > 0 OR staged_at >= ? GROUP BY asset",
             staged_after_ms,
         )
@@ -252,7 +269,7 @@ def require_view_name_available(
 
 
 def _is_view_name_taken(connection: Connection, view: AssetView, *, include_views: bool) -> bool:
-    """Whether a table has the name of an asset's view; with `by_views`, also whether a view has it."""
+    """Check whether a table already has the name of `view`. With `include_views`, check existing views too."""
     names = fetch_all_rows(
         connection,
         "SELECT schema_name, table_name FROM duckdb_tables() WHERE database_name = current_database()"
@@ -266,24 +283,28 @@ def _is_view_name_taken(connection: Connection, view: AssetView, *, include_view
 
 
 def write_rows(connection: Connection, table: Any, kind: str = SMALL_TABLE_PREFIX) -> str:
-    """Write a table or reader of Arrow into a table that no view shows. Returns the name of the new table."""
+    """Write an Arrow table or record batch reader to a new database table, and return the new table's name.
+
+    No view exposes the new table yet.
+    """
     name = f"{kind}{secrets.token_hex(_RANDOM_BYTES)}"
     if getattr(table, "num_rows", 0) > _ROW_GROUP_SIZE:
         use_all_cores(connection)
     connection.register("comity_incoming", table)
-    connection.execute(f"CREATE TABLE {quote_version_table(name)} AS SELECT * FROM comity_incoming")  # noqa: S608  # our own names
-    # Not in a `finally`: if the statement fails, the connection ends, and a second error would hide the first one.
+    connection.execute(f"CREATE TABLE {quote_version_table(name)} AS SELECT * FROM comity_incoming")  # noqa: S608  # Comity generates the name
+    # Don't use `finally`. If the statement fails, the connection is closed anyway, and a second error would hide the
+    # first.
     connection.unregister("comity_incoming")
     return name
 
 
 def save_original_types(connection: Connection, name: str, types: str) -> None:
-    """Keep the original types of a version's columns as the comment of its table."""
+    """Save a version's original column types as the comment on its database table."""
     connection.execute(f"COMMENT ON TABLE {quote_version_table(name)} IS {quote_literal(types)}")
 
 
 def read_original_types(connection: Connection, name: str) -> str:
-    """The text that `save_original_types` has kept; empty if there is none."""
+    """Return the original column types saved by `save_original_types`, or an empty string if none were saved."""
     rows = fetch_all_rows(
         connection,
         "SELECT comment FROM duckdb_tables() WHERE database_name = current_database() AND schema_name = ?"
@@ -297,22 +318,22 @@ def read_original_types(connection: Connection, name: str) -> str:
 def add_staged_entry(
     connection: Connection, slot: AssetPartition, name: str, digest: str, now_ms: int
 ) -> None:
-    """Record the slot that a staged table belongs to."""
+    """Insert a row into `comity.versions` that registers a table as a staged version of a partition."""
     connection.execute(
-        f"INSERT INTO {COMITY_SCHEMA}.versions VALUES (?, ?, ?, ?, 0, FALSE, ''::BLOB, ?, 0)",  # noqa: S608  # our own name
+        f"INSERT INTO {COMITY_SCHEMA}.versions VALUES (?, ?, ?, ?, 0, FALSE, ''::BLOB, ?, 0)",  # noqa: S608  # the name is a constant
         [name, slot.name, slot.partition, digest, now_ms],
     )
 
 
 def read_all_rows(connection: Connection, source: str) -> Any:
-    """All rows of a table in SQL, as an Arrow table, in the order in which they were written.
+    """Read the table with the SQL name `source` into an Arrow table, preserving the order of its rows.
 
     Raises:
-        FileError: it is too large to be held in memory.
+        `FileError`: if the table is too large to load into memory.
     """
-    relation = connection.sql(f"SELECT * FROM {source}")  # noqa: S608  # a quoted name
-    ((rows,),) = fetch_all_rows(connection, f"SELECT count(*) FROM {source}")  # noqa: S608  # a quoted name
-    # A cell takes one byte at least. So this shows before reading that a table is too large.
+    relation = connection.sql(f"SELECT * FROM {source}")  # noqa: S608  # the name is quoted
+    ((rows,),) = fetch_all_rows(connection, f"SELECT count(*) FROM {source}")  # noqa: S608  # the name is quoted
+    # Each cell takes at least one byte, so this detects an oversized table before reading it.
     if rows * len(relation.columns) > FILE_BYTES_MAX:
         raise FileError(
             f"{source} is too large to load into memory. Its {rows} rows exceed the limit of"
@@ -331,13 +352,13 @@ def commit_version(
     retain_count: int,
     now_ms: int,
 ) -> None:
-    """Make a staged version the current one: number it, and keep `kept` versions before it.
+    """Make a staged version current by assigning it a number, and retain only `retain_count` earlier versions.
 
-    The caller has to call `show` afterwards. If a later version is already current, the new version gets a number
-    before it. The version also stays staged.
+    If a later version is already current, the new version is numbered before it. The staged entry is not removed. The
+    caller must call `recreate_view` afterward.
 
     Args:
-        versions: the numbered versions of the slot.
+        versions: the partition's committed versions.
     """
     staged = parse_generation(version.sidecar)
     newest = parse_generation(versions[-1].sidecar) if versions else None
@@ -345,11 +366,11 @@ def commit_version(
     if staged is not None and newest is not None and (newest == staged or newest.is_later_than(staged)):
         number = staged.number
         for duplicate in (entry for entry in versions if parse_generation(entry.sidecar) == staged):
-            # The same version is already there, and somebody may have changed its rows since.
+            # This version is already committed, but its rows may have been modified since, so replace the entry.
             number, rolled_back = duplicate.number, duplicate.rolled_back
             delete_entry(connection, duplicate.name, duplicate.number)
     connection.execute(
-        f"INSERT INTO {COMITY_SCHEMA}.versions SELECT name, asset, partition, digest, ?, ?, ?, staged_at, ?"  # noqa: S608  # our own name
+        f"INSERT INTO {COMITY_SCHEMA}.versions SELECT name, asset, partition, digest, ?, ?, ?, staged_at, ?"  # noqa: S608  # the name is a constant
         f" FROM {COMITY_SCHEMA}.versions WHERE name = ? AND number = 0",
         [number, rolled_back, version.sidecar, now_ms, version.name],
     )
@@ -360,9 +381,9 @@ def commit_version(
 def restore_version(
     connection: Connection, slot: AssetPartition, version: VersionEntry, retain_count: int
 ) -> None:
-    """Make an earlier version the current one again. The versions after it are rolled back."""
+    """Make an earlier version current again, and mark the versions after it as rolled back."""
     connection.execute(
-        f"UPDATE {COMITY_SCHEMA}.versions SET rolled_back = number > ? WHERE asset = ? AND partition = ? AND number >= ?",  # noqa: S608  # our own name
+        f"UPDATE {COMITY_SCHEMA}.versions SET rolled_back = number > ? WHERE asset = ? AND partition = ? AND number >= ?",  # noqa: S608  # the name is a constant
         [version.number, slot.name, slot.partition, version.number],
     )
     recreate_view(connection, slot)
@@ -370,30 +391,36 @@ def restore_version(
 
 
 def _prune_old_versions(connection: Connection, slot: AssetPartition, retain_count: int) -> None:
-    """Delete the oldest versions if more than `kept` exist, separately for earlier and for rolled-back versions."""
+    """Delete a partition's oldest versions, leaving `retain_count` earlier and `retain_count` rolled-back versions."""
     versions = [entry for entry in list_partition_versions(connection, slot, sidecars=False) if entry.number]
     previous = [entry for entry in versions if not entry.rolled_back][:-1]
     for group in (previous, [entry for entry in versions if entry.rolled_back]):
         for version in group[: max(0, len(group) - retain_count)]:
-            # It is also still staged if its writer was killed and another process has put it in place.
+            # The version also has a staged entry if its writer was killed and another process committed it.
             for number in (version.number, 0):
                 delete_entry(connection, version.name, number)
 
 
 def delete_entry(connection: Connection, name: str, number: int = 0) -> None:
-    """Delete an entry of a version, and its table with the last entry that uses it. A missing entry is no error."""
-    connection.execute(f"DELETE FROM {COMITY_SCHEMA}.versions WHERE name = ? AND number = ?", [name, number])  # noqa: S608  # our own name
-    if not fetch_all_rows(connection, f"SELECT 1 FROM {COMITY_SCHEMA}.versions WHERE name = ? LIMIT 1", name):  # noqa: S608  # our own name
+    """Delete a version's row from `comity.versions`, and drop its table if no other row refers to the table.
+
+    A missing row is not an error.
+    """
+    connection.execute(f"DELETE FROM {COMITY_SCHEMA}.versions WHERE name = ? AND number = ?", [name, number])  # noqa: S608  # the name is a constant
+    if not fetch_all_rows(connection, f"SELECT 1 FROM {COMITY_SCHEMA}.versions WHERE name = ? LIMIT 1", name):  # noqa: S608  # the name is a constant
         connection.execute(f"DROP TABLE IF EXISTS {quote_version_table(name)}")
 
 
 def delete_abandoned_entries(
     connection: Connection, slot: AssetPartition, name: str, staged_before_ms: int
 ) -> None:
-    """Delete versions of a slot that were staged before a time: the one with this name, or all if the name is empty."""
+    """Delete a partition's staged versions that were staged before `staged_before_ms`.
+
+    If `name` is not empty, only the version with that table name is considered.
+    """
     old = fetch_all_rows(
         connection,
-        f"SELECT name FROM {COMITY_SCHEMA}.versions"  # noqa: S608  # our own name
+        f"SELECT name FROM {COMITY_SCHEMA}.versions"  # noqa: S608  # the name is a constant
         " WHERE ? IN ('', name) AND asset = ? AND partition = ? AND number = 0 AND staged_at < ?",
         name,
         slot.name,
@@ -405,11 +432,11 @@ def delete_abandoned_entries(
 
 
 def recreate_view(connection: Connection, slot: AssetPartition) -> None:
-    """Make the view of an asset again."""
+    """Create or replace an asset's view so that it shows the current version of each partition."""
     view = get_asset_view(slot.path)
     if _is_view_name_taken(connection, view, include_views=False):
-        # Somebody has made a table with this name since the version was staged. The version still counts for all
-        # readers except users of the view. The next write reports the conflict.
+        # Someone has created a table with this name since the version was staged. The version remains valid for all
+        # readers that don't use the view, and the next write reports the conflict.
         return
     connection.execute(f"CREATE SCHEMA IF NOT EXISTS {quote_identifier(view.schema)}")
     connection.execute(f"CREATE OR REPLACE VIEW {view.sql} AS {_build_view_query(connection, slot)}")
@@ -418,9 +445,9 @@ def recreate_view(connection: Connection, slot: AssetPartition) -> None:
 def _build_view_query(connection: Connection, slot: AssetPartition) -> str:
     current_tables = fetch_all_rows(
         connection,
-        f"WITH counts AS (SELECT partition, arg_max(name, number) AS name FROM {COMITY_SCHEMA}.versions"  # noqa: S608  # our own name
+        f"WITH counts AS (SELECT partition, arg_max(name, number) AS name FROM {COMITY_SCHEMA}.versions"  # noqa: S608  # the name is a constant
         " WHERE asset = ? AND number > 0 AND NOT rolled_back AND (partition = '') = ? GROUP BY partition)"
-        # A table that somebody has dropped is missing for its own partition alone.
+        # Skip dropped tables, so that a missing table affects only its own partition.
         " SELECT partition, name FROM counts WHERE name IN"
         " (SELECT table_name FROM duckdb_tables() WHERE database_name = current_database() AND schema_name = ?)"
         " ORDER BY partition",
@@ -432,7 +459,7 @@ def _build_view_query(connection: Connection, slot: AssetPartition) -> str:
     if not names:
         return _build_error_query(f"The data for {slot.name} no longer exists. Materialize the asset again.")
     if not slot.partition:
-        return f"SELECT * FROM {quote_version_table(names[0])}"  # noqa: S608  # a quoted name
+        return f"SELECT * FROM {quote_version_table(names[0])}"  # noqa: S608  # the name is quoted
     if len(names) > VIEW_PARTITIONS_MAX:
         return _build_error_query(
             f"{slot.name} has more than {VIEW_PARTITIONS_MAX} partitions, which is too many for one view. To"
@@ -452,7 +479,7 @@ def _build_view_query(connection: Connection, slot: AssetPartition) -> str:
             " table for each partition, query comity.versions."
         )
     return " UNION ALL BY NAME ".join(
-        f"SELECT {quote_literal(str(partition))} AS {PARTITION_COLUMN}, * FROM {quote_version_table(str(name))}"  # noqa: S608  # quoted
+        f"SELECT {quote_literal(str(partition))} AS {PARTITION_COLUMN}, * FROM {quote_version_table(str(name))}"  # noqa: S608  # all values are quoted
         for partition, name in current_tables
     )
 

@@ -1,4 +1,4 @@
-"""Copies of versions for partners and from them, in shared folders and in object stores.
+"""Exchanges copies of asset versions with partners through shared directories and object stores.
 
-Begin with `partner_copies`.
+Start reading at `steps/storage/exchange/partner_copies.py`.
 """

@@ -1,14 +1,14 @@
-"""Uploads, reads, lists and deletes copies for partners in an object store, such as S3, through `fsspec`.
+"""Uploads, reads, lists, and deletes copies for partners in an object store, such as S3, using `fsspec`.
 
-    <location>/<member>/<asset path>[/partition=<partition>].<ending>.comity             the sidecar, replaced last
-    <location>/<member>/<asset path>[/partition=<partition>].<ending>.versions/<digest>  the bytes, by their SHA-256
+    <location>/<member>/<asset path>[/partition=<partition>].<suffix>.comity             the sidecar, replaced last
+    <location>/<member>/<asset path>[/partition=<partition>].<suffix>.versions/<digest>  the data, named by SHA-256
 
-Object stores cannot rename, but they replace one object at once. The bytes are uploaded under a name of their own, and
-then the sidecar is replaced. It names the digest of its bytes. The bytes of the version before stay for readers that
-have begun with them; older ones are deleted.
+Object stores can't rename objects, but they replace a single object atomically. The data is therefore uploaded under
+its own name first, and then the sidecar, which contains the data's digest, is replaced. The previous version's data is
+retained for readers that have already started reading it. Older versions are deleted.
 
-Keys are in `options` or in the environment, and never in a message: `_translated` is the only place where an exception
-of `fsspec` becomes one of Comity.
+Credentials come from `options` or the environment, and must never appear in a message. For that reason,
+`_translate_errors` is the only place that converts `fsspec` exceptions to Comity exceptions.
 """
 
 from __future__ import annotations
@@ -33,37 +33,39 @@ from comity.steps.storage.generations import parse_sidecar_digest
 from comity.steps.storage.interfaces import FileError
 
 CHUNK_BYTES: Final = 16 * 1_048_576
-"""Bytes that are sent or fetched at once: enough to use a network well, and little beside a table."""
+"""The number of bytes to upload or download at a time: enough to use the network efficiently, but small compared with a
+table.
+"""
 READ_ATTEMPTS_MAX: Final = 5
-"""How often a reader begins anew because a writer has replaced the version twice meanwhile."""
+"""The maximum number of read attempts. A reader starts over if a writer replaces the version twice during the read."""
 ERROR_CHARS_MAX: Final = 300
 _VERSIONS_SUFFIX: Final = ".versions"
 _DIGEST: Final = re.compile(r"[0-9a-f]{64}")
 _PLAIN_ENDPOINT: Final = re.compile(r"https?://[A-Za-z0-9.\-\[\]:]+/?")
-"""An endpoint of a host and a port."""
+"""Matches an endpoint URL that consists only of a host and an optional port."""
 _NON_SECRET_CHARS_MAX: Final = 4
-"""Characters of an option's value that is too short to be a key."""
+"""Option values up to this length are too short to be credentials, and are not redacted."""
 _FILE_SERVER_PROTOCOLS: Final = frozenset({"file", "ftp", "hdfs", "sftp", "smb", "ssh", "webhdfs"})
-"""Protocols whose files have no object versions, like those of a shared folder."""
+"""Protocols that, like a shared directory, don't retain object versions."""
 _CONNECTION_ERROR_PATTERN: Final = re.compile(
     r"(Connection|Timeout|HTTPClient|IncompleteRead|ClientPayload|ServiceRequest|ServiceResponse)Error$"
 )
-"""The classes by which Python, botocore, aiohttp and Azure report a lost connection."""
+"""Matches the names of the exception classes that Python, botocore, aiohttp, and Azure use for a lost connection."""
 _RETRYABLE_STATUSES: Final = (408, 429, 500, 502, 503, 504)
-"""Statuses of HTTP after which the same request may pass."""
+"""HTTP statuses after which the same request may succeed if it is retried."""
 
 
 class BucketUnavailableError(FileError):
-    """The object store does not answer, or is overloaded."""
+    """The object store is unreachable or overloaded."""
 
     retryable = True
 
 
 @dataclass(frozen=True, slots=True)
 class BucketExchange:
-    """A location in an object store that is shared with partners. Implements `Exchange`.
+    """An `Exchange` backed by an object store location that is shared with partners.
 
-    `options` are those of the file system of `fsspec`, such as an endpoint and keys.
+    `options` contains arguments for the `fsspec` file system, such as an endpoint and credentials.
     """
 
     address: str
@@ -73,7 +75,7 @@ class BucketExchange:
         return f"{self.address}/{name}"
 
     def require_reachable(self, name: str) -> None:
-        # A writer that may not read has still got an answer.
+        # A permission error still shows that the store is reachable, and a writer may lack read access.
         with (
             self._translate_errors(f"Cannot write {self.format_location(name)}"),
             contextlib.suppress(PermissionError),
@@ -91,7 +93,7 @@ class BucketExchange:
             filesystem, root = self._open_filesystem()
             folder, sidecar_path = f"{root}/{name}{_VERSIONS_SUFFIX}", f"{root}/{name}{SIDECAR_SUFFIX}"
             old: set[str] = set()
-            # Old bytes do no harm if they cannot be listed or deleted. Each store refuses that with errors of its own.
+            # Failing to list or delete old data is harmless, and each store raises its own exception types for it.
             with contextlib.suppress(Exception):
                 previous_digest = parse_sidecar_digest(_fetch_sidecar(filesystem, sidecar_path) or b"")
                 old = {path.rpartition("/")[2] for path, _ in _list_directory(filesystem, folder)} - {
@@ -105,10 +107,12 @@ class BucketExchange:
                     filesystem.rm_file(f"{folder}/{old_digest}")
 
     def delete(self, name: str, digests: Collection[str], *, with_sidecar: bool) -> list[str]:
-        """Delete the bytes of some versions of a copy, and then perhaps its sidecar. Returns those that it had.
+        """Delete the data of a copy's versions with the given digests, and return the digests that were found.
+
+        If `with_sidecar` is true, the copy's sidecar is deleted after the data.
 
         Raises:
-            FileError: the store refuses, or may still have the bytes.
+            `FileError`: if the object store rejects a request, or may still retain the data.
         """
         from comity.steps.storage.exchange.object_versions import (
             S3_PERMISSIONS_HINT,
@@ -132,7 +136,8 @@ class BucketExchange:
                 " an out-of-date copy"
             )
             if is_s3(filesystem):
-                # After a failure the sidecar stays, so that a store without the own file also tries again.
+                # A failure here leaves the sidecar in place, so that the deletion is retried even by a store that no
+                # longer has the source file.
                 with self._translate_errors(problem, S3_PERMISSIONS_HINT):
                     deleted |= delete_object_versions(
                         filesystem, f"{folder}/", lambda version: version.path in paths
@@ -142,7 +147,8 @@ class BucketExchange:
             if with_sidecar:
                 filesystem.rm_file(sidecar_path)
             if is_s3(filesystem):
-                # Sidecars hold no rows, and those of later versions may be locked for longer.
+                # Ignore failures, because sidecars contain no rows, and those of later versions may be locked for
+                # longer.
                 with contextlib.suppress(OSError):
                     _delete_earlier_sidecars(filesystem, sidecar_path)
             elif self.address.partition("://")[0] not in _FILE_SERVER_PROTOCOLS:
@@ -153,7 +159,10 @@ class BucketExchange:
             return sorted(path.rpartition("/")[2] for path in deleted)
 
     def delete_earlier_versions(self, name: str, digest: str, *, unless_prefix: bytes) -> None:
-        """Delete a copy's other versions, and its earlier object versions, unless they begin in a certain way."""
+        """Delete all of a copy's versions except `digest`, as well as its noncurrent S3 object versions.
+
+        Data that starts with the bytes `unless_prefix` is not deleted.
+        """
         from comity.steps.storage.exchange.object_versions import (
             S3_PERMISSIONS_HINT,
             delete_object_versions,
@@ -237,11 +246,11 @@ class BucketExchange:
                         yield f"{relative_path}/"
 
     def _open_filesystem(self) -> tuple[Any, str]:
-        """The file system, and the location in it."""
+        """Return the `fsspec` file system for this exchange, and the exchange's root path in that file system."""
         try:
-            # It has no types, and is only needed for stores.
+            # Import dynamically, because `fsspec` has no type hints and is needed only for object stores.
             fsspec: Any = import_module("fsspec")
-            # Others write there, too: a listing that is kept would be an old one.
+            # Other parties write to this location too, so a cached listing would be stale.
             filesystem, root = fsspec.url_to_fs(self.address, **{"use_listings_cache": False, **self.options})
         except ImportError as exc:
             raise ConfigError(
@@ -253,19 +262,19 @@ class BucketExchange:
 
     @contextlib.contextmanager
     def _translate_errors(self, action: str, remedy: str = "") -> Generator[None]:
-        """Turn an exception of the file system into a `FileError` whose text and causes hold no keys."""
+        """Convert file system exceptions to `FileError`, keeping credentials out of the message and exception chain."""
         try:
             yield
         except (FileError, ConfigError):
             raise
-        except Exception as exc:  # noqa: BLE001  # each store has exceptions of its own, without a common class
+        except Exception as exc:  # noqa: BLE001  # the stores' exceptions have no common base class
             problem = f"{action}: {type(exc).__name__}: {self._redact_error(exc)}"
             if _is_outage(exc):
                 raise BucketUnavailableError(problem) from None
             raise FileError(f"{problem.rstrip('.')}. {remedy}" if remedy else problem) from None
 
     def _redact_error(self, exc: Exception) -> str:
-        """The text of an exception without the values of the options, one of which may be a key."""
+        """Return an exception's message with the values of `options` masked, because they may be credentials."""
         text = str(exc)
         for value in sorted(
             set(_iter_strings(self.options)) - _find_safe_endpoints(self.options), key=len, reverse=True
@@ -276,12 +285,15 @@ class BucketExchange:
 
 
 def _is_outage(error: BaseException) -> bool:
-    """Whether a failure may pass by itself. Wrong keys, a missing bucket and an untrusted certificate do not."""
+    """Check whether an error indicates a temporary outage, such as a lost connection or an overloaded store.
+
+    Wrong credentials, a missing bucket, and an untrusted certificate are not outages.
+    """
     if "CERTIFICATE_VERIFY_FAILED" in str(error):
         return False
     if any(_CONNECTION_ERROR_PATTERN.search(kind.__name__) for kind in type(error).__mro__):
         return True
-    # The packages of Azure, Google and S3 each keep the status in another place.
+    # The Azure, Google, and S3 libraries each store the HTTP status in a different attribute.
     details: dict[str, Any] = vars(error)
     status = details.get("status_code", details.get("code"))
     with contextlib.suppress(KeyError, TypeError):
@@ -292,7 +304,10 @@ def _is_outage(error: BaseException) -> bool:
 
 
 def _delete_earlier_sidecars(filesystem: Any, path: str) -> None:
-    """An earlier sidecar may have the salt with which a guess of the rows can be confirmed."""
+    """Delete the noncurrent S3 object versions of a sidecar.
+
+    An earlier sidecar may contain the digest's salt, which would let someone confirm a guess about the rows.
+    """
     from comity.steps.storage.exchange.object_versions import delete_object_versions
 
     delete_object_versions(
@@ -301,7 +316,10 @@ def _delete_earlier_sidecars(filesystem: Any, path: str) -> None:
 
 
 def _find_safe_endpoints(options: Mapping[str, Any]) -> set[str]:
-    """The address of the store, which helps if it is wrong. An address with a user or a query may hold a key."""
+    """Return a set with the configured endpoint URL if it is safe to show in error messages, or an empty set.
+
+    Showing the URL helps to diagnose a wrong endpoint, but a URL with a user or a query may contain credentials.
+    """
     endpoint = options.get("endpoint_url")
     return {endpoint} if isinstance(endpoint, str) and _PLAIN_ENDPOINT.fullmatch(endpoint) else set()
 
@@ -316,7 +334,7 @@ def _iter_strings(value: object) -> Iterator[str]:
 
 
 def _upload(filesystem: Any, path: str, data: bytes | ContentWriter) -> None:
-    """Upload bytes in pieces. The object appears, or replaces the one before, when all have arrived."""
+    """Upload data in chunks. The object is created or replaced only after all chunks have arrived."""
     file = filesystem.open(path, "wb", block_size=CHUNK_BYTES)
     try:
         if isinstance(data, bytes):
@@ -327,7 +345,7 @@ def _upload(filesystem: Any, path: str, data: bytes | ContentWriter) -> None:
             data(file)
         file.close()
     except BaseException:
-        # Closing the file, also by the garbage collector, would make an object of the pieces that have arrived.
+        # Closing the file, even through garbage collection, would create an object from the chunks uploaded so far.
         with contextlib.suppress(Exception):
             file.discard()
         with contextlib.suppress(Exception):
@@ -336,11 +354,11 @@ def _upload(filesystem: Any, path: str, data: bytes | ContentWriter) -> None:
 
 
 def _download(filesystem: Any, path: str, location: str, bytes_max: int) -> bytes:
-    """Download bytes in pieces, if they are not too many."""
+    """Download an object in chunks, or raise `FileError` if it is larger than `bytes_max`."""
     size = int(filesystem.info(path)["size"])
     if size > bytes_max:
         raise FileError(f"{location} is {size} bytes, which exceeds `partner_bytes_max` ({bytes_max}).")
-    # A BytesIO hands its bytes over without a second copy.
+    # `BytesIO` returns its contents without making a second copy.
     data = io.BytesIO()
     for at in range(0, size, CHUNK_BYTES):
         data.write(filesystem.cat_file(path, start=at, end=min(at + CHUNK_BYTES, size)))
@@ -348,7 +366,7 @@ def _download(filesystem: Any, path: str, location: str, bytes_max: int) -> byte
 
 
 def _fetch_sidecar(filesystem: Any, path: str) -> bytes | None:
-    """A small object; None if it does not exist."""
+    """Download the sidecar at `path`, or return `None` if it doesn't exist."""
     try:
         return bytes(filesystem.cat_file(path, start=0, end=SIDECAR_BYTES_MAX))
     except FileNotFoundError:
@@ -356,24 +374,27 @@ def _fetch_sidecar(filesystem: Any, path: str) -> bytes | None:
 
 
 def _has_bucket(filesystem: Any, root: str) -> bool:
-    """Whether the bucket of a location exists. The location itself exists only when somebody has written there."""
+    """Check whether the bucket that contains `root` exists.
+
+    The path `root` itself can't be checked, because it exists only after someone has written to it.
+    """
 
     def is_missing(probe: Any) -> bool:
         try:
             probe(root.partition("/")[0])
-        except Exception as exc:  # noqa: BLE001  # this organization may not know; each store says so in its own way
+        except Exception as exc:  # noqa: BLE001  # access may be denied, and each store reports that differently
             return isinstance(exc, FileNotFoundError)
         return False
 
-    # Google's package finds no information about an empty bucket either.
+    # Try `ls` too, because Google's library also returns no `info` for a bucket that exists but is empty.
     return not (is_missing(filesystem.info) and is_missing(filesystem.ls))
 
 
 def _list_directory(filesystem: Any, folder: str) -> list[tuple[str, bool]]:
-    """The names directly below a folder, each with whether it is a folder. They are sorted, and each is given once.
+    """Return the sorted, unique entries directly inside a directory, as `(path, is_directory)` pairs.
 
-    Stores also name the folder itself, if an object has its name with a slash at the end, or if a key has `//`. Some
-    name a folder twice.
+    Object stores also list the directory itself if an object has its name with a trailing slash, or if a key contains
+    `//`. Some stores list a directory twice. These extra entries are removed.
     """
     try:
         entries = filesystem.ls(folder, detail=True)

@@ -1,6 +1,6 @@
-"""Deletes partners' copies of out-of-date versions from shared folders and buckets, and tells the node.
+"""Deletes partners' copies of out-of-date versions from shared directories and buckets, and notifies the node.
 
-Sidecars say which version a copy is, so no table is opened.
+A copy's sidecar identifies its version, so no table is opened.
 """
 
 from __future__ import annotations
@@ -29,23 +29,26 @@ def delete_copies(
     source_path: Path,
     outdated: Sequence[OutOfDateVersion],
 ) -> int:
-    """Delete the copies of old versions of one partition in all locations, and tell the node. Returns their number.
+    """Delete the copies of one partition's out-of-date versions from all shared locations, and notify the node.
 
     Args:
-        names: the names that the copy can have.
-        own: the own file, whose lock keeps writers of copies away.
+        names: the possible names of the copy.
+        source_path: the organization's own file, whose copy lock prevents copies from being written in the meantime.
+
+    Returns:
+        The number of copies that were deleted.
 
     Raises:
-        FileError: a location refuses, is not given any more, or has a copy of which no sidecar tells the version.
-        NodeError: the node does not answer.
+        `FileError`: if a location fails, is no longer configured, or has a copy whose version no sidecar identifies.
+        `NodeError`: if the node doesn't respond.
     """
     for member in {member for version in outdated for member in version.copied_to} & shared.locations.keys():
         _require_mounted(shared.locations[member], outdated[0].asset)
-    # A store that has lost its folder writes no copy of it.
+    # No lock is needed if the source directory is gone, because the store has nothing to copy.
     with acquire_copy_lock(source_path) if source_path.parent.is_dir() else contextlib.nullcontext():
         deleted = _delete_from_all_locations(shared, names, outdated)
     for old_version in outdated:
-        # The record says that no copy is left anywhere.
+        # The record states that no copy remains anywhere, so every recipient's location must have been checked.
         if shared.locations.keys() >= set(old_version.copied_to):
             client.record_deletion(DeletionRequest(old_version.actuation, "exchange", deleted[old_version]))
     if unconfigured := sorted(
@@ -63,7 +66,10 @@ def delete_copies(
 def _delete_from_all_locations(
     shared: SharedLocations, names: Sequence[str], outdated: Sequence[OutOfDateVersion]
 ) -> Counter[OutOfDateVersion]:
-    """A location that refuses keeps no other copy from being deleted. Raises the first refusal at the end."""
+    """Delete out-of-date copies from every shared location, and return the number deleted for each version.
+
+    A failure in one location doesn't stop the other deletions. The first error is raised at the end.
+    """
     deleted, errors = Counter[OutOfDateVersion](), list[FileError]()
     for exchange in shared.locations.values():
         for name in names:
@@ -80,7 +86,10 @@ def _delete_from_all_locations(
 
 
 def _require_mounted(exchange: Exchange, asset: str) -> None:
-    """Comity leaves the folders of its copies in place. An empty location is a share that is not mounted."""
+    """Raise `FileError` if a shared directory is empty, which indicates an unmounted network share.
+
+    Comity never removes the directories that it creates for copies, so a location that it has used can't be empty.
+    """
     root = exchange.root if isinstance(exchange, FolderExchange) else None
     if root is not None and root.is_dir() and not any(root.glob("*")):
         raise FileError(
@@ -92,14 +101,17 @@ def _require_mounted(exchange: Exchange, asset: str) -> None:
 def _delete_out_of_date_copy(
     exchange: Exchange, name: str, outdated: Sequence[OutOfDateVersion]
 ) -> Iterator[OutOfDateVersion]:
-    """Delete the copy under one name if it is old, and the old bytes that a bucket has kept. Yields their versions."""
+    """Delete the copy called `name` if it is out of date, and yield each version that was deleted.
+
+    In a bucket, any retained data of earlier out-of-date versions is deleted too.
+    """
     record = parse_materialization_record(exchange.read_sidecar(name) or b"")
     version_key = (record[1].asset, record[1].partition, record[1].generation) if record is not None else None
     current = next(
         (copy for copy in outdated if (copy.asset, copy.partition, copy.generation) == version_key), None
     )
     if isinstance(exchange, BucketExchange):
-        # A new version may have the same bytes.
+        # Don't delete data that an up-to-date version shares with an out-of-date version.
         current_digest = record[1].content.digest.hex() if record is not None and current is None else ""
         versions = {
             copy.digest: copy
@@ -124,9 +136,9 @@ def _delete_out_of_date_copy(
 
 
 def _unlink_copy_and_sidecar(root: Path, path: Path) -> bool:
-    """Delete a copy, and then its sidecar. Returns whether the copy was there."""
+    """Delete a copy and then its sidecar, and return whether the copy existed."""
     existed = False
-    # A link in a shared folder could lead to the organization's own files.
+    # A symbolic link in a shared directory could point to the organization's own files.
     if not path.parent.resolve().is_relative_to(root.resolve()):
         raise FileError(
             f"The out-of-date copy {path} was not deleted, because its path contains a symbolic link that"

@@ -1,12 +1,13 @@
-"""Writes, reads and lists copies for partners in a shared folder; the port and the lock for all shared locations.
+"""Defines the interface and copy lock for locations shared with partners, and implements shared directories.
 
-    <location>/<member>/<asset path>[/partition=<partition>].<ending>            the copy, in a folder
-    <location>/<member>/<asset path>[/partition=<partition>].<ending>.comity     its sidecar
+    <location>/<member>/<asset path>[/partition=<partition>].<suffix>            the copy
+    <location>/<member>/<asset path>[/partition=<partition>].<suffix>.comity     the copy's sidecar
 
-`bucket.py` has the layout in an object store. A name is the path of a copy below its location.
+See `steps/storage/exchange/bucket.py` for the layout in an object store. A copy's *name* is its path relative to the
+location.
 
-A reader gets the old version or the new one, also if a writer ends in the middle. In a folder, the new sidecar is first
-put into `.next/`, under the digest of the new bytes. So there is a sidecar for the bytes at any time.
+A reader always gets either the old or the new version, even if a writer exits partway through. In a directory, the new
+sidecar is first written to `.next/` under the digest of the new data, so a matching sidecar exists at all times.
 """
 
 from __future__ import annotations
@@ -43,9 +44,10 @@ from comity.steps.tables.formats import FORMATS
 from comity.steps.tables.open_file import OpenFile
 
 LISTING_ENTRIES_MAX: Final = 1_000_000
-"""Most files and folders of one location that are searched. Anyone who shares it can fill it."""
+"""The maximum number of files and directories to scan in one location, because anyone with access can fill it up."""
 ALL_PARTNERS: Final = "*"
-"""Stands for every other member: everybody who can read a location that all share."""
+"""The member name that stands for all other members, meaning everyone who can read a location that all partners share.
+"""
 
 log = logging.getLogger("comity.dagster_bridge")
 
@@ -53,48 +55,52 @@ log = logging.getLogger("comity.dagster_bridge")
 class Exchange(Protocol):
     """A location that is shared with partners. Names and contents that partners wrote are not trusted.
 
-    Methods raise `FileError` if the location cannot be written, read or listed.
+    Methods raise `FileError` if the location cannot be written, read, or listed.
     """
 
     @property
     def address(self) -> str:
-        """The location, for people. It holds no keys."""
+        """The location's path or URL, for use in messages. It contains no credentials."""
         ...
 
     def format_location(self, name: str) -> str:
-        """The place of a copy, for people."""
+        """Return the full path or URL of the copy called `name`, for use in messages."""
         ...
 
     def require_reachable(self, name: str) -> None:
-        """Look whether a copy could be written now, and write nothing. Raises: FileError: it could not."""
+        """Check that a copy could be written now, without writing anything, and raise `FileError` otherwise."""
         ...
 
     def write(self, name: str, data: bytes | ContentWriter, sidecar: bytes) -> None:
-        """Replace a copy and its sidecar. Readers get the old version or the new one."""
+        """Replace a copy and its sidecar, so that readers get either the old version or the new version."""
         ...
 
     def read_sidecar(self, name: str) -> bytes | None:
-        """The sidecar of a copy; None if there is none."""
+        """Return the sidecar of the copy called `name`, or `None` if there is no sidecar."""
         ...
 
     def read(self, name: str, bytes_max: int) -> tuple[InMemoryFile | SealedFile, bytes] | None:
-        """A copy with its sidecar, read once; None if there is no copy.
+        """Read a copy and its sidecar, or return `None` if the copy doesn't exist.
 
         Raises:
-            FileError: it cannot be read, or is too large.
+            `FileError`: if the copy cannot be read, or is too large.
         """
         ...
 
     def iter_copy_names(self) -> Iterator[str]:
-        """The names of the copies that have a sidecar, without those in hidden folders.
+        """Yield the names of all copies that have a sidecar, skipping hidden directories.
 
-        If there are more than `LISTING_ENTRIES_MAX` files and folders, the others are left out, with a warning in the log.
+        Files and directories beyond the first `LISTING_ENTRIES_MAX` are ignored, and a warning is logged.
         """
         ...
 
 
 def build_copy_name(path: Sequence[str], partition: str, suffix: str) -> str:
-    """The name of a partition's copy. `path` is the member and the asset's path. Raises as `AssetFolder.resolve_path`."""
+    """Return the path of a partition's copy, relative to a shared location.
+
+    `path` consists of the member followed by the parts of the asset key. This function raises the same errors as
+    `AssetFolder.resolve_path`.
+    """
     return AssetFolder(Path(), shared=True).resolve_path(path, partition, suffix).as_posix()
 
 
@@ -102,10 +108,10 @@ def build_copy_name(path: Sequence[str], partition: str, suffix: str) -> str:
 def lock_content_for_copy(
     source_path: Path, sidecar: bytes, data: bytes | None
 ) -> Generator[bytes | ContentWriter | None]:
-    """As `acquire_copy_lock`. Yields the file's content; None if a later version has replaced it meanwhile.
+    """Acquire a file's copy lock, and yield the content to copy, or `None` if a later version has replaced it.
 
     Args:
-        data: its bytes; None if it is large or sealed. Then it is read from its place.
+        data: the file's bytes, or `None` for a large or sealed file, which is read from `source_path` instead.
     """
     with acquire_copy_lock(source_path):
         current_generation = parse_generation(read_sidecar(source_path) or b"")
@@ -117,8 +123,12 @@ def lock_content_for_copy(
 
 @contextlib.contextmanager
 def acquire_copy_lock(source_path: Path) -> Generator[None]:
-    """Wait until nobody else copies an own file. Raises: FileError: the disk refuses."""
-    # Use a separate lock. A slow network must not block the organization's own versions.
+    """Lock one of the organization's files for copying, waiting until no other process is copying it.
+
+    Raises:
+        `FileError`: if a disk operation fails.
+    """
+    # Use a separate lock, so that a slow network doesn't block access to the organization's own versions.
     lock_dir = source_path.parent / STAGING_FOLDER
     with translate_disk_errors(f"Cannot copy {source_path}"):
         lock_dir.mkdir(PRIVATE_MODES.folder, exist_ok=True)
@@ -127,14 +137,14 @@ def acquire_copy_lock(source_path: Path) -> Generator[None]:
 
 
 def _open_content_writer(source_path: Path, sidecar: bytes) -> ContentWriter | None:
-    """Writes a copy of the large file in a place; None if another version is there."""
+    """Return a function that writes a copy of the file, or `None` if the file's sidecar no longer equals `sidecar`."""
     with lock_folder(source_path.parent):
         return create_copy_writer(OpenFile(source_path)) if read_sidecar(source_path) == sidecar else None
 
 
 @dataclass(frozen=True, slots=True)
 class FolderExchange:
-    """A folder that is shared with partners, on this machine or mounted there. Implements `Exchange`."""
+    """An `Exchange` backed by a local or mounted directory that is shared with partners."""
 
     root: Path
 
@@ -146,14 +156,14 @@ class FolderExchange:
         return str((self.root / name).absolute())
 
     def has_copy(self, name: str) -> bool:
-        """Whether there is a copy, with or without a sidecar."""
+        """Check whether the copy called `name` exists, with or without a sidecar."""
         return (self.root / name).exists()
 
     def require_reachable(self, name: str) -> None:
         self._require_no_alias(name)
         path = (self.root / name).absolute()
         nearest = next(folder for folder in path.parents if os.path.lexists(folder))
-        if not os.path.isdir(nearest) or not os.access(nearest, os.W_OK | os.X_OK):  # noqa: PTH112  # `Path` may raise
+        if not os.path.isdir(nearest) or not os.access(nearest, os.W_OK | os.X_OK):  # noqa: PTH112  # the `Path` method may raise
             raise FileError(
                 f"Cannot write {path}, because {nearest} is not a directory that the current user can write"
                 " to."
@@ -183,10 +193,10 @@ class FolderExchange:
         return read_sidecar(self.root / name)
 
     def read(self, name: str, bytes_max: int) -> tuple[InMemoryFile | SealedFile, bytes] | None:
-        # The size of a CSV file says little about the memory that its table takes: the parser keeps the limit.
+        # The parser enforces the limit instead, because a CSV file's size says little about the table's size in memory.
         del bytes_max
         path = self.root / name
-        # A partner can change its file at any time, so its bytes, or its plaintext, are held in memory.
+        # Load the bytes (or the plaintext) into memory, because a partner can modify its file at any time.
         file = open_if_sealed(path) or read_file(path)
         if file is None:
             return None
@@ -210,7 +220,10 @@ class FolderExchange:
                 yield f"{Path(folder).relative_to(self.root).as_posix()}/{name}".removeprefix("./")
 
     def _on_listing_error(self, exc: OSError) -> None:
-        """Raise an error, unless a partner's folder is closed, or does not exist yet or any more."""
+        """Raise `FileError` for a failed listing, unless the directory is missing or is an unreadable subdirectory.
+
+        A subdirectory without read permission, such as a partner's, is skipped with a warning.
+        """
         if isinstance(exc, PermissionError) and exc.filename != str(self.root):
             log.warning("Skipping %s, which cannot be listed: %s", exc.filename, exc.strerror)
         elif not isinstance(exc, FileNotFoundError):
@@ -218,9 +231,9 @@ class FolderExchange:
 
 
 def extract_copy_names(files: Iterator[str], address: str) -> Iterator[str]:
-    """The names of the copies whose sidecars are among the first `LISTING_ENTRIES_MAX` names of a location.
+    """Yield the name of each copy whose sidecar appears in the first `LISTING_ENTRIES_MAX` paths of a listing.
 
-    The names of folders end with a slash.
+    Directory paths in `files` end with a slash.
     """
     for name in islice(files, LISTING_ENTRIES_MAX):
         if name.endswith(SIDECAR_SUFFIX):
@@ -234,12 +247,18 @@ def extract_copy_names(files: Iterator[str], address: str) -> Iterator[str]:
 
 
 def _apply_sidecar_salt(file: InMemoryFile | SealedFile, sidecar: bytes) -> InMemoryFile | SealedFile:
-    """A copy whose digest has the sidecar's salt. A sealed copy has its salt inside."""
+    """Return `file` with the sidecar's salt applied to its digest.
+
+    A sealed file contains its own salt, and is returned unchanged.
+    """
     return apply_salt(file, read_sidecar_salt(sidecar)) if isinstance(file, InMemoryFile) else file
 
 
 def _iter_pending_sidecars(path: Path, digest: str) -> Iterator[bytes]:
-    """The sidecars of copies that are being replaced. The bytes do not tell the name of a salted one."""
+    """Yield the sidecars in `.next/` that belong to copies being replaced, starting with the sidecar for `digest`.
+
+    The other sidecars are needed because the name of a salted sidecar can't be derived from the copy's data.
+    """
     first = _get_pending_sidecar_path(path, digest)
     for candidate in (first, *islice(first.parent.glob(f"*{SIDECAR_SUFFIX}"), STAGED_VERSIONS_MAX)):
         if (pending := read_file(candidate, SIDECAR_BYTES_MAX)) is not None:
@@ -247,5 +266,5 @@ def _iter_pending_sidecars(path: Path, digest: str) -> Iterator[bytes]:
 
 
 def _get_pending_sidecar_path(path: Path, digest: str) -> Path:
-    """The sidecar of a copy that is being replaced, under the digest of the new bytes."""
+    """Return the temporary path of the new sidecar for a copy being replaced, named after the new data's digest."""
     return path.parent / STAGING_FOLDER / f"{digest}{SIDECAR_SUFFIX}"

@@ -1,6 +1,6 @@
-"""Deletes the bytes that S3 keeps of deleted and replaced objects: object versions, and parts of unfinished uploads.
+"""Deletes the data that S3 retains for deleted or replaced objects: object versions and incomplete uploads.
 
-Delete markers stay. They hold no data, and removing one can make an earlier object version the current one.
+Delete markers are left in place. They contain no data, and removing one can make an earlier object version current.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ S3_PERMISSIONS_HINT: Final = (
     " after it expires."
 )
 _DIRECTORY_BUCKET_SUFFIX: Final = "--x-s3"
-"""The end of the name of S3's directory buckets. They have no versions, and list only whole folders."""
+"""The name suffix of S3 directory buckets, which have no versioning and can list only whole directories."""
 _UNSUPPORTED_STATUSES: Final = (HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
 
 
 @dataclass(frozen=True, slots=True)
 class ObjectVersion:
-    """One content that an object has or had. Its path begins with the bucket."""
+    """A current or noncurrent version of an S3 object. `path` starts with the bucket name."""
 
     path: str
     id: str
@@ -36,9 +36,13 @@ def is_s3(filesystem: Any) -> bool:
 def delete_object_versions(
     filesystem: Any, prefix: str, is_unwanted: Callable[[ObjectVersion], bool]
 ) -> set[str]:
-    """Delete some object versions, and see that they are gone. Returns the paths of their objects."""
+    """Delete the S3 object versions under `prefix` that match `is_unwanted`, and verify that they are gone.
+
+    Returns:
+        The paths of the objects whose versions were deleted.
+    """
     unwanted = list(filter(is_unwanted, list_object_versions(filesystem, prefix)))
-    # The oldest come first, because their locks end first.
+    # Delete the oldest versions first, because their object locks expire first.
     for version in reversed(unwanted):
         bucket, _, key = version.path.partition("/")
         filesystem.call_s3("delete_object", Bucket=bucket, Key=key, VersionId=version.id)
@@ -48,7 +52,10 @@ def delete_object_versions(
 
 
 def abort_uploads(filesystem: Any, path: str) -> None:
-    """Delete the parts that killed writers have left of one object. MinIO lists them only by the whole key."""
+    """Abort the incomplete multipart uploads that killed writers left behind for one object.
+
+    Uploads are looked up per object, because MinIO lists them only by their full key.
+    """
     bucket, _, key = path.partition("/")
     prefix = f"{path.rpartition('/')[0]}/" if bucket.endswith(_DIRECTORY_BUCKET_SUFFIX) else path
     for upload in list(
@@ -59,7 +66,7 @@ def abort_uploads(filesystem: Any, path: str) -> None:
 
 
 def list_object_versions(filesystem: Any, prefix: str) -> list[ObjectVersion]:
-    """The object versions below a prefix; none if the bucket has never had versions, or cannot have any."""
+    """Return the S3 object versions under `prefix`, or an empty list if the bucket has never supported versioning."""
     bucket = prefix.partition("/")[0]
     try:
         entries = list(
@@ -75,7 +82,10 @@ def list_object_versions(filesystem: Any, prefix: str) -> list[ObjectVersion]:
 
 
 def _is_unversioned(filesystem: Any, bucket: str, listing_error: OSError) -> bool:
-    """Whether a bucket that lists no versions has none. It has a status from the day of its first versioning."""
+    """Check whether a bucket whose object versions couldn't be listed has never had versioning.
+
+    A bucket reports a versioning status from the time that versioning is first enabled.
+    """
     try:
         return not filesystem.call_s3("get_bucket_versioning", Bucket=bucket).get("Status")
     except OSError as exc:
@@ -83,7 +93,10 @@ def _is_unversioned(filesystem: Any, bucket: str, listing_error: OSError) -> boo
 
 
 def _is_unsupported(error: OSError) -> bool:
-    """Whether the store lacks a call. A missing right or an outage says nothing about versions."""
+    """Check whether an error means that the object store doesn't implement the API call.
+
+    A permission error or an outage doesn't count, because it doesn't reveal whether object versions exist.
+    """
     response: Any = getattr(error.__cause__, "response", None) or {}
     return response.get("ResponseMetadata", {}).get("HTTPStatusCode") in _UNSUPPORTED_STATUSES
 
@@ -91,7 +104,7 @@ def _is_unsupported(error: OSError) -> bool:
 def _iter_paginated_entries(
     filesystem: Any, call: str, prefix: str, field: str, marker: str
 ) -> Iterator[Any]:
-    """The entries on all pages of a listing."""
+    """Yield the entries from every page of an S3 listing call."""
     bucket, _, key = prefix.partition("/")
     markers: dict[str, str] = {}
     while True:

@@ -1,14 +1,15 @@
-"""Copies the assets in `publish` to partners once the node allows it, retries due copies, and warns of wildcards.
+"""Copies the assets listed in `publish` to partners once the node allows it, and retries pending copies.
 
-A copy that was refused, or interrupted, is due: the next read of the asset tries it again. A note beside the own file
-says so. For object stores the note also holds the digest of the sidecar that was copied last, so that reading an own
-asset asks no network.
+A copy that was refused or interrupted is *pending*, and the next read of the asset retries it. A marker file next to
+the source file records this state. For object stores, the marker also contains the digest of the most recently copied
+sidecar, so that reading your own asset needs no network access.
 
-If a release asks for the approval of each version, the node names the versions to keep, and `write_approved_copies` copies one
-when it is approved. A note beside them names the version that each recipient got last.
+If a release requires approval of each version, the node lists the versions to retain, and `write_approved_copies`
+copies a version once it is approved. A delivery marker next to the retained versions records the last version that each
+recipient received.
 
-The node is told before a copy is made, and keeps a note of it. From this note, `comity node doctor` names the assets
-that only a wildcard in `publish` gives away.
+The node is notified before each copy is made. `comity node doctor` uses these notifications to report assets that are
+published only because of a wildcard in `publish`.
 """
 
 from __future__ import annotations
@@ -69,7 +70,10 @@ log = logging.getLogger("comity")
 
 @dataclass(frozen=True, slots=True)
 class WildcardCopy:
-    """An asset that partners can read because of a wildcard. `copy` is the file or folder that they read."""
+    """An asset that partners can read only because it matches a wildcard in `publish`.
+
+    `copy` is the file or directory that the partners read.
+    """
 
     asset: str
     pattern: str
@@ -77,7 +81,7 @@ class WildcardCopy:
     data_classes: Sequence[str]
 
     def format_warning(self) -> str:
-        """The warning for the people who run the work."""
+        """Return a warning for the pipeline's operators that a wildcard exposes this asset to partners."""
         classes = f" (data class: {', '.join(self.data_classes)})" if self.data_classes else ""
         return (
             f"Partners can read {self.asset}{classes}, because it matches the wildcard {self.pattern!r} in"
@@ -88,11 +92,11 @@ class WildcardCopy:
 
 @dataclass(frozen=True, slots=True)
 class CopyOutcome:
-    """The outcome for the copies of one version.
+    """The outcome of copying one version to partners.
 
     Attributes:
-        given: set if partners can read the version because of a wildcard in `publish`.
-        refused: why some partners, or all, get no copy.
+        wildcard: set if partners can read the version because of a wildcard in `publish`.
+        refusal_causes: the reasons why some or all partners received no copy.
     """
 
     wildcard: WildcardCopy | None = None
@@ -103,20 +107,20 @@ NOT_PUBLISHED: Final = CopyOutcome()
 
 
 class CopyFailedError(FileError):
-    """The own version is made, but a location refuses the copy for partners. The copy is due."""
+    """The version was written, but copying it to a shared location failed. The copy will be retried."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartnerCopies:
-    """The copies of one partition of a published asset.
+    """The writer of partners' copies for one partition of a published asset.
 
     Attributes:
-        asset: the whole id.
-        pattern: the entry of `publish` that matches the asset.
-        name: the name of the copies in each location.
-        listed: the name that stands for all partitions together.
-        own: the own file.
-        group: whether the group of the own folder can read the tables.
+        asset: the full asset ID.
+        pattern: the entry in `publish` that matches the asset.
+        name: the copy's relative path in each shared location.
+        asset_copy_name: the relative path that represents all of the asset's partitions.
+        source_path: the organization's own file, which is the source of the copies.
+        group: whether the source directory's Unix group may read the tables.
     """
 
     asset: str
@@ -130,13 +134,13 @@ class PartnerCopies:
     def write_copies(
         self, client: NodeClient, actuation: str, data: bytes | None, sidecar: bytes
     ) -> CopyOutcome:
-        """Make the copies that are released. Each release is on record before its copy is made.
+        """Copy a version to each partner that it is released to. The node records each release before the copy is made.
 
         Args:
-            data: the bytes of the own file; None if it is large or sealed. Then it is copied from its place.
+            data: the source file's bytes, or `None` for a large or sealed file, which is copied from disk instead.
 
         Raises:
-            CopyFailedError: a location refuses. The copy is due.
+            CopyFailedError: if writing to a location fails. The copy is marked as pending.
         """
         all_directories = all(
             isinstance(exchange, FolderExchange) for exchange in self.shared.locations.values()
@@ -146,10 +150,10 @@ class PartnerCopies:
         wildcard: WildcardCopy | None = None
         refused: list[CodedReason] = []
         outdated: set[OutOfDateVersion] = set()
-        # A file is copied from its place only while it has this sidecar.
+        # Checking outside the lock is safe, because the file is copied from disk only while it still has this sidecar.
         is_sealed = data is None and open_if_sealed(self.source_path) is not None
         for member, exchange in self.shared.locations.items():
-            # The node is asked under the lock, because another copy may hold it for long.
+            # Query the node only after acquiring the lock, because another copy may hold the lock for a long time.
             with lock_content_for_copy(self.source_path, sidecar, data) as content:
                 if content is None:
                     continue
@@ -174,16 +178,19 @@ class PartnerCopies:
         return CopyOutcome(wildcard, refused)
 
     def mark_pending(self) -> None:
-        """Have the next read of the asset make its copies again."""
+        """Mark the copies for partners as pending, so that the next read of the asset writes them again."""
         self._set_marker(b"")
 
     def write_approved_copies(
         self, client: NodeClient, retained: RetainedVersions
     ) -> tuple[bool, list[CodedReason]]:
-        """Give each recipient the newest approved version. Returns whether a copy was made, and why others were not.
+        """Copy the newest approved version to each recipient.
+
+        Returns:
+            Whether any copy was written, and the reasons why other copies were not.
 
         Raises:
-            FileError: the disk or a location refuses.
+            `FileError`: if the disk or a shared location fails.
         """
         copied, refused = False, list[CodedReason]()
         for member, exchange in self.shared.locations.items():
@@ -192,7 +199,8 @@ class PartnerCopies:
             ):
                 if has_exact_content(self._get_delivery_marker_path(member), actuation.encode()):
                     break
-                # The node is asked under the lock. So a newer version is either known to it, or is written later.
+                # Query the node under the lock, so that any newer version is either already known to the node or
+                # written later.
                 with acquire_copy_lock(self.source_path):
                     file = find_version_by_digest(self.source_path, digest)
                     missing_message = (
@@ -213,7 +221,7 @@ class PartnerCopies:
                             break
                 refused += causes
         if self._list_retained_digests() != set(retained.digests):
-            # The list may be older than a version that a step has just kept, so the node is asked again.
+            # The list may predate a version that a step has just retained, so query the node again.
             self._request_release_and_sync_results(
                 client, retained.version, next(iter(self.shared.locations)), copying=False
             )
@@ -229,17 +237,21 @@ class PartnerCopies:
         sealed: bool = False,
         outdated: set[OutOfDateVersion] | None = None,
     ) -> tuple[bytes, Sequence[CodedReason]]:
-        """The sidecar for a member's copy of a version, or why the member may not get one. Keeps the results.
+        """Ask the node to release a version to a member, and update the versions retained on disk for approval.
 
         Args:
-            old: gets the version before, if its copy is to be deleted.
+            outdated: a set to which the previous version is added if its copy must be deleted.
+
+        Returns:
+            The sidecar for the member's copy and no causes, or an empty sidecar and the causes of the refusal.
         """
         retained_digests = self._list_retained_digests()
         response = _request_release(client, ReleaseRequest(actuation, member, copying, sealed))
         if response.old is not None and outdated is not None:
             outdated.add(response.old)
         if response.kept is not None:
-            # The key of the newest file lasts longest, so a sealed one replaces a result with the same plaintext.
+            # The newest file's key is available longest, so a sealed file replaces a retained version with the same
+            # plaintext.
             newest = open_if_sealed(self.source_path)
             for digest in set(response.kept) - (retained_digests - {newest.digest if newest else ""}):
                 self._get_source_folder().retain_for_approval(self.source_path, digest)
@@ -264,7 +276,10 @@ class PartnerCopies:
         return AssetFolder(self.source_path.parent, shared=False, group=self.group)
 
     def _require_reachable(self, client: NodeClient, actuation: str, member: str) -> None:
-        """Fail before the node records a copy that cannot be made. A copy that is refused needs no location."""
+        """Raise `CopyFailedError` if a member's location is unreachable, before the node records an impossible copy.
+
+        An unreachable location is not an error if the node would refuse the release anyway.
+        """
         try:
             self.shared.locations[member].require_reachable(self.name)
         except FileError as exc:
@@ -284,11 +299,12 @@ class PartnerCopies:
         )
 
     def needs_copying(self, sidecar: bytes, *, recovered: bool) -> bool:
-        """Whether a read has to make the copies. Reading an asset that was never published does not publish it.
+        """Check whether a read of the asset must also write its copies for partners.
 
-        With a note, they are due unless it has this sidecar's digest. Without one, they are due if a folder has a copy
-        without this version's sidecar. If this read has put the version in place (`recovered`), a folder without a
-        copy and any bucket count too.
+        If a marker file exists, copies are needed unless the marker contains this sidecar's digest. Without a marker,
+        they are needed if a shared directory has a copy without this version's sidecar. If this read committed the
+        version (`recovered`), they are also needed for a directory without a copy, and for any bucket. Otherwise,
+        reading an asset that was never published doesn't publish it.
         """
         marker = read_file(self._get_marker_path(), MARKER_BYTES_MAX)
         if marker is not None:
@@ -307,7 +323,11 @@ class PartnerCopies:
     def _report_publication(
         self, client: NodeClient, actuation: str, exchange: Exchange
     ) -> WildcardCopy | None:
-        """Tell the node about a copy that is about to be made. Returns the asset if only a wildcard publishes it."""
+        """Notify the node that a copy is about to be written for partners.
+
+        Returns:
+            A `WildcardCopy` if the asset is published only because of a wildcard, and otherwise `None`.
+        """
         wildcard, copy = (
             self.pattern if "*" in self.pattern else "",
             exchange.format_location(self.asset_copy_name),
@@ -340,21 +360,22 @@ class PartnerCopies:
 
 
 def find_publish_pattern(patterns: Sequence[str], name: str) -> str | None:
-    """The entry of `publish` that matches an asset's path: the name itself if it is listed. None if nothing matches."""
+    """Return the entry in `publish` that matches an asset's path, preferring an exact match, or `None`."""
     if name in patterns:
         return name
     return next((pattern for pattern in patterns if matches_pattern(f"*/{pattern}", f"*/{name}")), None)
 
 
 def _request_release(client: NodeClient, request: ReleaseRequest) -> ReleaseResponse:
-    """Whether a member may get a copy of a version. Without an answer it may not."""
+    """Ask the node whether a member may receive a copy of a version, and treat a failed request as a refusal."""
     member = request.member
     try:
         return client.check_release(request)
     except NodeError as exc:
         if isinstance(exc, NotFoundError) and exc.message == HTTPStatus.NOT_FOUND.phrase:
-            # A node of an earlier release has no such path, and says it in these words. Its policy has no releases.
-            # Any other 404 allows nothing: a proxy's, or that of a node which does not hold the version.
+            # A node that runs an older Comity release lacks this endpoint and responds with exactly this message. Its
+            # policy has no release rules. Any other 404, such as from a proxy or from a node that doesn't have the
+            # version, allows nothing.
             return ReleaseResponse(True)
         recipient = "all members" if member == ALL_PARTNERS else member
         message = (
@@ -367,7 +388,10 @@ def _request_release(client: NodeClient, request: ReleaseRequest) -> ReleaseResp
 
 
 def _parse_materialization_id(sidecar: bytes | None) -> bytes | None:
-    """The actuation that a sidecar points at; None if there is none. Bytes that are no sidecar stand for themselves."""
+    """Return the ID of the materialization record that a sidecar refers to, or `None` if `sidecar` is `None`.
+
+    Bytes that aren't a valid sidecar are returned unchanged.
+    """
     try:
         return decode_sidecar(sidecar or b"").actuation
     except DecodeError:
@@ -381,10 +405,13 @@ def _hash_sidecar(sidecar: bytes) -> bytes:
 def report_refused_copies(
     client: NodeClient, request: RefusalRequest, outcomes: Iterable[CopyOutcome]
 ) -> tuple[str, list[CodedReason]]:
-    """Tell the node why partners get no copy of an asset. Returns a sentence and the causes; both empty if they do.
+    """Report to the node why some or all partners received no copy of an asset.
 
     Args:
-        form: the run, the step and the asset.
+        request: identifies the run, the step, and the asset.
+
+    Returns:
+        A message and the causes, both of which are empty if no copy was refused.
     """
     causes = list(
         {

@@ -1,7 +1,8 @@
-"""Parses `exchange`, `read_from` and `exchange_options`: the folders and `fsspec` addresses shared with partners.
+"""Parses `exchange`, `read_from`, and `exchange_options`, which configure the locations shared with partners.
 
-One location serves all partners, or each partner has its own. A value can be the name of an environment variable, as
-Dagster's `EnvVar` gives it, so no key has to stand in the definitions.
+A location is a directory or an `fsspec` URL. Either one location serves all partners, or each partner has its own. A
+value can refer to an environment variable, as Dagster's `EnvVar` does, so that credentials don't have to appear in the
+definitions.
 """
 
 from __future__ import annotations
@@ -20,29 +21,33 @@ from comity.steps.storage.exchange.bucket import BucketExchange
 from comity.steps.storage.exchange.location import ALL_PARTNERS, Exchange, FolderExchange
 
 Locations: TypeAlias = "str | Path | Mapping[str, str | Path]"
-"""One location for all partners, or the location of each, by member."""
+"""A single location for all partners, or a mapping from each member to its location."""
 _URL_PATTERN: Final = re.compile(r"(?!file:)([a-z][a-z0-9+.-]+)://([^/]*)(.*)", re.IGNORECASE | re.DOTALL)
 _UNSUPPORTED_PROTOCOLS: Final = frozenset(
     {"memory", "http", "https", "data", "dir", "local", "filecache", "simplecache"}
 )
-"""Protocols of `fsspec` that keep nothing for others, or cannot be written."""
+"""The `fsspec` protocols that are read-only, or that store nothing that partners could access."""
 
 
 class _UnsetVariableError(ConfigError):
-    """A variable that a setting names is not set."""
+    """A setting refers to an environment variable that is not set."""
 
 
 @dataclass(frozen=True, slots=True)
 class SharedLocations:
-    """The locations that are shared with partners, by the member that reads there; `EVERYBODY` for one that all share.
+    """The locations that are shared with partners, keyed by the member that reads from each location.
 
-    It is empty if no location is set.
+    A location that all partners share has the key `ALL_PARTNERS`. The mapping is empty if no location is configured.
     """
 
     locations: Mapping[str, Exchange]
 
     def get_for_member(self, member: str) -> Exchange:
-        """The member's own location, or else the one that all share. Raises: ConfigError: there is neither."""
+        """Return a member's dedicated location, falling back to the location that all partners share.
+
+        Raises:
+            `ConfigError`: if neither location is configured.
+        """
         exchange = self.locations.get(member) or self.locations.get(ALL_PARTNERS)
         if exchange is None:
             hint = (
@@ -53,10 +58,10 @@ class SharedLocations:
 
 
 def validate_location(setting: str, value: object) -> str:
-    """Check a location: the path of a folder, or an address such as `s3://bucket/study`.
+    """Validate and normalize a location, which is a directory path or a URL such as `s3://bucket/study`.
 
     Raises:
-        ConfigError: it is neither, or it holds a key.
+        `ConfigError`: if the value is not a supported path or URL, or if it contains credentials.
     """
     text = str(value).strip()
     address = _URL_PATTERN.fullmatch(text)
@@ -69,7 +74,7 @@ def validate_location(setting: str, value: object) -> str:
             " partners. Specify a URL such as s3://BUCKET/FOLDER, or a directory path."
         )
     if not netloc or "?" in rest or "::" in rest or ":" in netloc.rpartition("@")[0]:
-        # The rest of an address may hold a password.
+        # Don't include the URL in the message, because it may contain a password.
         raise ConfigError(
             f"{setting} must be a plain URL of the form {protocol}://BUCKET/FOLDER. Put credentials in"
             " `exchange_options` or in environment variables."
@@ -78,7 +83,7 @@ def validate_location(setting: str, value: object) -> str:
 
 
 def _list_fsspec_protocols() -> frozenset[str]:
-    """The protocols that `fsspec` knows, whether or not the package of each is installed."""
+    """Return the protocols that `fsspec` recognizes, whether or not their packages are installed."""
     try:
         from fsspec import available_protocols
     except ImportError:
@@ -90,7 +95,10 @@ def _list_fsspec_protocols() -> frozenset[str]:
 
 
 def validate_locations_setting(value: Any, info: Any) -> Any:
-    """A validator of pydantic for `exchange`. Variables that are set are looked at now, and again in each run."""
+    """Validate a setting such as `exchange`, as a pydantic field validator.
+
+    Environment variables that are already set are checked now, and again in each run.
+    """
     with contextlib.suppress(_UnsetVariableError):
         parse_shared_locations(value, {}, setting=info.field_name)
     is_literal = isinstance(value, (str, Path)) and not hasattr(value, "get_value")
@@ -104,15 +112,15 @@ def parse_shared_locations(
     setting: str = "exchange",
     resolve_folder: Callable[[str], Path] = Path,
 ) -> SharedLocations:
-    """Read the settings.
+    """Parse a location setting and its `fsspec` options into `SharedLocations`.
 
     Args:
         value: a location, or a mapping from members to locations.
-        options: options of `fsspec` for all locations. Under a key that is a location, options for that one alone.
-        folder: the place of a folder.
+        options: `fsspec` options for all locations. Options nested under a location's URL apply only to that location.
+        resolve_folder: a function that converts a configured directory to its path.
 
     Raises:
-        ConfigError: a location or a member is wrong.
+        `ConfigError`: if a location or a member name is invalid.
     """
     resolved = _resolve_env_vars(value)
     member_locations: Mapping[Any, Any] = (
@@ -143,7 +151,7 @@ def _merge_location_options(address: str, options: Mapping[str, Any]) -> dict[st
 
 
 def _resolve_env_vars(value: Any) -> Any:
-    """A setting with the values of the variables that it names."""
+    """Return a setting with each reference to an environment variable replaced by the variable's value."""
     if hasattr(value, "get_value"):
         return _require_env_var(value.env_var_name)
     if not isinstance(value, Mapping):

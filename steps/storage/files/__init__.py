@@ -1,4 +1,4 @@
-"""The store of tables in Parquet and CSV files.
+"""The store that saves tables as Parquet or CSV files.
 
-Begin with `store`. `storage` stages and promotes its versions.
+Start reading at `steps/storage/files/store.py`. Versions are staged and committed in `steps/storage/files/storage.py`.
 """

@@ -1,4 +1,7 @@
-"""Finds and deletes own files of old versions, for `comity node prune --out-of-date`. It opens only sidecars."""
+"""Finds and deletes your organization's files of out-of-date versions, for `comity node prune --out-of-date`.
+
+Only sidecars are opened, never the data files.
+"""
 
 from __future__ import annotations
 
@@ -22,17 +25,18 @@ from comity.steps.storage.disk.locks import get_salt_path, lock_folder
 from comity.steps.storage.interfaces import FileError
 
 VersionKey = tuple[str, str, int]
-"""Asset, partition and generation. The records of a version in several coalitions have the same."""
+"""A version's asset, partition, and generation. The key is the same for the version's records in every coalition."""
 
 
 @dataclass(slots=True)
 class OutOfDateFiles:
-    """The files of one version in a folder.
+    """The files in a directory that store one out-of-date version.
 
     Attributes:
-        paths: those with a sidecar.
-        results: those that were kept for an approval.
-        doubt: why the sidecars may not tell which files are old. Then nothing of the version is deleted.
+        paths: the files that have a sidecar.
+        results: the files that were retained for an approval.
+        skip_reason: an explanation of why the sidecars may not identify the out-of-date files correctly. If it is set,
+            none of the version's files are deleted.
     """
 
     version: OutOfDateVersion
@@ -44,11 +48,13 @@ class OutOfDateFiles:
         return [str(path) for path in (*self.paths, *self.results)]
 
     def delete(self, client: NodeClient) -> int:
-        """Delete the files, and have their number recorded. The sidecars go last, so that a second try finds them.
+        """Delete the version's files, have the node record the deletion, and return the number of files deleted.
+
+        The sidecars are deleted last, so that a retry can still find the version.
 
         Raises:
-            FileError: the disk refuses.
-            NodeError: the node does not answer.
+            `FileError`: if a file cannot be deleted.
+            `NodeError`: if the node doesn't respond.
         """
         deleted_count = 0
         try:
@@ -62,7 +68,7 @@ class OutOfDateFiles:
         return deleted_count
 
     def _unlink_if_unchanged(self, path: Path, file: Path) -> bool:
-        """Delete one file, unless a writer has put another version at `path` since the list was made."""
+        """Delete `file`, unless a writer has put another version at `path` since the files were listed."""
         with lock_folder(path.parent if _is_current_file(path) else path.parent.parent):
             is_same = path in self.results or _read_version_key(path) == get_version_key(self.version)
             if not is_same or not file.is_file():
@@ -82,13 +88,16 @@ def get_version_key(version: OutOfDateVersion) -> VersionKey:
 def find_out_of_date_files(
     root: Path, outdated: Mapping[VersionKey, OutOfDateVersion], retained: Collection[tuple[str, str, str]]
 ) -> list[OutOfDateFiles]:
-    """The old versions of those partitions that a folder has files of. A version may have no file left.
+    """Find the remaining files of each out-of-date version whose partition is stored under `root`.
+
+    A returned version may have no files left.
 
     Args:
-        waiting: asset, partition and digest of the results that are still kept. They may have the bytes of an old one.
+        retained: the asset, partition, and digest of each version that is still retained for an approval. These files
+            are skipped, because they may have the same bytes as an out-of-date version.
 
     Raises:
-        FileError: a folder cannot be listed.
+        `FileError`: if a directory cannot be listed.
     """
     by_partition: dict[tuple[str, str], list[OutOfDateFiles]] = {}
     for version in sorted(outdated.values(), key=get_version_key):
@@ -126,7 +135,10 @@ def _is_current_file(path: Path) -> bool:
 
 
 def _explain_stale_sidecar(path: Path, outdated: OutOfDateFiles) -> str:
-    """Why the sidecar of a file in place may be stale: a write without a record, or a staged one. Otherwise empty."""
+    """Return the reason why the current file's sidecar may be stale, or an empty string if it is reliable.
+
+    The sidecar may be stale if the file could have been overwritten without a record, or if a write is still staged.
+    """
     if path in outdated.paths and _is_current_file(path) and outdated.version.may_be_replaced:
         return (
             f"{path} may have been overwritten without a record, either in audit mode or while no policy"

@@ -1,4 +1,4 @@
-"""The store of one file whose path the caller names, as `comity exec` and `comity.Asset(file=...)` do."""
+"""A store for a single file at a caller-specified path, used by `comity exec` and `comity.Asset(file=...)`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from comity.steps.tables.formats import build_unwritable_error
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NamedTableStorage(FilesStorage):
-    """A table in a file whose name does not follow from its asset."""
+    """Storage for a table in a file whose name is given explicitly instead of derived from the asset key."""
 
     streams_large_files: ClassVar[bool] = False
     name: str
@@ -51,14 +51,14 @@ class NamedTableStorage(FilesStorage):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NamedBytesStorage(NamedTableStorage):
-    """A file that is not read as a table. It is made whole, or not at all."""
+    """Storage for a single file that is not parsed as a table, and is therefore written in full or not at all."""
 
     media_type: str
 
     def verify(
         self, staged: StagedFile, permitted: PermittedOutput, declared: DeclaredColumns
     ) -> MeasuredVersion:
-        del declared  # only tables have declarations
+        del declared  # only tables have declared columns
         staged.require_unchanged()
         require_unrestricted_permit(permitted)
         return replace(self.measure_staged(staged), seal=staged.seal, salted=bool(staged.prepared.salt))
@@ -68,7 +68,7 @@ class NamedBytesStorage(NamedTableStorage):
 
 
 def require_unrestricted_permit(permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` if the permit limits an output that is not a table. Only tables can be restricted."""
+    """Raise `UnwritableError` if the permit restricts a non-table output, since only tables can be restricted."""
     if has_output_constraints(permitted):
         message = (
             f"The permit for {permitted.asset} restricts its data or requires a table, but the output is not"
@@ -79,11 +79,13 @@ def require_unrestricted_permit(permitted: PermittedOutput) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NamedFileStore(Files):
-    """One file in the folder `base`, whichever asset it is. A partner's copy lies there with its sidecar.
+    """A store that maps every asset to the single file `name` in the directory `base`.
+
+    For a partner's asset, that file is the partner's copy, and its sidecar is next to it.
 
     Attributes:
-        bytes_of: the media type of a file that is not read as a table; empty for a table.
-        narrows: as in `FilesStorage`.
+        raw_media_type: the media type of a file that is not parsed as a table, or an empty string for a table.
+        restricts_written: see `FilesStorage`.
     """
 
     makes_copies: ClassVar[bool] = False
@@ -96,7 +98,10 @@ class NamedFileStore(Files):
         return Path(self.base, self.name)
 
     def get_file_for_mode(self, way: str) -> Path:
-        """The path of the file in a preview, or in a way that keeps results apart; otherwise the file itself."""
+        """Return the file's path for a preview or execution mode.
+
+        This is the file's regular path, unless the preview or mode stores its results in a separate directory.
+        """
         return self.primary_storage.with_isolated_storage(way).asset_folder.root / self.name
 
     @property
@@ -113,7 +118,7 @@ class NamedFileStore(Files):
         return NamedTableStorage(asset_folder, self.file_format, self.restricts_written, name=self.name)
 
     def get_own_asset(self, name: str, path: Sequence[str]) -> StoredAsset:
-        # The next writer says how many versions are kept. A reader deletes none.
+        # A reader must not prune versions. The next writer decides how many versions to retain.
         return StoredAsset(name, replace(self, versions=VERSIONS_MAX).primary_storage, tuple(path))
 
     def has_location_for(self, name: str) -> bool:

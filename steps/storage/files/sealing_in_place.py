@@ -1,7 +1,8 @@
-"""Seals and unseals the existing versions in a store of files or an exchange, for `comity key seal` and `unseal`.
+"""Seals and unseals existing versions in a file store or an exchange, for `comity key seal` and `unseal`.
 
-Each file is replaced at once, so a kill leaves either form of it. Both forms have the same records. The node's secrets
-are at hand, and no key is asked for.
+Each file is replaced atomically, so killing the command leaves the file either fully sealed or fully unsealed. The
+records are the same in both cases. The commands have direct access to the node's secrets, so they don't request any
+keys.
 """
 
 from __future__ import annotations
@@ -49,17 +50,17 @@ from comity.steps.storage.generations import parse_materialization_record
 from comity.steps.storage.interfaces import FileError
 
 _AUXILIARY_FOLDERS: Final = (VERSIONS_FOLDER, STAGING_FOLDER, RESULTS_FOLDER)
-"""Folders whose files belong to a file above them."""
+"""The subdirectories whose files belong to a data file in the parent directory."""
 
 _PICKLE_HEADER_BYTES: Final = 256
-"""A sealed value begins within these first bytes of its pickle."""
+"""The number of bytes at the start of a pickle within which a sealed value begins."""
 
 ProgressCallback = Callable[[str, int, int], object]
 
 
 @dataclass(slots=True)
 class SealingResult:
-    """The number of files that were changed and that needed no change, and why others were left."""
+    """The numbers of files that were changed or needed no change, and the errors for the files that were skipped."""
 
     changed: int = 0
     already: int = 0
@@ -68,7 +69,10 @@ class SealingResult:
 
 @dataclass(slots=True)
 class InPlaceSealer:
-    """Seals the versions of one member that a policy seals, with the earlier and staged ones beside them."""
+    """A tool that encrypts one member's existing files for the assets that a policy requires to be sealed.
+
+    The earlier and staged versions next to each file are sealed too.
+    """
 
     client: NodeClient
     member: str
@@ -76,11 +80,11 @@ class InPlaceSealer:
     result: SealingResult = field(default_factory=SealingResult)
 
     def seal(self, target: str, on_progress: ProgressCallback) -> SealingResult:
-        """Seal a folder or a bucket.
+        """Seal the member's versions in the directory or bucket `target`, wherever a policy requires sealing.
 
         Raises:
-            ConfigError: there is no such place.
-            NodeError: the node does not answer.
+            `ConfigError`: if the location doesn't exist.
+            `NodeError`: if the node doesn't respond.
         """
         address = validate_location("The location", target)
         bucket = BucketExchange(address) if "://" in address else None
@@ -101,7 +105,10 @@ class InPlaceSealer:
     def _find_version_to_seal(
         self, address: str, sidecars: list[bytes], *, is_unencrypted: bool
     ) -> MaterializationRecord | None:
-        """A version among some of one partition that a policy seals; None if there is none."""
+        """Return the record of a version that a policy requires to be sealed, or `None` if there is no such version.
+
+        The candidates are the versions described by `sidecars`, which all belong to one partition.
+        """
         bodies: dict[str, MaterializationRecord] = {}
         for sidecar in sidecars:
             if record := parse_materialization_record(sidecar):
@@ -141,7 +148,7 @@ class InPlaceSealer:
             if not isinstance(file := read_version_into_memory(path), InMemoryFile):
                 return
             if recorded is not None and recorded.content.digest.hex() != file.digest:
-                # It was changed, or written in audit mode. No key would be given for it.
+                # The file was modified, or was written in audit mode, so the node would never provide a key for it.
                 raise FileError(
                     f"{path} is unencrypted and does not match the recorded version. Materialize the asset"
                     " again."
@@ -150,7 +157,7 @@ class InPlaceSealer:
             self.result.changed += 1
         else:
             return
-        # The salt is removed only now, when the ciphertext has it.
+        # Remove the stored salt only now that the ciphertext contains it.
         AssetFolder(path.parent, shared=False).save_salt(path, b"")
 
     def _seal_bucket_copy(self, bucket: BucketExchange, name: str) -> None:
@@ -164,7 +171,7 @@ class InPlaceSealer:
         if isinstance(file, SealedFile):
             self.result.already += 1
             if read_sidecar_salt(sidecar) and bucket.read_sidecar(name) == sidecar:
-                # A command was killed between the bytes and their sidecar.
+                # An earlier command was killed after it wrote the data but before it wrote the sidecar.
                 bucket.write(name, file.content, replace_sidecar_salt(sidecar, b""))
             bucket.delete_earlier_versions(name, file.digest, unless_prefix=MAGIC)
         elif file is not None and materialization is not None:
@@ -173,7 +180,7 @@ class InPlaceSealer:
                 raise FileError(
                     f"{bucket.format_location(name)} was replaced while the command was running. Run the command again."
                 )
-            # This also deletes the bytes of the version before.
+            # Writing also deletes the previous version's data.
             bucket.write(name, sealed, replace_sidecar_salt(sidecar, b""))
             self.result.changed += 1
             bucket.delete_earlier_versions(name, file.digest, unless_prefix=MAGIC)
@@ -181,7 +188,7 @@ class InPlaceSealer:
 
 @contextmanager
 def _collect_file_errors(result: SealingResult) -> Generator[None]:
-    """A file that cannot be changed holds up no other."""
+    """Catch file errors and add them to `result.problems`, so that one failing file doesn't block the others."""
     try:
         yield
     except (FileError, OSError) as exc:
@@ -189,7 +196,7 @@ def _collect_file_errors(result: SealingResult) -> Generator[None]:
 
 
 def _is_unencrypted(path: Path, header_bytes: int = len(MAGIC)) -> bool:
-    """Whether a file exists, and has no sealed content that begins within its first bytes."""
+    """Check whether a file exists and has no sealed-content marker within its first `header_bytes` bytes."""
     if not path.is_file():
         return False
     with path.open("rb") as file:
@@ -197,7 +204,10 @@ def _is_unencrypted(path: Path, header_bytes: int = len(MAGIC)) -> bool:
 
 
 def _require_no_plaintext_intermediates(root: Path) -> None:
-    """Raises: FileError: graphs have left values in clear. Nothing says of which assets these are."""
+    """Raise `FileError` if Dagster graphs have left unencrypted intermediate op outputs under `root`.
+
+    These files can't be sealed, because nothing records which assets they belong to.
+    """
     folder = root / INTERMEDIATE_FOLDER
     if folder.is_dir() and any(_is_unencrypted(file, _PICKLE_HEADER_BYTES) for file in iter_files(folder)):
         raise FileError(
@@ -215,7 +225,10 @@ def _require_directory(address: str) -> Path:
 
 
 def _seal_and_verify(file: InMemoryFile, materialization: MaterializationRecord, secret: bytes) -> bytes:
-    """A file in its sealed form, which was opened once: it is about to replace the only plaintext."""
+    """Return a file's sealed bytes, after checking that they decrypt to the original content.
+
+    The check is needed because the result is about to replace the only plaintext copy.
+    """
     heading = SealedFileHeader(
         materialization.asset,
         compute_secret_id(secret) + bytes.fromhex(file.digest),
@@ -232,7 +245,10 @@ def _seal_and_verify(file: InMemoryFile, materialization: MaterializationRecord,
 
 
 def _replace_if_unchanged(path: Path, original_stat: os.stat_result, data: bytes) -> None:
-    """Replace a file, unless a writer has replaced it meanwhile. Writers of copies take no lock that others see."""
+    """Replace a file's content with `data`, or raise `FileError` if another writer has replaced the file meanwhile.
+
+    The check is needed because writers of copies don't take a lock that other processes can see.
+    """
 
     def write(file: BinaryIO) -> None:
         file.write(data)
@@ -242,16 +258,16 @@ def _replace_if_unchanged(path: Path, original_stat: os.stat_result, data: bytes
             raise FileError(f"{path} was replaced while the command was running. Run the command again.")
 
     partial = path.with_name(f".{original_stat.st_ino:x}.partial")
-    # A command that was killed may have left it.
+    # A killed command may have left this file behind.
     partial.unlink(missing_ok=True)
     AssetFolder(path.parent, shared=False).write(path, write, temp_path=partial)
 
 
 def unseal(target: str, secrets: Mapping[bytes, bytes], on_progress: ProgressCallback) -> SealingResult:
-    """Replace each sealed file below a folder by its plaintext. It needs no node, and no sidecar.
+    """Replace each sealed file under the directory `target` with its plaintext. No node or sidecar is needed.
 
     Raises:
-        ConfigError: there is no such folder.
+        `ConfigError`: if the directory doesn't exist.
     """
     result = SealingResult()
     paths = [

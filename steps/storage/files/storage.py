@@ -1,6 +1,6 @@
-"""Stages, verifies and promotes versions as Parquet or CSV files, and checks or restricts a `WrittenFile`.
+"""Stages, verifies, and commits versions as Parquet or CSV files, and checks or restricts a `WrittenFile`.
 
-Versions are staged next to their place, and replace the version before at once.
+A version is staged next to its final path, and replaces the previous version atomically.
 """
 
 from __future__ import annotations
@@ -87,15 +87,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class PreparedFile:
-    """The bytes of a file.
+    """The content of a file that is ready to be staged.
 
     Attributes:
-        parts: writes a large file in parts. Then `data` is empty.
-        adopted: the work has written the bytes itself.
-        beyond: why the bytes are no table within their permit, if that is known before they are staged.
-        restricted: what was taken out of a file that the work has written.
-        sealed: the heading and the key under which it is staged.
-        salt: of its digest; empty for a plain digest.
+        stream_writer: a function that streams a large file's content. If it is set, `data` is empty.
+        adopted: whether the step wrote the file directly.
+        permit_violation: the error to raise if the content is known, before staging, to be an invalid table or to
+            exceed its permit.
+        restricted: a description of the data that was removed from a file that the step wrote directly.
+        sealed: the header and key with which to encrypt the staged file.
+        salt: the salt for the file's digest, or empty for an unsalted digest.
     """
 
     data: bytes
@@ -108,7 +109,7 @@ class PreparedFile:
 
     @property
     def unsealed_salt(self) -> bytes:
-        """The salt that lies beside the file. That of a sealed file is only in its ciphertext."""
+        """The salt to store next to the file. It is empty for a sealed file, whose salt is only in the ciphertext."""
         return self.salt if self.sealed is None else b""
 
     @property
@@ -118,10 +119,12 @@ class PreparedFile:
 
 @dataclass(frozen=True, slots=True)
 class StagedFile:
-    """A staged file, the bytes that were written into it, and their digest.
+    """A file that has been staged but not yet committed, with the content written to it and the content's digest.
 
-    `lock`: while it is held, no other process deletes the file. `large`: the file itself, if it was written in parts.
-    `ciphertext`: the state of a sealed file when it was written.
+    Attributes:
+        lock: a lock that prevents other processes from deleting the staged file while it is held.
+        large: the open staged file, if it was streamed to disk.
+        ciphertext_stat: the inode, modification time, and size of a sealed file just after it was written.
     """
 
     path: Path
@@ -141,14 +144,14 @@ class StagedFile:
         return len(self.prepared.data) if self.large is None else self.large.size
 
     def require_unchanged(self) -> None:
-        """Check that nobody else has changed the file since it was written.
+        """Check that nobody else has modified the staged file since it was written.
 
-        A large or sealed file was hashed while it was written. Its time and its size show changes, and it is not hashed
-        again.
+        A large or sealed file was hashed while it was written, and is not hashed again. Its modification time and size
+        are compared instead.
 
         Raises:
-            UnwritableError: somebody has.
-            FileError: the file cannot be read.
+            `UnwritableError`: if the file was modified.
+            `FileError`: if the file cannot be read.
         """
         if self.ciphertext_stat is not None:
             is_unchanged = _read_stat_signature(self.staging_path) == self.ciphertext_stat
@@ -178,10 +181,12 @@ def _read_stat_signature(path: Path) -> tuple[int, int, int]:
 
 @dataclass(frozen=True, slots=True)
 class FormattedFile:
-    """A file with its format.
+    """A version's file together with its format (Parquet or CSV).
 
-    `is_abandoned`: the file is staged, and its writer had ended before it was read. `opened`: the plaintext of a sealed
-    file. `file` stays sealed, so that no copy of it is in clear.
+    Attributes:
+        is_abandoned: whether the file is staged, and its writer had exited before the file was read.
+        decrypted: the plaintext of a sealed file. `file` itself stays sealed, so that copies made from it are never
+            unencrypted.
     """
 
     file: VersionFile
@@ -191,7 +196,11 @@ class FormattedFile:
 
     @property
     def plaintext(self) -> InMemoryFile | LargeFile:
-        """The file for a parser. Raises: FileError: it is sealed, and was not opened."""
+        """The unencrypted file, ready for parsing.
+
+        Raises:
+            `FileError`: if the file is sealed and has not been decrypted.
+        """
         if not isinstance(self.file, SealedFile):
             return self.file
         if self.decrypted is None:
@@ -199,7 +208,8 @@ class FormattedFile:
         return self.decrypted
 
     def as_version(self, location: str, sidecar: bytes) -> StoredVersion[FormattedFile]:
-        # A writer may have replaced the sidecar since the file was read. A copy must not get that version's salt.
+        # A writer may have replaced the sidecar since the file was read, and a copy must not get the newer version's
+        # salt.
         file, sidecar = self.file, replace_sidecar_salt(sidecar, self.file.salt)
         version: StoredVersion[FormattedFile] = StoredVersion(
             self,
@@ -221,10 +231,11 @@ class FormattedFile:
 
 @dataclass(frozen=True, slots=True)
 class FilesStorage(Storage[PreparedFile, StagedFile]):
-    """Files below a folder, in one format.
+    """Storage for asset versions as files of a single format under one directory.
 
-    `narrows`: whether a written table beyond its permit is restricted, instead of discarded. By default it is only if
-    the permit replaces values or has a condition.
+    Attributes:
+        restricts_written: whether a table that a step wrote directly is restricted, instead of discarded, when it
+            exceeds its permit. By default, it is restricted only if the permit replaces values or filters rows.
     """
 
     asset_folder: AssetFolder
@@ -232,24 +243,24 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     restricts_written: bool | None = None
 
     streams_large_files: ClassVar[bool] = True
-    """Whether large files are written and verified in parts."""
+    """Whether large files are streamed when they are written and verified."""
 
     def with_isolated_storage(self, folder: str) -> Self:
         return replace(self, asset_folder=self.asset_folder.get_isolated_folder(folder))
 
     def get_path(self, slot: AssetPartition) -> Path:
-        """The file of a slot. Raises as `AssetFolder.resolve_path`."""
+        """Return the path of a partition's file, raising the same errors as `AssetFolder.resolve_path`."""
         return self.asset_folder.resolve_path(slot.path, slot.partition, self.file_format)
 
     def _prepare_write_path(self, slot: AssetPartition) -> Path:
-        """Return the file to write a slot to. Raises `FileError` if that would overwrite another slot."""
+        """Return the path to write a partition to, or raise `FileError` if that would overwrite another partition."""
         self.asset_folder.prepare_partition(slot.path, slot.partition)
         path = self.get_path(slot)
         require_no_alias(path, slot.name, slot.partition)
         return path
 
     def get_dataset_name(self, slot: AssetPartition) -> DatasetLocation | None:
-        """The file of an asset, or the folder of its partitions."""
+        """Return the OpenLineage location of an asset's file, or of its directory if the asset is partitioned."""
         return build_file_dataset_name(
             self.asset_folder.root.joinpath(*slot.path) if slot.partition else self.get_path(slot)
         )
@@ -290,17 +301,21 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             ):
                 return self._enforce_permit(unrestricted, large, permitted)
         except UnwritableError as exc:
-            # Stage the file unchanged, so that the record of the discarded version names the bytes that the work wrote.
+            # Stage the file unchanged, so that the record of the discarded version has the digest of what the step
+            # wrote.
             return replace(unrestricted, permit_violation=exc)
         return unrestricted
 
     def _enforce_permit(
         self, unrestricted: PreparedFile, large: OpenFile | None, permitted: PermittedOutput
     ) -> PreparedFile:
-        """A written file as it is, if it is within its permit; otherwise its permitted part.
+        """Check a file that a step wrote against its permit, and return the content that may be staged.
+
+        A file that exceeds the permit is reduced to its permitted part. A compliant Parquet file is rewritten if the
+        permit withholds any data. Other compliant files are returned unchanged.
 
         Raises:
-            UnwritableError: it is beyond its permit, and is not to be restricted or cannot be.
+            `UnwritableError`: if the file exceeds its permit, and restricting it is disabled or impossible.
         """
         from comity.steps.enforcement.restriction import restrict_table
 
@@ -324,7 +339,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             return replace(self.prepare(restriction.table), restricted=restriction)
         if is_csv or not is_withholding_data(permitted):
             return unrestricted
-        # Metadata, unused categories and the bytes between pages may hold withheld data. No check sees these parts.
+        # Rewrite the file, because metadata, unused categories, and bytes between pages may contain withheld data that
+        # no check inspects.
         return self.prepare(restrict_table(cells, with_obligations_satisfied(permitted)).table)
 
     def with_sealing(self, prepared: PreparedFile, heading: SealedFileHeader, key: bytes) -> PreparedFile:
@@ -335,7 +351,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
 
     def stage(self, slot: AssetPartition, prepared: PreparedFile) -> StagedFile:
         path, data, salt = self._prepare_write_path(slot), prepared.data, prepared.salt
-        # First put an earlier recorded version in place, if its writer did not. It is the version before this one.
+        # First commit any earlier version that was recorded but not committed by its writer, since it precedes this
+        # version.
         self.asset_folder.commit_pending(path)
         if prepared.sealed is not None:
             return self._stage_sealed(path, prepared, *prepared.sealed)
@@ -352,7 +369,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def _stage_sealed(
         self, path: Path, prepared: PreparedFile, heading: SealedFileHeader, key: bytes
     ) -> StagedFile:
-        """Stage a file sealed. Its plaintext stays in memory, where `verify` reads it."""
+        """Encrypt and stage a file. The plaintext stays in memory, where `Storage.verify` reads it."""
         plaintext = PlaintextBuffer(path, prepared.data)
         with HashingWriter(plaintext) as hashing:
             if prepared.stream_writer is not None:
@@ -377,7 +394,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def _stage_large_file(
         self, path: Path, write: ContentWriter, salt: bytes
     ) -> tuple[Path, WriterLock, LargeFile]:
-        """Stage a large file. It is written and hashed once, at the same time."""
+        """Stage a large file, writing and hashing it in a single pass."""
         digests: list[str] = []
 
         def write_and_hash(file: BinaryIO) -> None:
@@ -433,7 +450,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             validate_column_names(result.names)
             if adopted:
                 for _ in table.iter_batches():
-                    # All of it can be read.
+                    # Read every batch to confirm that the whole file is readable.
                     pass
         names, subjects = (
             require_within_permit(result, permitted),
@@ -495,7 +512,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
 
     def iter_staged_versions(self, slot: AssetPartition) -> Iterator[StoredVersion[FormattedFile]]:
         for staging_path in list_staged_files(self.get_path(slot))[-STAGED_VERSIONS_MAX:]:
-            # Check this before the node is asked: a running writer may get its record only after the answer.
+            # Check this before querying the node, because a running writer may get its record only after the node
+            # responds.
             is_abandoned = has_writer_exited(staging_path, time.time())
             file = self._read_version_file(staging_path)
             if file is not None:
@@ -516,7 +534,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             self.asset_folder.commit_copy(self.get_path(slot), staged.content.file, sidecar)
 
     def _is_unrecorded_duplicate(self, slot: AssetPartition, file: VersionFile, sidecar: bytes) -> bool:
-        """Whether a staged file has the plaintext of the version in place, under a seal that no record names."""
+        """Check whether a staged file has the same plaintext as the current version, but a seal that no record lists."""
         record, seal = (
             parse_materialization_record(sidecar),
             file.heading.seal if isinstance(file, SealedFile) else None,
@@ -535,10 +553,12 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
 
 
 def read_written_cells(file: OpenFile | bytes, file_format: FileFormat) -> Any:
-    """The cells of a file that the work has made, without the row numbers of pandas. Cells of CSV stay texts.
+    """Read the table in a file that a step wrote, dropping pandas row-number columns.
+
+    CSV values are returned as strings.
 
     Raises:
-        UnwritableError: the file is not a table.
+        `UnwritableError`: if the file is not a table.
     """
     from comity.steps.tables.arrow import parse_written_table, validate_column_names
     from comity.steps.tables.pandas_types import drop_row_number_columns

@@ -1,4 +1,4 @@
-"""`comity.Files`: the options of the store of files, the reading of partners' copies, and `copy_approved`."""
+"""Defines `comity.Files`, the store that saves tables as files and exchanges copies of them with partners."""
 
 from __future__ import annotations
 
@@ -43,17 +43,19 @@ from comity.steps.storage.store import DEFAULT_RETAINED_VERSIONS, Store, validat
 from comity.steps.tables.formats import FORMATS, FileFormat
 
 PARTNER_BYTES_MAX: Final = 536_870_912
-"""A partner's table in memory, unless configured: a few compressed bytes may stand for any number of values."""
+"""The default limit on the in-memory size of a partner's table. A limit is needed because a few compressed bytes can
+expand to any number of values.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class PartnerInput:
-    """A partner's asset, in the location that is shared with the partner. Implements `InputAsset`.
+    """An `InputAsset` that reads a partner's asset from the location shared with that partner.
 
     Attributes:
-        name: the member, and the asset's path.
-        bytes_max: the largest file that is downloaded.
-        only: the format and the name of the copy, if the name does not follow from the asset.
+        name: the asset ID, which consists of the member and the asset's path.
+        bytes_max: the size limit for a downloaded file.
+        explicit_names: the copy's file name, keyed by its format, if the name isn't derived from the asset key.
     """
 
     name: str
@@ -63,7 +65,7 @@ class PartnerInput:
     partners: bool = True
 
     def read_current(self, partition: str) -> StoredVersion[FormattedFile]:
-        # The partner decides about the format of its files.
+        # Try every format, because the partner chooses the format of its files.
         names = self.explicit_names or {
             file_format: build_copy_name(split_asset_name(self.name), partition, file_format)
             for file_format in FORMATS.values()
@@ -121,7 +123,9 @@ class Files(Store):
     publish: Sequence[str] = ()
     partner_bytes_max: int = PARTNER_BYTES_MAX
     _shared_folder: Callable[[str], Path] = field(default=Path, repr=False)
-    """Gives the place of a shared folder. A project's tests have places of their own."""
+    """A function that resolves the path of a shared directory. A project's tests use it to substitute their own
+    directories.
+    """
 
     written_kind: ClassVar[type] = WrittenFile
     makes_copies: ClassVar[bool] = True
@@ -133,7 +137,7 @@ class Files(Store):
         if isinstance(self.publish, str):
             raise ConfigError(f"`publish` must be a list of assets. Use publish=[{self.publish!r}].")
         validate_retained_versions(self.versions)
-        # A step may change its working directory.
+        # Store an absolute path, because a step may change its working directory.
         object.__setattr__(self, "base", Path(parse_local_path("base", self.base)).absolute())
 
     @property
@@ -168,7 +172,7 @@ class Files(Store):
         if is_large and content.decrypted is not None and not partners:
             return ParquetTable(file.data)
         bounds = ReadLimits(self.partner_bytes_max, found.rows) if partners else None
-        # CSV has no types of Arrow: pandas guesses them.
+        # CSV has no Arrow types, so pandas infers them.
         return parse_table(
             file.data, content.file_format, as_arrow=content.file_format == "parquet", bounds=bounds
         )
@@ -221,9 +225,9 @@ class Files(Store):
         slot: AssetPartition,
         found: StoredVersion[FormattedFile],
     ) -> CopyOutcome:
-        """Make the partners' copies of an own version that was read, if they were interrupted or refused before."""
+        """After reading one of your own versions, retry its copies for partners if they were interrupted or refused."""
         file = found.content.file
-        # A version that was made in a preview or in another way is not for partners.
+        # A version that was written in a preview or another execution mode is not copied to partners.
         copies = (
             self.get_partner_copies(member, slot)
             if file.path == self.primary_storage.get_path(slot)
@@ -231,10 +235,11 @@ class Files(Store):
         )
         if copies is None or not found.sidecar:
             return NOT_PUBLISHED
-        # The reading process may not be allowed to publish. The next write publishes, too.
+        # Ignore failures, because the reading process may lack permission to publish, and the next write publishes too.
         with contextlib.suppress(FileError):
             if copies.needs_copying(found.sidecar, recovered=found.recovered):
-                # Publish the version that was read, not the current file: a later version may have replaced it.
+                # Publish the version that was read instead of the current file, which a later version may have
+                # replaced.
                 data = file.data if isinstance(file, InMemoryFile) else None
                 return copies.write_copies(client(), found.actuation, data, found.sidecar)
         return NOT_PUBLISHED
@@ -273,18 +278,22 @@ class Files(Store):
         return copied, list(dict.fromkeys(problems))
 
     def _delete_out_of_date_copies(self, client: NodeClient, deadline: float) -> Iterator[str]:
-        """Delete the copies that are out of date, also of assets that are no longer published. Yields the problems."""
+        """Delete out-of-date copies from the exchange, and yield an error message for each failure.
+
+        This includes copies of assets that are no longer published.
+        """
         shared, slots = (
             self._parse_locations(self.exchange),
             defaultdict[AssetPartitionKey, dict[int, OutOfDateVersion]](dict),
         )
         if not shared.locations:
             return
-        # A node of an earlier release has no such versions.
+        # A node that runs an older Comity release doesn't track out-of-date versions.
         with contextlib.suppress(NotFoundError):
             for version in client.list_out_of_date_versions("exchange"):
                 slots[AssetPartitionKey(version.asset, version.partition)][version.generation] = version
-        # Deletions that cannot be signed come again in each call. In a fixed order, they could use up all its time.
+        # Deletions that can't be recorded reappear on every call. In a fixed order, they could use up the whole time
+        # limit.
         shuffled = random.sample(list(slots.items()), len(slots))
         for (asset_id, partition), outdated in takewhile(lambda _: time.monotonic() < deadline, shuffled):
             asset = AssetName.from_id(asset_id)
@@ -298,7 +307,8 @@ class Files(Store):
                     self.primary_storage.get_path(slot),
                     product(shared.locations.values(), names),
                 )
-                # Otherwise another store has made the copies, and only that one can say that they are gone.
+                # If neither file exists, another store wrote the copies, and only that store can report them as
+                # deleted.
                 if source_path.exists() or any(exchange.read_sidecar(name) for exchange, name in candidates):
                     deleted = delete_copies(client, shared, names, source_path, list(outdated.values()))
                     if deleted and (copies := self.get_partner_copies(member, slot)) is not None:

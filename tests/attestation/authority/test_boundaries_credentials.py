@@ -1,4 +1,7 @@
-"""The edges of credentials, launch tickets and approvals: each condition alone, and each time to the second."""
+"""Tests boundary conditions of credentials, launch tickets, and approvals.
+
+Each condition is tested in isolation, and each time limit to the second.
+"""
 
 from __future__ import annotations
 

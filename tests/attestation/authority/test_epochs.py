@@ -1,4 +1,4 @@
-"""The epoch chain: who agreed to what, and which epoch may not stand whoever signed it."""
+"""Tests verification of the epoch chain: required signatures, and epochs that are invalid whoever signs them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The suite `p256`: Wycheproof's cases, one form of each key and signature, and only for organizations."""
+"""Tests the `p256` signature suite: Wycheproof vectors, canonical encodings, and use for organization keys only."""
 
 import json
 import os

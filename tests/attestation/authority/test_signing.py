@@ -1,4 +1,4 @@
-"""One rule of verification: libsodium's, for everybody, with keys checked when they are admitted."""
+"""Tests Ed25519 signing: verification always follows libsodium's rules, and keys are validated on admission."""
 
 from __future__ import annotations
 

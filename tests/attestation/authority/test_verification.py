@@ -1,4 +1,4 @@
-"""From signed to verified: who may sign what, and who answers for whom."""
+"""Tests record verification: which keys may sign each kind of record, and how a key traces back to a member."""
 
 from __future__ import annotations
 

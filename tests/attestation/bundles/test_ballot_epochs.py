@@ -1,4 +1,4 @@
-"""Bundles of a coalition whose members chose an epoch in a ballot."""
+"""Tests bundles from a coalition whose members chose an epoch by ballot."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The engine id: what this engine makes of the conformance vectors, held to the byte."""
+"""Tests the engine ID, which is derived from the engine's exact results on the conformance vectors."""
 
 from __future__ import annotations
 

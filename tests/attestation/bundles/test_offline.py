@@ -1,4 +1,4 @@
-"""A stranger with a bundle and roots: what is verified, and that nothing may be changed."""
+"""Tests offline verification of a bundle against roots: what is verified, and that any tampering is detected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Roots: one small file, one fingerprint, and an error that says what is wrong."""
+"""Tests the roots file: parsing, formatting, its fingerprint, and the errors for invalid input."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The edges of what counts against an ask: who is entitled, what can be taken back, and how much a vote names."""
+"""Tests boundary conditions of adverse records, such as revocations, that count against a vote request.
+
+The tests cover who may issue an adverse record, which records can be revoked, and how many adverse records one vote can
+list.
+"""
 
 from __future__ import annotations
 

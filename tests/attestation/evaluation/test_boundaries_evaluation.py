@@ -1,4 +1,8 @@
-"""The edges of the judgement: each condition of its steps alone, each time to the second, each bound to the last."""
+"""Tests boundary conditions of intent evaluation.
+
+Each condition of each evaluation step is tested in isolation, each time limit to the second, and each size limit at its
+exact value.
+"""
 
 from __future__ import annotations
 

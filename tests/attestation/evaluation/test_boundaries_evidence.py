@@ -1,4 +1,4 @@
-"""The edges of evidence and weight: what a measurement and a word must be to lend anything."""
+"""Tests boundary conditions of evidence: when a measurement earns a tier, and when an observation adds weight."""
 
 from __future__ import annotations
 

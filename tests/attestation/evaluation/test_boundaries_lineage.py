@@ -1,4 +1,8 @@
-"""The edges of lineage: an actuation that differs from its permit in one thing, and owners' words to the second."""
+"""Tests boundary conditions of lineage checks and of owners' transitions and consents.
+
+Materialization records are made to differ from their permit in one field at a time, and time limits are tested to the
+second.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The edges of counting votes: every condition of a vote, a permit and a refusal, each violated alone."""
+"""Tests vote counting by violating each condition of a vote, a permit, and a refusal in isolation."""
 
 from __future__ import annotations
 

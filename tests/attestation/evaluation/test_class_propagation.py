@@ -1,4 +1,4 @@
-"""Classes follow a column into what is made from it. Only a policy or the owners lower them."""
+"""Tests that column classes propagate downstream, and that only a policy or the owners can lower them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How voters judge a crossing: it can only add to what they demand."""
+"""Tests how voters evaluate a cross-coalition input, which can only add requirements to a decision."""
 
 from __future__ import annotations
 

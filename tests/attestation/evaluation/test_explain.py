@@ -1,4 +1,7 @@
-"""Explaining: minimal sets of needs, each confirmed by judging again with it granted."""
+"""Tests the search for minimal sets of needs that would unblock a deferred step.
+
+Each set is confirmed by evaluating the intent again on the assumption that its needs are met.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rules see an extract as they see its source, and nothing is made from it."""
+"""Tests that rules classify an extract like its source table, and that an extract can't be a step's input."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tiers 2 and 3, and freshness: the checks that need the records of a coalition."""
+"""Tests the checks for tiers 2 and 3 and for evidence freshness that depend on a coalition's records."""
 
 from __future__ import annotations
 

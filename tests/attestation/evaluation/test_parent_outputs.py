@@ -1,4 +1,7 @@
-"""One step makes outputs from each other, such as the models of a dbt project: each follows from those before it."""
+"""Tests steps whose outputs derive from each other, such as the models of a dbt project.
+
+Each output (the child) is evaluated based on the earlier outputs that it derives from (its parents).
+"""
 
 from __future__ import annotations
 

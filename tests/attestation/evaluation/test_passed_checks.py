@@ -1,4 +1,4 @@
-"""Checks that an input passed, as a fact that rules can demand: by whose word, and of which versions."""
+"""Tests rules that require an input to have passed a check: who may report the result, and for which versions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Vouchers in the judgement: what counts above, and each lie of a carrier."""
+"""Tests how the receiving coalition evaluates vouchers, including each way in which a carrier could lie."""
 
 from __future__ import annotations
 

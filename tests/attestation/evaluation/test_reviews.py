@@ -1,4 +1,4 @@
-"""Authors and reviewers of code, as voters derive them from signed statements."""
+"""Tests how voters determine the authors and reviewers of code from signed statements."""
 
 import msgspec
 import pytest

@@ -1,4 +1,8 @@
-"""Azure's evidence: the two real samples, their parts mixed, and evidence under a test root for the rest."""
+"""Tests verification of Azure attestation evidence.
+
+The tests use two real samples, evidence that mixes parts of both, and synthetic evidence under a test root for the
+remaining cases.
+"""
 
 from __future__ import annotations
 

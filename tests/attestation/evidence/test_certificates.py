@@ -1,4 +1,4 @@
-"""Files of certificates as people save them, and the walk to a root."""
+"""Tests parsing of certificate files in the formats that users save, and building a chain to a trusted root."""
 
 from hashlib import sha256
 from math import prod

@@ -1,4 +1,7 @@
-"""Good and bad evidence of SEV-SNP, TDX and Nitro under test roots: the tier, the deciding line and the facts."""
+"""Tests valid and invalid SEV-SNP, TDX, and Nitro evidence that is signed under test roots.
+
+The tests check each verdict's tier, the check that decided it, and the extracted measurements.
+"""
 
 import json
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Evidence that the fourth edition reads otherwise than the third, and the choice among many endorsements."""
+"""Tests evidence that engine editions 3 and 4 treat differently, and selection among many endorsement files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Seeded damage to every input of the SEV-SNP, TDX and Nitro verifiers. COMITY_THOROUGH=1 tries 50 times as much."""
+"""Tests the SEV-SNP, TDX, and Nitro verifiers with seeded random corruption of every input.
+
+`COMITY_THOROUGH=1` runs 50 times as many iterations.
+"""
 
 import random
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Every genuine sample of SEV-SNP, TDX and Nitro in the vectors: its tier, and the line that decides."""
+"""Tests the tier and the deciding check for every real SEV-SNP, TDX, and Nitro sample in the test vectors."""
 
 import base64
 import re

@@ -1,4 +1,4 @@
-"""The verifier of TPM quotes, on quotes of a real swtpm and of a made TPM that passes as hardware."""
+"""Tests the TPM quote verifier with quotes from a real swtpm and from a fake TPM that passes as hardware."""
 
 from __future__ import annotations
 

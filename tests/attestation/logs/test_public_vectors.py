@@ -1,7 +1,7 @@
-"""The public vectors of Merkle proofs and of signed notes. The tests read them from their sources.
+"""Tests Merkle proofs and signed notes against public test vectors, which are read from their upstream sources.
 
-Debian's packages hold those of Certificate Transparency and of Go's `sumdb/note`. `COMITY_LOG_VECTORS` can name a
-folder with checkouts of github.com/transparency-dev/merkle and github.com/C2SP/C2SP, which have more.
+The vectors for Certificate Transparency and Go's `sumdb/note` come from Debian packages. To run more vectors, set
+`COMITY_LOG_VECTORS` to a directory with checkouts of github.com/transparency-dev/merkle and github.com/C2SP/C2SP.
 """
 
 from __future__ import annotations

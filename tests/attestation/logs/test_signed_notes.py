@@ -1,4 +1,7 @@
-"""Notes, checkpoints, cosignatures and origins: each has one spelling, and changed bytes verify nothing."""
+"""Tests the log's signed notes, checkpoints, cosignatures, and origins.
+
+Each has exactly one valid encoding, and changed bytes never verify as different content.
+"""
 
 from __future__ import annotations
 

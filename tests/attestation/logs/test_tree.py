@@ -1,4 +1,4 @@
-"""Roots and proofs are those of the recursive definitions of RFC 9162, and no other proof is accepted."""
+"""Tests that Merkle roots and proofs match RFC 9162's recursive definitions, and that no other proof is accepted."""
 
 from __future__ import annotations
 

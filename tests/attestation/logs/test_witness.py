@@ -1,4 +1,4 @@
-"""A witness cosigns only a log that has grown. Two histories give a proof, and one history never does."""
+"""Tests that a witness cosigns only append-only growth of a log, and that only a fork yields a misbehavior proof."""
 
 from __future__ import annotations
 

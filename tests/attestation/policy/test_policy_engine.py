@@ -1,4 +1,4 @@
-"""What satisfied rules amount to: one table of cases, and the laws that hold for all of them."""
+"""Tests how the policy engine combines satisfied rules into an outcome, with examples and general properties."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Hostile policy text: it is refused before the engine sees it, and never ends or divides the network.
+"""Tests that malicious policy text is rejected before Cedar parses it, so it can't crash nodes or split votes.
 
-What could end the interpreter runs in a process of its own.
+Cases that could crash the interpreter run in a subprocess.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What goes wrong with a policy engine that is asked naively, one test for each way.
+"""Tests Comity's defenses against the pitfalls of calling the Cedar policy engine naively, one test per pitfall.
 
-Each shows first, where that is safe, that the engine by itself does it: a test that fails there says that the
-engine has changed, and that our rule can be looked at again.
+Where it is safe, a test first demonstrates the pitfall with plain Cedar. A failure in that part means that Cedar has
+changed, and that Comity's defense can be reconsidered.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the lint says is wrong, where, and what it takes to be meant."""
+"""Tests the policy linter's errors and warnings, including their positions and suggested fixes."""
 
 from __future__ import annotations
 

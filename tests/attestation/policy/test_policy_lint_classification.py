@@ -1,4 +1,4 @@
-"""Statements of a policy that can never apply are named; what works as its author means is not."""
+"""Tests that the linter reports policy entries that can never apply, and not entries that work as intended."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Words that nobody has, rules that never fire, and texts of which there is nothing to say."""
+"""Tests that the policy linter reports unknown names and rules that never match, and accepts valid policies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What holds of the lint for every text: it does not raise, and what it calls impossible the engine never does."""
+"""Tests that the policy linter never raises an exception and never reports a satisfiable rule as unsatisfiable."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lint says what obligations count, and finds rules that refuse everything or wait for ever."""
+"""Tests the linter's checks of obligations, and of rules that always refuse a step or defer it forever."""
 
 from __future__ import annotations
 

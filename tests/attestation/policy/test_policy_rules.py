@@ -1,4 +1,4 @@
-"""From text to rules: what compiles, into what, and what is refused."""
+"""Tests compilation of policy text into rules: what is accepted, what it compiles to, and what is rejected."""
 
 from __future__ import annotations
 

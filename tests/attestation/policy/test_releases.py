@@ -1,4 +1,4 @@
-"""The members that may get a copy of a version, by the releases of policies and the version's governance state."""
+"""Tests which members may receive a copy of a version, given its data classes and the policies' releases."""
 
 from __future__ import annotations
 

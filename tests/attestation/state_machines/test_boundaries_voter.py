@@ -1,4 +1,4 @@
-"""The edges of a vote: when a voter answers, and what it says instead."""
+"""Tests boundary conditions of the voter: when it votes, and which decline code it sends otherwise."""
 
 from __future__ import annotations
 

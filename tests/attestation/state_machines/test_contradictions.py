@@ -1,4 +1,4 @@
-"""What an author may say only once, the proof that it said two things, and what verifies such a proof."""
+"""Tests detection of contradictory records from one author, and the creation and verification of proofs of them."""
 
 from __future__ import annotations
 

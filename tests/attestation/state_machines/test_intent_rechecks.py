@@ -1,4 +1,4 @@
-"""Many intents wait: a record that arrives has those looked at that it may concern, and misses none."""
+"""Tests that a newly arrived record triggers a recheck of every waiting intent that it may affect."""
 
 from __future__ import annotations
 

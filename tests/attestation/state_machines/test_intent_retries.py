@@ -1,4 +1,8 @@
-"""An intent that no quorum answers is held: by itself, with growing pauses, so often and so long as its bounds say."""
+"""Tests how the requester retries an intent that gets no quorum.
+
+The intent has the status `held` and is retried automatically with increasing backoff, up to the limits on the number of
+vote requests and on the intent's age.
+"""
 
 from __future__ import annotations
 

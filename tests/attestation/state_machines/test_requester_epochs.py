@@ -1,4 +1,4 @@
-"""What waits is looked at anew when the coalition changes its rules."""
+"""Tests that waiting intents are submitted for a vote again when the coalition adopts a new epoch."""
 
 from __future__ import annotations
 

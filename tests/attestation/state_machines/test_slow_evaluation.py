@@ -1,4 +1,4 @@
-"""Steps with thousands of inputs: judging and sending their lineage may take longer than votes are waited for."""
+"""Tests steps with thousands of inputs, whose evaluation or lineage transfer can outlast the vote timeout."""
 
 from __future__ import annotations
 

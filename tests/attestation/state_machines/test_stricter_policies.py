@@ -1,4 +1,4 @@
-"""Versions that exist when the policies of their coalition become stricter."""
+"""Tests which columns of existing versions would be withheld after the coalition's policies become stricter."""
 
 from __future__ import annotations
 

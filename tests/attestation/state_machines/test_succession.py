@@ -1,4 +1,4 @@
-"""The machines behind the next epoch: the rule of ballots, what a member owes to them, and comments on drafts."""
+"""Tests the state machines that choose the next epoch: ballot rules, each member's messages, and draft comments."""
 
 from __future__ import annotations
 

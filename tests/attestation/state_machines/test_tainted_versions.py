@@ -1,4 +1,7 @@
-"""What was made under an authority that was taken back since stands, is marked, and is judged again at its next use."""
+"""Tests versions that are tainted by a revoked authority or an invalidated input, and their rollback.
+
+A tainted version remains valid, but the policy is evaluated with the taint at the version's next use.
+"""
 
 from __future__ import annotations
 

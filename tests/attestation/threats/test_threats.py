@@ -1,4 +1,4 @@
-"""A test named after each attack on a decision, at the level where it would happen."""
+"""Tests the defense against each attack on a decision, at the layer where the attack would happen."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Attacks by members that say two things: what a proof does, to whom, and what it never does."""
+"""Tests attacks by members that sign contradictory records, and the effects and limits of a misbehavior proof."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Epochs that begin later or began long ago, and members that have left."""
+"""Tests threats that involve future epochs, superseded epochs, and members that have left the coalition."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A launch ticket that names no run is for one: a second run with it is refused by all who saw the first."""
+"""Tests that a launch ticket without a run ID is single-use: voters that saw its first run refuse a second run."""
 
 from __future__ import annotations
 

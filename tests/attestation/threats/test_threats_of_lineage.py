@@ -1,4 +1,4 @@
-"""What refuses for its lineage can be shown to a stranger; what could not be recorded is not permitted."""
+"""Tests that refusals for invalid lineage verify offline, and that a result too large to record isn't permitted."""
 
 from __future__ import annotations
 

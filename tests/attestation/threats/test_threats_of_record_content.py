@@ -1,4 +1,4 @@
-"""Attacks by words: what somebody may say of what others made, how much of it, and in which characters."""
+"""Tests attacks through record content: unauthorized reports, floods, owner policies, and control characters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who says much, or says it often, hides nothing that others say and fills no vote."""
+"""Tests that many or repeated records from one author can't hide other authors' records or fill up a vote."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Attacks by means of what a voter holds: adverse records, rivals, lineage, and words that no longer count."""
+"""Tests attacks that use the records that a voter stores.
+
+The attacks use adverse records, conflicting records, forged lineage, and statements that are no longer valid.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Attacks by much of something: mentions, words, classes, copies. What is right is decided all the same."""
+"""Tests that decisions stay correct under floods of input references, records, outputs, and record copies."""
 
 from __future__ import annotations
 

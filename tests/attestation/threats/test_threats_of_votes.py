@@ -1,4 +1,4 @@
-"""Attacks by one vote among honest ones: it neither shortens nor narrows what a quorum without it carries."""
+"""Tests that one dishonest vote can't shorten or narrow a permit that a quorum of honest votes supports."""
 
 from __future__ import annotations
 

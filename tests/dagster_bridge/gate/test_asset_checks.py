@@ -1,4 +1,4 @@
-"""What asset checks find is said of the version that they looked at; a blocking one keeps it from being promoted."""
+"""Tests that asset check results are recorded for the checked version, and that blocking failures stop the commit."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Every form in which Dagster's users write assets: gated, restricted, verified, and untouched if ungoverned.
+"""Tests that every style of Dagster asset is gated, restricted, and verified, or left unchanged if ungoverned.
 
-Each form makes `released`, or several assets, from the governed table `patients`.
+Each style materializes `released`, or several assets, from the governed table `patients`.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""Under a real node: who runs a step again goes on, with the next attempt or with an intent of its own."""
+"""Tests that a retried or re-executed step continues with the next attempt or a new intent, using a real node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Attested steps: real Dagster, whole nodes, and swtpm or a device under a test root."""
+"""Tests attested steps with real Dagster runs, complete nodes, and swtpm or a fake device under a test root."""
 
 from __future__ import annotations
 

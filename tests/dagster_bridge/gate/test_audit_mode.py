@@ -1,4 +1,4 @@
-"""Under observation a project runs exactly as before, and the report leads from there to enforcement."""
+"""Tests that a project runs unchanged in audit mode, and that the report guides the switch to enforcement."""
 
 from __future__ import annotations
 

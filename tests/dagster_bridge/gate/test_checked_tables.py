@@ -1,4 +1,4 @@
-"""Tables that a function writes by itself, and that only `govern(defs, data=...)` names. Comity checks them."""
+"""Tests how Comity checks tables that a function writes directly and that only `govern(defs, data=...)` declares."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""Classes follow columns through a project of Dagster and of dbt, under a real node."""
+"""Tests that column classes propagate through Dagster and dbt projects, with a real node."""
 
 import functools
 import shlex

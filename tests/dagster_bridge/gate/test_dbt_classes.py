@@ -1,4 +1,4 @@
-"""A class stays with its values through the SQL of dbt's models, and through the older rows of their tables."""
+"""Tests that column classes propagate through the SQL of dbt models and through the existing rows of their tables."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A model of dbt has a digest at any size, and a Python asset reads it through its IO manager."""
+"""Tests that a dbt model of any size gets a digest, and that a Python asset can read it through its IO manager."""
 
 from pathlib import Path
 

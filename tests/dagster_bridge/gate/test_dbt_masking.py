@@ -1,4 +1,4 @@
-"""Values under a permit: real dbt on DuckDB and PostgreSQL, real Dagster and a real node."""
+"""Tests masking and row filtering with real dbt on DuckDB and PostgreSQL, real Dagster, and a real node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each model of a dbt project is decided, held to its permit and recorded by itself, with one run of dbt."""
+"""Tests that each dbt model is decided, restricted by its permit, and recorded separately within one dbt run."""
 
 import json
 from pathlib import Path

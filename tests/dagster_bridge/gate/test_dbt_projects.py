@@ -1,4 +1,4 @@
-"""dbt projects as teams run them: on PostgreSQL, by partitions, in several steps and commands, as a component."""
+"""Tests realistic dbt setups: PostgreSQL, partitions, multiple steps and commands, and the dagster-dbt component."""
 
 import importlib
 import json

@@ -1,4 +1,4 @@
-"""A step reads a view of dbt only while the view's record names the versions that it shows."""
+"""Tests that a step can read a dbt view only while the view's record references the current source versions."""
 
 import dagster as dg
 import pandas as pd

@@ -1,4 +1,4 @@
-"""Every way to put definitions together and to start a run: the gate is the same."""
+"""Tests that steps are governed the same way however definitions are assembled and runs are started."""
 
 import datetime as dt
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Real loads of dlt, whose tables `govern(defs, data=...)` names."""
+"""Tests real dlt loads whose tables are declared with `govern(defs, data=...)`."""
 
 import re
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""Tables in an engine in several coalitions, in audit mode, under a local node, and in the processes of steps."""
+"""Tests database tables with multiple coalitions, in audit mode, with a local node, and in step subprocesses."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Tables in an engine together with Dagster's resources, IO managers, partitions, checks and retries."""
+"""Tests database tables together with Dagster's resources, IO managers, partitions, checks, and retries."""
 
 from contextlib import contextmanager
 

@@ -1,4 +1,4 @@
-"""Assets of Dagster that are tables in an engine, with a real node."""
+"""Tests Dagster assets that are database tables, with a real node."""
 
 import dagster as dg
 import pytest

@@ -1,4 +1,4 @@
-"""A function that fails for want of a column: the run and `comity why` name the column, and the rule behind it."""
+"""Tests that the run and `comity why` report the column and the rule when a withheld column makes a step fail."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every way to read a governed asset: verified before it is parsed, or refused before anything is loaded."""
+"""Tests that every kind of read of a governed asset is verified before parsing, or refused before loading."""
 
 import re
 from collections.abc import Callable, Iterator

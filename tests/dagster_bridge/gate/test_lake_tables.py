@@ -1,4 +1,4 @@
-"""Tables of Delta and Iceberg, with the real IO managers and a real node."""
+"""Tests Delta and Iceberg tables with their real IO managers and a real node."""
 
 import shutil
 from datetime import date

@@ -1,4 +1,4 @@
-"""Values under a permit: real Dagster, `comity exec` and a real node."""
+"""Tests masking and row filtering with real Dagster, `comity exec`, and a real node."""
 
 from __future__ import annotations
 

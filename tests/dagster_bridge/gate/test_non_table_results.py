@@ -1,4 +1,4 @@
-"""A function that stores its data itself, or returns no table, gets no record that says more than Comity has seen."""
+"""Tests functions that write data directly or return no table: a record claims only what Comity has inspected."""
 
 from collections import namedtuple
 from collections.abc import Iterator

@@ -1,4 +1,7 @@
-"""`govern` in a notebook, which has no file: the folder and the cells are measured, and a cell may run again."""
+"""Tests `govern` in a notebook, which has no source file.
+
+The directory and the cells are measured instead, and a cell can be run again.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a decision that is less than *execute* looks like in Dagster, and that nothing goes on without one."""
+"""Tests how outcomes other than *execute* appear in Dagster, and that no step runs without a decision."""
 
 import functools
 import json

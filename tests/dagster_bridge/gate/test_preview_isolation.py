@@ -1,4 +1,4 @@
-"""A preview leaves production's data and records alone, even if its workers lack the preview's environment."""
+"""Tests that a preview never changes production data or records, even if workers lack its environment variables."""
 
 from __future__ import annotations
 

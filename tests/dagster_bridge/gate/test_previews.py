@@ -1,4 +1,4 @@
-"""Runs in a preview have its rights alone, and leave production's data as they are."""
+"""Tests that runs in a preview have only the preview's permissions and leave production data unchanged."""
 
 from __future__ import annotations
 

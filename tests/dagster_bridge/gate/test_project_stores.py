@@ -1,4 +1,7 @@
-"""Governed assets keep their IO managers: values are held to the permit, recorded, and verified when they are read."""
+"""Tests governed assets that use the project's own IO managers.
+
+Values are restricted by the permit, recorded, and verified when they are read.
+"""
 
 import contextlib
 import gc

@@ -1,4 +1,4 @@
-"""A pipeline under a real node: its answers are what the bridge takes them for."""
+"""Tests a pipeline against a real node, to confirm that the Dagster bridge interprets its responses correctly."""
 
 from __future__ import annotations
 

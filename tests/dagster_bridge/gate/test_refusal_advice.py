@@ -1,4 +1,7 @@
-"""The advice of a refusal leads to the asset, or says that nothing helps; no advice leads in a circle."""
+"""Tests that following the advice in refusal messages never leads in a circle.
+
+Either the advice leads to a materialized asset, or the message says that no fix exists.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node that is started again while a step's function or a command runs costs nobody the finished work."""
+"""Tests that finished work is not lost when the node restarts while a step's function or a command is running."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Data frames of Spark through the IO managers of a project, with executor processes and a real node."""
+"""Tests Spark DataFrames stored by a project's IO managers, with executor processes and a real node."""
 
 from pathlib import Path
 

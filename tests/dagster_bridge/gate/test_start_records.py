@@ -1,4 +1,4 @@
-"""Work begins when its start is on disk: before the step's function, which does not run where it may not begin."""
+"""Tests that a step's start record is stored before its function runs, and that a denied start prevents the run."""
 
 from __future__ import annotations
 

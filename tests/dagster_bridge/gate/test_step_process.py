@@ -1,4 +1,4 @@
-"""Dagster starts a process for each step. Such a process imports little, and does not measure the packages again."""
+"""Tests that the process that Dagster starts for each step imports few modules and does not remeasure packages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every kind of step that Dagster can start is gated before its function runs."""
+"""Tests that every kind of Dagster step is gated before its function runs."""
 
 import functools
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""An IO manager of the project gets its metadata and its class of table, and its store is looked at after the write."""
+"""Tests what a project's IO manager receives (metadata and table type), and how its store is checked after a write."""
 
 from pathlib import Path
 from types import SimpleNamespace

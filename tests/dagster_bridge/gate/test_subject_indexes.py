@@ -1,4 +1,4 @@
-"""Decisions about single people: real Dagster makes indexes, a real node keeps them, `comity why` searches them."""
+"""Tests data subject indexes: real Dagster builds them, a real node stores them, and `comity why` searches them."""
 
 from __future__ import annotations
 

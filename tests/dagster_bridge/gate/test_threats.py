@@ -1,4 +1,4 @@
-"""What an attacker of the bridge tried. Each test is named after the threat."""
+"""Tests the Dagster bridge's defenses against attacks, such as data leaks, forged events, and oversized files."""
 
 import json
 import os

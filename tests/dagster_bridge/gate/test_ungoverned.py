@@ -1,4 +1,4 @@
-"""What no policy speaks of runs exactly as before, also while the node is down."""
+"""Tests that assets that no policy covers run unchanged, even while the node is down."""
 
 import functools
 from collections.abc import Iterator

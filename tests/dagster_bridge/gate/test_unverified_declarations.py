@@ -1,4 +1,4 @@
-"""A declaration that nobody checks ends no class, and older rows do not count as having met a list."""
+"""Tests that unverified column declarations drop no class, and that existing rows do not satisfy a filter list."""
 
 import pickle
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Virtual assets under a real node: each form works with a true record, or is refused with its reason."""
+"""Tests that each kind of virtual asset gets an accurate record or is refused with a reason, with a real node."""
 
 from __future__ import annotations
 

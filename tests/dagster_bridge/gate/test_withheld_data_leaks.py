@@ -1,4 +1,4 @@
-"""What a permit withholds leaves a step by no way that the bridge can see: bytes, event log, or failure."""
+"""Tests that withheld data does not leak from a step through stored files, the event log, or error messages."""
 
 import base64
 import json

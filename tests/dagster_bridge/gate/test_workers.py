@@ -1,4 +1,4 @@
-"""A worker without a home: real Dagster, a real node in a process of its own, and a network that cuts connections."""
+"""Tests workers without a node directory, using real Dagster, a node subprocess, and dropped connections."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The private names of Dagster that the bridge needs: each test says that one has moved.
+"""Tests the private Dagster APIs that the bridge depends on, so that a failure shows which API has changed.
 
-If a test fails after an upgrade of Dagster, mend `introspection`. The tests say what it needs.
+If a test fails after a Dagster upgrade, fix `comity.dagster_bridge.introspection`. The tests show what that package
+requires from Dagster.
 """
 
 import inspect

@@ -1,4 +1,4 @@
-"""What is costly to make is made once for a run, and not at each read or write."""
+"""Tests that expensive operations happen once per run instead of on every read or write."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Both IO managers stand in for Dagster's own: kinds of tables, several partitions, and values that are no tables."""
+"""Tests both governed IO managers as drop-in replacements for Dagster's: table types, partitions, and non-tables."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tables in a DuckDB database: staged where no view shows them, verified, promoted at once, and read by a digest."""
+"""Tests the DuckDB IO manager, which stages tables out of view, verifies them, and commits them atomically.
+
+Reads are verified against the table's digest.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Death at every point of a write to a DuckDB database leaves the old version or the new one, as the record says."""
+"""Tests that a crash at any point of a DuckDB write leaves the old or the new version, matching the node's record."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Work in a way less harmful than to take a version's place is held to it: kept apart, sampled, or taken away."""
+"""Tests that output of isolated, sampled, dry-run, and preview steps never replaces the production version."""
 
 from __future__ import annotations
 

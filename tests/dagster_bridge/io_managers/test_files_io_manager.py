@@ -1,4 +1,4 @@
-"""Tables in files: kept to the permit on write, verified on read, exchanged with partners."""
+"""Tests the files IO manager, which applies permits on write, verifies on read, and exchanges files with partners."""
 
 import base64
 import hashlib

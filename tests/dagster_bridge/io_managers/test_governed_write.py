@@ -1,4 +1,4 @@
-"""What is written is staged, read back and held against its permit; then it is promoted at once, or discarded."""
+"""Tests that output is staged, read back, checked against its permit, and then committed atomically or discarded."""
 
 from __future__ import annotations
 

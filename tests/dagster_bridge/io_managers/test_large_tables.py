@@ -1,4 +1,4 @@
-"""Large tables are written, restricted, verified and read in batches, with the results that small ones have."""
+"""Tests that large tables are written, restricted, verified, and read in batches, with the same results as small ones."""
 
 from __future__ import annotations
 

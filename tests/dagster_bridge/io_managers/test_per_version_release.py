@@ -1,4 +1,4 @@
-"""A release with `each_version`: a version waits, is kept, and leaves only as it was approved."""
+"""Tests releases with `each_version`, where a version is retained until it is approved and is sent only as approved."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pooled assets in runs of Dagster."""
+"""Tests pooled query assets in Dagster runs."""
 
 import functools
 

@@ -1,4 +1,4 @@
-"""Partners get a copy when its release is decided. The asset is made for its own organization in any case."""
+"""Tests that partners get a copy only once it is released, and that the writer's own version is always written."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whether a write can be taken back is known before the decision; policy may want more where it cannot."""
+"""Tests that reversibility is known before the decision, and that a policy can require more for irreversible writes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Under a real node: a wrong or changed version is out of the way at the next read and the next write."""
+"""Tests with a real node that the next read or write does not use an invalidated or modified version."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Columns that neither the definition nor the policy lists."""
+"""Tests columns that neither the asset definition nor the policy lists."""
 
 from __future__ import annotations
 

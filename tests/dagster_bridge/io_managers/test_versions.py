@@ -1,4 +1,4 @@
-"""Which version lies in its place, and which are kept, whoever comes when: the same in every store of versions."""
+"""Tests that every versioned store picks the same current and retained versions, in any order of operations."""
 
 from __future__ import annotations
 

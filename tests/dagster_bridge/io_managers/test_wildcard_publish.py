@@ -1,4 +1,4 @@
-"""An asset that a wildcard in `publish` gives to partners is named: in the run, and by the node's doctor."""
+"""Tests that the run log and `comity doctor` report assets that a wildcard in `publish` shares with partners."""
 
 from __future__ import annotations
 

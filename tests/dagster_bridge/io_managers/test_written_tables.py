@@ -1,4 +1,4 @@
-"""What a function wrote by itself is held to its permit as what it returns is: nothing hides in the file."""
+"""Tests that a file that a function writes directly is subject to the permit, so that no data can hide in it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The launcher around those of containers: real launchers and executors, and an engine's API that only takes notes."""
+"""Tests Comity's run launcher wrapping real Docker and Kubernetes launchers and executors, against a stub API."""
 
 from __future__ import annotations
 

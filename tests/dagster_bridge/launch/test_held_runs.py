@@ -1,4 +1,4 @@
-"""Runs that are held beside each other, and what the node is told of their end: the real queue, a scripted node."""
+"""Tests concurrent held runs and how the node is notified when they end, with a real run queue and a fake node."""
 
 from __future__ import annotations
 

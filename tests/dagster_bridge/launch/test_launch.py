@@ -1,4 +1,4 @@
-"""Dagster's own command runs a governed job in processes of its own."""
+"""Tests a governed job that the Dagster CLI runs in multiple processes."""
 
 import os
 import subprocess

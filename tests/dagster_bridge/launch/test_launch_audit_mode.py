@@ -1,4 +1,4 @@
-"""Runs under observation at their launch: the real queue, a scripted node."""
+"""Tests launching runs in audit mode, with a real run queue and a fake node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A process that ends between any two steps of a launch leaves no run about which nobody decides any more."""
+"""Tests that a crash between any two operations of a launch leaves no run stuck."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a launch says of a run's steps is what each step says of itself, to the letter: so it finds its intent again."""
+"""Tests that a launch describes each step exactly as the step describes itself, so that the step reuses its intent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The gate before a run with Dagster's own webserver and daemon, a real node, and an agent with a key of its own."""
+"""Tests the launch gate with Dagster's real webserver and daemon, a real node, and an agent that has its own key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How long a run takes to begin is right in every time zone: of this process, and of the database's server."""
+"""Tests that a run's start timeout does not depend on the time zone of the process or of the database server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What becomes of a run at its launch: the real queue and daemon of Dagster, a scripted node, nothing started."""
+"""Tests what the launch gate does with a run, using Dagster's real queue and daemon and a fake node.
+
+No run is actually started.
+"""
 
 from __future__ import annotations
 

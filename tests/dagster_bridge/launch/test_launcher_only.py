@@ -1,4 +1,4 @@
-"""The governed launcher with Dagster's own run queue, for instances whose other images lack Comity."""
+"""Tests the governed launcher with Dagster's own run queue, for instances whose other images lack Comity."""
 
 from __future__ import annotations
 

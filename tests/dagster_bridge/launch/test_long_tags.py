@@ -1,4 +1,4 @@
-"""Long tags of runs in PostgreSQL, which refuses a tag of more than 2,704 bytes."""
+"""Tests long run tags on PostgreSQL, which rejects tags larger than 2,704 bytes."""
 
 from __future__ import annotations
 

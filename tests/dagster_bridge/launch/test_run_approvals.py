@@ -1,4 +1,4 @@
-"""Runs that wait for a person's approval, also two that ask for the same: a real queue, and a real node."""
+"""Tests runs that wait for approval, including two identical runs, with a real run queue and a real node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tags of a narrowed run name its parts."""
+"""Tests the tags that list the child runs of a run that was narrowed to its permitted partitions."""
 
 from __future__ import annotations
 

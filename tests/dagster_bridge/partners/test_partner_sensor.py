@@ -1,4 +1,4 @@
-"""The sensor on partners' records: a run when all is there, one for each new version, none for the same."""
+"""Tests the partner sensor, which requests a run once all watched assets exist and once for each new version."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Partners' assets in one's own asset graph, and who asks."""
+"""Tests partner assets in an organization's own asset graph, and how a run identifies its requester."""
 
 import base64
 import functools

@@ -1,4 +1,4 @@
-"""`docs/share-data.md`: its code runs as it stands, beside the nodes of two members and a store on the loopback."""
+"""Tests that the code in `docs/share-data.md` runs as written, with two members' nodes and a local S3 server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A project with tables in an engine, outside of a run of production: adoption, agents, and trials."""
+"""Tests a project with database tables outside of production runs: adoption, agent reads, and trial runs."""
 
 import os
 import sys

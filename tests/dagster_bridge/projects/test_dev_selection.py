@@ -1,4 +1,4 @@
-"""The part of a project that `comity dev --materialize` runs."""
+"""Tests which part of a project `comity dev --materialize` selects to run."""
 
 import dagster as dg
 import pytest

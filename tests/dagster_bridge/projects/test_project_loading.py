@@ -1,4 +1,8 @@
-"""A project under `comity dev`: found and imported as Dagster does, with files for its tables, its files unchanged."""
+"""Tests how `comity dev` loads and runs a project.
+
+The project is found and imported the way Dagster does it, its tables are stored in files, and its own files are not
+changed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tables of a project, read from its definitions: columns, stores, and nothing that is only probable."""
+"""Tests how the columns and stores of a project's tables are inferred from its definitions, without guessing."""
 
 from __future__ import annotations
 

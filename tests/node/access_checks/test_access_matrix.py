@@ -1,6 +1,6 @@
-"""Walks every cell of the table of clearance with whole nodes: makes a condition false, and tries all uses.
+"""Tests every cell of the access check table with full nodes, by violating a condition and trying every use.
 
-The answers are written by hand. One deployment serves all rows, so each scene puts right what it has done.
+The expected results are written by hand. All rows share one deployment, so each scenario undoes its own changes.
 """
 
 from __future__ import annotations

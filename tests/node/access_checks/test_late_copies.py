@@ -1,4 +1,4 @@
-"""Copies that are made later than their version, and the answers that people get about them."""
+"""Tests copies that are made some time after their version was written, and how commands explain them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Somebody does what docs/agents.md says: a real node, Dagster, and an agent whose client is the TypeScript SDK."""
+"""Tests the instructions in `docs/agents.md` with a real node, Dagster, and the TypeScript MCP SDK as client."""
 
 from __future__ import annotations
 

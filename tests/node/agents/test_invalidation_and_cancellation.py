@@ -1,4 +1,4 @@
-"""Nothing that is kept for an agent outlives a change, and a call ends when its caller goes."""
+"""Tests that changes invalidate data cached for an agent, and that a call stops when its caller disconnects."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An agent's node finds versions wherever a project keeps them, and people see its work in a browser."""
+"""Tests that an agent's node finds versions in every storage location, and the web UI shows the agent's work."""
 
 from __future__ import annotations
 

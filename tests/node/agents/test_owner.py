@@ -1,4 +1,4 @@
-"""The owner of an agent stays in charge: it sees, limits, suspends, resumes and narrows, in all coalitions."""
+"""Tests that an agent's owner can monitor, limit, suspend, resume, and narrow the agent in all coalitions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pseudonyms and lists across several steps, and for agents: a real node, runner and sandbox."""
+"""Tests pseudonyms and filter lists across steps and in agent queries, with a real node, runner, and sandbox."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The tools of an agent, against a real runner and its sandbox. One node and one agent serve most tests."""
+"""Tests an agent's tools against a real runner and its sandbox.
+
+Most tests share one node and one agent.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The local API over a real Unix socket, by the real server: tokens, roles, bounds and problems."""
+"""Tests the local API's tokens, roles, limits, and error responses with the real server on a Unix socket."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The OpenAPI document held against the node: whatever is sent, the answer is one that the document describes.
+"""Tests that every response from the node conforms to the OpenAPI document.
 
-schemathesis makes requests from the document, sound ones and unsound ones, with the tokens of every role. The same
-seed makes the same requests.
+Schemathesis generates valid and invalid requests from the document, which are sent with each role's token. The same
+seed produces the same requests.
 """
 
 from __future__ import annotations

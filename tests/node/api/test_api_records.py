@@ -1,4 +1,4 @@
-"""Records over the local API: what people sign and hand in, who is told, and how the coalition grows."""
+"""Tests submitting signed records through the local API, notifying other members, and adding members."""
 
 from __future__ import annotations
 

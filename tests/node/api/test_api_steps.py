@@ -1,4 +1,4 @@
-"""Steps over the local API: from an intent to lineage, in one organization and among several."""
+"""Tests steps through the local API, from intent to lineage, with one organization and with several."""
 
 from __future__ import annotations
 

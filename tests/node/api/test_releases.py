@@ -1,4 +1,4 @@
-"""A program asks the writer's node who may get a copy of a version."""
+"""Tests the API that a program uses to query the writer's node about who may receive a copy of a version."""
 
 from __future__ import annotations
 

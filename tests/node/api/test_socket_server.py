@@ -1,4 +1,4 @@
-"""The server on the local socket: who says nothing, or half a request, holds up nobody; upgrades are refused."""
+"""Tests that idle or slow clients can't block the local socket server, and that it rejects protocol upgrades."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node asks of its partners before a step or a run is judged."""
+"""Tests how a node fetches the latest input versions from its partners before evaluating a step or a run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Workers on other hosts: an address, a token and a CA certificate are all that they have of a node."""
+"""Tests workers on other hosts, which reach a node with only an address, a token, and a CA certificate."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""docs/operate.md on workers: its commands are typed, and their file serves a container and a Kubernetes secret."""
+"""Tests the worker instructions in `docs/operate.md` by running the documented commands.
+
+The resulting file must work as an environment file for both a container and a Kubernetes secret.
+"""
 
 from __future__ import annotations
 

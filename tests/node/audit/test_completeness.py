@@ -1,4 +1,4 @@
-"""A report proves that its log is whole, and an edit of the store or of the rows is a finding."""
+"""Tests that a report proves its log is complete, and that edits to the store or the rows become findings."""
 
 from __future__ import annotations
 

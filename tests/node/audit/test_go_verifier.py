@@ -1,4 +1,7 @@
-"""Go's `x/mod/sumdb` accepts the checkpoint in a report and a node's proofs, and refuses wrong ones (verifier.go)."""
+"""Tests that Go's `x/mod/sumdb` accepts a report's checkpoint and a node's proofs, and rejects forgeries.
+
+The Go program is in `verifier.go`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The three answers of a report, and the witnesses that count."""
+"""Tests a report's three verdicts (`enforced`, `whole`, and `witnessed`) and which witnesses are trusted."""
 
 import shutil
 import time

@@ -1,4 +1,4 @@
-"""A report has a row for each decision and each answer, and says what has since been found about them."""
+"""Tests that a report has a row for each decision and approver response, and lists later findings about them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity audit`, and `comity verify` on its folder."""
+"""Tests generating a report with `comity audit` and checking the report's folder with `comity verify`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reports that were written once keep their result."""
+"""Tests that previously generated reports (test vectors) keep their verification results."""
 
 import json
 import sys

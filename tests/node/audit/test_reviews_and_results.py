@@ -1,4 +1,7 @@
-"""A report, `comity why` and `comity verify` name the reviewers of code, and who has seen and answered a result."""
+"""Tests that reports, `comity why`, and `comity verify` list code reviewers and who reviewed a result.
+
+For a result, they show who previewed it and who approved or declined it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A report that names an earlier report has the ids of its period, and roots for the others."""
+"""Tests short reports, which continue an earlier report and list only the record IDs of their own period.
+
+Subtree root hashes stand in for the other record IDs.
+"""
 
 import json
 import shutil

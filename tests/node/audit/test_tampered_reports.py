@@ -1,4 +1,4 @@
-"""An operator changes a report, and signs it again. `comity verify` fails, or shows the same facts."""
+"""Tests that `comity verify` fails or shows the same facts after an operator edits and re-signs a report."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""The timeline of a report, and the exceptions from its headline."""
+"""Tests a report's timeline and the exceptions that qualify its headline verdict."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity usage`: a signed count, and its comparison at the payer's node."""
+"""Tests the signed usage statement from `comity usage`, and its comparison with the payer's own records."""
 
 from __future__ import annotations
 

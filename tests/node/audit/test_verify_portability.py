@@ -1,4 +1,4 @@
-"""`comity verify` runs from the base wheel, without the parts of Python that Windows lacks."""
+"""Tests that `comity verify` runs from the base wheel, without the Python features that Windows lacks."""
 
 from __future__ import annotations
 

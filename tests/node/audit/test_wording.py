@@ -1,4 +1,4 @@
-"""The wording of each report format is frozen, complete, and independent of the messages that commands print."""
+"""Tests that each report format's wording is frozen, complete, and independent of CLI messages."""
 
 import ast
 import json

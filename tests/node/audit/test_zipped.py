@@ -1,4 +1,7 @@
-"""A report arrives as a zip file, from any program. A zip file that programs could unpack differently is refused."""
+"""Tests unpacking reports that were zipped by any program, and rejecting ambiguous zip files.
+
+A zip file is ambiguous if different programs could unpack it differently.
+"""
 
 from __future__ import annotations
 

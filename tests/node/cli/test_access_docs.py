@@ -1,4 +1,4 @@
-"""`docs/access.md` and the command of `docs/approvals.md`: typed as they stand, at a home that was just made."""
+"""Tests the commands in `docs/access.md` and `docs/approvals.md` verbatim in a new node directory."""
 
 from __future__ import annotations
 

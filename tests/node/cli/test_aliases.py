@@ -1,4 +1,4 @@
-"""Renamed commands and options keep their former names as hidden aliases."""
+"""Tests that renamed commands and options keep their former names as hidden aliases."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Taking an approval back by the command, and what it is shown as then."""
+"""Tests withdrawing an approval with the CLI, and how approvals are then displayed."""
 
 from __future__ import annotations
 

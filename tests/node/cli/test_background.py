@@ -1,4 +1,4 @@
-"""`comity node start --detach` and `comity node stop`, with real processes."""
+"""Tests `comity node start --detach` and `comity node stop` with real processes."""
 
 from __future__ import annotations
 

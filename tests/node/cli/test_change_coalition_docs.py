@@ -1,4 +1,7 @@
-"""`docs/change-coalition.md` and `docs/join.md`: typed in a coalition of four processes over libp2p and a newcomer."""
+"""Tests the commands in `docs/change-coalition.md` and `docs/join.md` with real node processes.
+
+The coalition has four members that are connected over libp2p, and one invitee.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands: help, output for people and programs, exit statuses, and founding a coalition by their examples."""
+"""Tests the CLI's help, text and JSON output, exit statuses, and the example commands for creating a coalition."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Founding and verifying by commands, as people do it who have not done it before."""
+"""Tests creating a coalition and verifying bundles with the CLI, as a first-time user would."""
 
 from __future__ import annotations
 

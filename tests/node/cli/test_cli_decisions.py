@@ -1,4 +1,4 @@
-"""Deciding by commands, beside nodes that run: explaining, approving, short ids, partitions, and names that are not."""
+"""Tests decision commands against running nodes: explanations, approvals, short IDs, partitions, and typos."""
 
 from __future__ import annotations
 

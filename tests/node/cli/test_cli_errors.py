@@ -1,4 +1,4 @@
-"""What commands say where something is wrong: exit statuses, the file, what was wrong, and what to do."""
+"""Tests CLI error reporting: the exit status, the file involved, the problem, and the suggested fix."""
 
 from __future__ import annotations
 

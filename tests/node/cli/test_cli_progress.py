@@ -1,4 +1,4 @@
-"""Progress on long work: on a terminal only, on the error output only, and gone at the end."""
+"""Tests the progress indicator, which appears only on a terminal's stderr and is erased when the work ends."""
 
 from __future__ import annotations
 

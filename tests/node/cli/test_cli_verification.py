@@ -1,4 +1,4 @@
-"""What somebody found who looked at a version, by the command."""
+"""Tests the `comity verification` commands, which record the result of checking a version."""
 
 from __future__ import annotations
 

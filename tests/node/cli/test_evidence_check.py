@@ -1,4 +1,4 @@
-"""`comity evidence check`, on the real samples and on a made TPM, in the forms in which people save them."""
+"""Tests `comity evidence check` on real samples and a simulated TPM, in the file formats that users save."""
 
 from __future__ import annotations
 

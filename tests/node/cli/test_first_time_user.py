@@ -1,4 +1,7 @@
-"""From help texts alone to a coalition of two with credentials: `newcomer.md` is typed again, by real programs."""
+"""Tests that a new user can set up a two-member coalition with credentials using only the help text.
+
+The test replays the session in `newcomer.md` with real processes.
+"""
 
 from __future__ import annotations
 

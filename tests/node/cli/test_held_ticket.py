@@ -1,4 +1,4 @@
-"""`comity ticket` for a run that is held because nobody has asked for it with a key."""
+"""Tests `comity ticket` for a run that the launch gate has paused because the run has no launch ticket."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity --help`: its groups, its words, and the hints for words that are not commands."""
+"""Tests the command groups and wording of `comity --help`, and the suggestions for unknown commands."""
 
 from __future__ import annotations
 

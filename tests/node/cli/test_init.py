@@ -1,4 +1,4 @@
-"""`comity init`: one command makes a home, rules from the project beside it, and a coalition of one."""
+"""Tests `comity init`, which creates a node directory, a policy for the project, and a single-member coalition."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity coalition invite` and `join CODE`, with real nodes and commands in processes of their own."""
+"""Tests `comity coalition invite` and `join CODE` with real nodes, running each command in its own process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each mistake of somebody who joins a coalition is named, some in words that docs/join.md quotes."""
+"""Tests the error messages for mistakes in joining a coalition, including those quoted in `docs/join.md`."""
 
 from __future__ import annotations
 

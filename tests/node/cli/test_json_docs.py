@@ -1,4 +1,4 @@
-"""`docs/reference/json.md`: its tables are those of the types, and the commands print what the types say."""
+"""Tests that the tables in `docs/reference/json.md` and the commands' JSON output match the declared types."""
 
 from __future__ import annotations
 

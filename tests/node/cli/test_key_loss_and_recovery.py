@@ -1,4 +1,4 @@
-"""What is lost and stolen: nodes from a backup, keys in other hands. Real processes, and the commands of runbooks."""
+"""Tests recovery from lost nodes and stolen keys, with real processes and the commands from the runbooks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Filter options of the `list` commands."""
+"""Tests the filter options of the `list` commands."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`comity policy lint --dbt` names each difference between a policy and a dbt project, and nothing that agrees."""
+"""Tests that `comity policy lint --dbt` reports every difference between a policy and a dbt project.
+
+It must report nothing where the two agree.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Closed proposals, and `comity policy lint --dagster`, which compares a policy with a project without a node."""
+"""Tests proposed closed policies, and `comity policy lint --dagster`.
+
+The command compares a policy with a Dagster project, and doesn't need a node.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity policy review`: from a stopped or open export to lines in the policy, and the edits of that file."""
+"""Tests how `comity policy review` turns blocked or open exports into policy entries and edits the policy file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A policy is tried on a running node before anybody signs it, and the node lists what its policy left out."""
+"""Tests trying an unsigned draft policy on a running node, and listing the rows that a policy withheld."""
 
 from __future__ import annotations
 

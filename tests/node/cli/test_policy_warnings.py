@@ -1,4 +1,4 @@
-"""Whoever writes, drafts or signs a policy is told of entries that never apply, and of nothing that works."""
+"""Tests that policy authors and signers are warned about entries that never apply, but not about valid ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The review lets a boolean `has_email` be exported, but not the addresses that could replace it."""
+"""Tests that policy review allows exporting a boolean `has_email` column, but not email addresses in it."""
 
 import pandas as pd
 import pytest

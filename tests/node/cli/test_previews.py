@@ -1,4 +1,7 @@
-"""`comity preview`: what it refuses. `docs/previews.md` has the way from start to end."""
+"""Tests what the `comity preview` commands reject.
+
+`docs/previews.md` covers the full workflow.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity coalition propose` with a draft that was proposed before, and proposals whose ballot waits for members."""
+"""Tests `comity coalition propose` with previously proposed drafts, and ballots that are waiting for members."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Organizations with a process each change their coalition by a quorum, with the commands."""
+"""Tests changing a coalition by quorum with the CLI, with each organization's node in its own process."""
 
 from __future__ import annotations
 

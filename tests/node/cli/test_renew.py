@@ -1,4 +1,4 @@
-"""`comity renew`, and the health that asks for it."""
+"""Tests `comity renew` and the health checks that prompt operators to run it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Whoever signs, shows or joins an epoch long after its draft is told what becomes of data made meanwhile."""
+"""Tests how data is treated that was written between the drafting of an epoch and its much later activation.
+
+The `sign`, `show`, and `join` commands must tell the user what happens to that data.
+"""
 
 from __future__ import annotations
 

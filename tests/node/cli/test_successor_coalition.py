@@ -1,4 +1,4 @@
-"""An organization goes on in a new coalition, which names the old one and the versions that it made there."""
+"""Tests moving to a successor coalition, which references the old coalition and the versions written there."""
 
 from __future__ import annotations
 

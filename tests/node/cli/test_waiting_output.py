@@ -1,4 +1,4 @@
-"""What `comity waiting` prints of an intent that waits for members."""
+"""Tests the output of `comity waiting` for an intent that is waiting for members' votes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The client says which of road, token, form and decision was in the way, and needs nothing heavy."""
+"""Tests that the client distinguishes transport, token, request, and decision errors, and has no heavy imports."""
 
 from __future__ import annotations
 

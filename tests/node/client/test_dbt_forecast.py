@@ -1,4 +1,4 @@
-"""The columns that the columns of a dbt model are made from, foreseen from its code before dbt runs."""
+"""Tests predicting the source columns of a dbt model's columns from its code, before dbt runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tables of a dbt project have the names and the parents that dagster-dbt gives them."""
+"""Tests that the tables of a dbt project get the same names and parents as in dagster-dbt."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Dagster's GraphQL as `comity launch` asks it: what a webserver may answer, and what people are told."""
+"""Tests the Dagster GraphQL client behind `comity launch`: possible webserver responses and resulting errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The way to servers of others: which of them are reached through a proxy, and what the proxy is told."""
+"""Tests outbound HTTP connections: which servers are reached through a proxy, and what is sent to the proxy."""
 
 from __future__ import annotations
 

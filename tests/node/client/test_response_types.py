@@ -1,4 +1,4 @@
-"""Answers of a node to readers have the types that the client promises."""
+"""Tests that the node's responses to the reader role match the types that the client declares."""
 
 from __future__ import annotations
 

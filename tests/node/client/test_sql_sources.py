@@ -1,4 +1,4 @@
-"""The sources of the columns of a query, compared with what DuckDB really puts into them."""
+"""Tests column-level lineage of SQL queries against the values that DuckDB actually returns in each column."""
 
 from __future__ import annotations
 

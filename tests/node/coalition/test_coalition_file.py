@@ -1,4 +1,4 @@
-"""`coalition.toml`: from the first candidate to a founded coalition and its successor."""
+"""Tests `coalition.toml` in each state, from the first candidate member to a created coalition's next epoch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A draft that members signed side by side: one coalition again, and no two coalitions by mistake."""
+"""Tests merging copies of a draft that members signed in parallel, without mixing different coalitions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Founding and growing a coalition from real homes: drafts, signatures, joining, and everything that is refused."""
+"""Tests creating and extending a coalition from real node directories: drafting, signing, joining, and errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The proposal of a review for each column of an export."""
+"""Tests the decision that a policy review proposes for each column of an export."""
 
 import pandas as pd
 import pytest

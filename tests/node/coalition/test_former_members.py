@@ -1,4 +1,4 @@
-"""A coalition takes a former member back. Its records of before verify under the keys that it had then."""
+"""Tests readmitting a former member, whose earlier records must verify under the keys that it had at the time."""
 
 from __future__ import annotations
 

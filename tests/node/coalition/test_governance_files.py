@@ -1,4 +1,4 @@
-"""Taxonomy and policy from files of people: what is read, and that every error names file, line and key."""
+"""Tests parsing handwritten taxonomy and policy files, and that errors include the file, line, and key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Drafts and running nodes name the members that cannot meet, and the member on which the others depend."""
+"""Tests that drafts and running nodes report members that can't reach each other, and single points of failure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes say where they are reached, and members that joined at different times learn it from each other."""
+"""Tests how nodes announce their addresses, so that members who joined at different times can find each other."""
 
 from __future__ import annotations
 

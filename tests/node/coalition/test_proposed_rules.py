@@ -1,4 +1,4 @@
-"""Rules that are proposed from a project's tables: few wrong guesses, files that are sound, and no file overwritten."""
+"""Tests the policy that is proposed from a project's tables: few false guesses, valid files, and no overwrites."""
 
 from __future__ import annotations
 

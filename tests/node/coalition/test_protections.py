@@ -1,4 +1,4 @@
-"""Which changes of releases `comity policy publish` calls a lost protection."""
+"""Tests which changes to releases `comity policy publish` reports as a lost protection."""
 
 from __future__ import annotations
 

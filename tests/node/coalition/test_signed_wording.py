@@ -1,4 +1,4 @@
-"""Pin the English text that is compiled into signed policies and taxonomies, which must never be reworded."""
+"""Tests that the English text compiled into signed policies and taxonomies is never reworded."""
 
 from __future__ import annotations
 

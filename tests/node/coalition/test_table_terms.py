@@ -1,4 +1,4 @@
-"""The terms of tables: from a policy file or a sample, to the words that members read before they sign."""
+"""Tests the terms of tables for pooled queries: parsing, proposing them from a sample, and display to signers."""
 
 import re
 from pathlib import Path

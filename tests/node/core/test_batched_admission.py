@@ -1,4 +1,4 @@
-"""What a peer brings is admitted a few records at a time: nobody else waits for all of it."""
+"""Tests that a peer's records are admitted in small batches, so that other requests don't wait for all of them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node gives challenges, and takes only those that could make its evidence fresh."""
+"""Tests that a node issues attestation challenges, and accepts only those that can prove its evidence is fresh."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A witness before a node that lies, and a node before a witness that lies, or with a store that was edited."""
+"""Tests log cosigning with a dishonest node, a dishonest witness, or a store that was tampered with."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node that dies at any boundary of what it does: it never contradicts itself, and goes on with what it promised."""
+"""Tests that a node that crashes at any commit or message never contradicts itself, and resumes its work."""
 
 from __future__ import annotations
 

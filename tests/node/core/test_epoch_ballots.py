@@ -1,4 +1,4 @@
-"""Whole cores choose the next epoch in a ballot, over messages that the test carries."""
+"""Tests how coalition cores choose the next epoch by ballot, over a simulated network."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members that contradict themselves, between whole nodes: who proves it, who hears of it, and what is started then."""
+"""Tests members that sign contradictory records: who proves it, who receives the proof, and which work may start."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes whose certificates have ended, each renewed by its own organization alone."""
+"""Tests nodes whose certificates have expired, and that each organization can renew its certificate on its own."""
 
 from __future__ import annotations
 

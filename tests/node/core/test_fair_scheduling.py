@@ -1,4 +1,4 @@
-"""Peers take turns before the machines: who asks much holds up nobody but itself."""
+"""Tests that the worker thread is shared fairly, so that a peer that sends many requests delays only itself."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Whom a node asks for what gossip told of, where it cannot ask the author: no few nodes can starve the others."""
+"""Tests which nodes are queried for records announced by gossip when the author is unreachable.
+
+A small group of nodes must not be able to starve the others.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What gossip adds: news from whom there is no connection, and a new version before anybody asks for it."""
+"""Tests that gossip delivers records from unconnected authors and announces new versions before they are requested."""
 
 from __future__ import annotations
 

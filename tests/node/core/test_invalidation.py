@@ -1,4 +1,4 @@
-"""A version that is found wrong, between whole nodes: taken back by its writer, and everything made from it marked."""
+"""Tests invalidation between running nodes: the writer rolls the version back, and its descendants are tainted."""
 
 from __future__ import annotations
 

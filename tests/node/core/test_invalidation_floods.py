@@ -1,4 +1,4 @@
-"""A member from whose one version very much was made, and that speaks of it without end."""
+"""Tests that flooding a node with reports about a version that has many descendants causes bounded work."""
 
 from __future__ import annotations
 

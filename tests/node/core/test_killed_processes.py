@@ -1,7 +1,7 @@
-"""A node's process is killed (SIGKILL) at every effect boundary of a decision, and comes back on the same home.
+"""Tests that a node recovers when its process is killed (SIGKILL) at each commit or message of a decision.
 
-The store is SQLite on a disk, the road is libp2p, the kill is the system's. Three other members' nodes run in this
-process; `crashing_node` runs the victim.
+The node restarts in the same node directory, and uses a SQLite store on disk, the libp2p transport, and real signals.
+The nodes of three other members run in the test process, and `crashing_node` runs the node that is killed.
 """
 
 from __future__ import annotations

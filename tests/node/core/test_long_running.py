@@ -1,4 +1,4 @@
-"""A node that runs for long: memory and time follow what is under way, and old intents are answered as new ones."""
+"""Tests that a long-running node's memory and CPU use depend only on active intents, and that old intents still work."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node whose store lost its newest records gets back those of its own that other members hold."""
+"""Tests that a node whose store lost its newest records recovers its own records from other members."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The machine of a node dies, and the node starts on another one with only what it had synced."""
+"""Tests that a node survives a machine failure, restarting on another machine with only the data that it had synced."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole nodes have their logs cosigned by a witness that speaks HTTP, and that may lie."""
+"""Tests log cosigning between running nodes and an external HTTP witness, which may be dishonest."""
 
 from __future__ import annotations
 

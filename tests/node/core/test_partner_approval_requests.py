@@ -1,4 +1,4 @@
-"""What partners ask of this organization's people: found whatever else is asked, and answered so that they hear it."""
+"""Tests that partners' approval requests stay visible among other requests, and that approvals reach the requester."""
 
 from __future__ import annotations
 

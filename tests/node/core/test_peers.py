@@ -1,4 +1,4 @@
-"""Whom a node connects with: what one member certifies costs no other its connection."""
+"""Tests how a node selects its peers, and that one member's certificates can't disconnect another member."""
 
 from __future__ import annotations
 

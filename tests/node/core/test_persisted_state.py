@@ -1,4 +1,4 @@
-"""What a node keeps for later and finds again: epochs that have not begun, rivals of a slot, rounds that were asked."""
+"""Tests state that a node stores and reloads: future epochs, conflicting versions of a slot, and vote rounds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A record that some reader of ours cannot bear: it ends nothing but its own way in."""
+"""Tests that a record that crashes the code that reads it is rejected without affecting the node or other records."""
 
 from __future__ import annotations
 

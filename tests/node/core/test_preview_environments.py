@@ -1,4 +1,4 @@
-"""A preview has versions of its own: production neither reads, counts, shows nor goes back to them."""
+"""Tests that a preview has its own versions, which production never reads, counts, shows, or rolls back to."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Four organizations as they really are: a process each, over libp2p, founded and used by the commands."""
+"""Tests four organizations end to end: one process each, connected over libp2p, and set up and driven by the CLI."""
 
 from __future__ import annotations
 

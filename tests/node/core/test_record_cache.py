@@ -1,4 +1,4 @@
-"""What a node keeps in memory of the records that it has stored: a bounded number, and what these speak of."""
+"""Tests that a node's in-memory cache of stored records, and its index of their subjects, are bounded."""
 
 from __future__ import annotations
 

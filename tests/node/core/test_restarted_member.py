@@ -1,4 +1,4 @@
-"""A member that comes back votes a few seconds later, and who waited for it does not wait for long."""
+"""Tests that a restarted member votes within seconds, so that requesters don't wait long for its vote."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node takes up again after a restart: its own intents, by what it wrote itself."""
+"""Tests that a node resumes its own intents after a restart, relying only on records that it wrote itself."""
 
 from __future__ import annotations
 

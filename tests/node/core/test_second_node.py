@@ -1,4 +1,4 @@
-"""The doctor of each member names a member with two nodes that can vote, and its command ends the warning."""
+"""Tests that `comity node doctor` warns about a member with two voting nodes, and that its suggested fix works."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes that decide together, over the in-memory network on virtual time: service, core, steps, work."""
+"""Tests the service, core, and step execution of nodes that vote together, on an in-memory network in virtual time."""
 
 from __future__ import annotations
 

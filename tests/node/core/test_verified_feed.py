@@ -1,4 +1,4 @@
-"""A start verifies the governance records that it has not verified before, and no others."""
+"""Tests that a node verifies at startup only the governance records that it has not verified before."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node's own alarm: everything that wants to be woken is, however many want it and in whatever order."""
+"""Tests that every wakeup that a core schedules fires, regardless of how many there are or their order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole nodes and their witnesses: copies of a home, syncs, idle minutes, and a witness that is silent."""
+"""Tests witnessing between running nodes: cloned node directories, disk syncs, idle periods, and silent witnesses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole nodes sign checkpoints of their logs, and cosign those of each other."""
+"""Tests that running nodes sign checkpoints of their logs and cosign each other's checkpoints."""
 
 from __future__ import annotations
 

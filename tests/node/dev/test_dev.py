@@ -1,4 +1,4 @@
-"""`comity dev` as people run it: three real node processes, which end with it, however it ends."""
+"""Tests `comity dev` end to end, including that its three node processes stop however the command exits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `comity dev` founds is of the realm `preview/dev`, and nothing brings it into production."""
+"""Tests that everything `comity dev` creates belongs to the `preview/dev` environment and can't reach production."""
 
 from __future__ import annotations
 

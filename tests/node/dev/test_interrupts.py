@@ -1,4 +1,4 @@
-"""An interrupt ends `comity dev` even at a moment when Python drops exceptions."""
+"""Tests that an interrupt stops `comity dev` even if it arrives while Python is ignoring exceptions."""
 
 import signal
 import subprocess

@@ -1,4 +1,4 @@
-"""The code locations of a folder are found as Dagster finds them."""
+"""Tests that the code locations in a directory are discovered the same way that Dagster discovers them."""
 
 from __future__ import annotations
 

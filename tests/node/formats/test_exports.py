@@ -1,4 +1,4 @@
-"""`comity lineage export --format`, read by the packages of those who define the formats."""
+"""Tests that the official library for each format can read the output of `comity lineage export --format`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Revocations are acknowledged by every node that holds them on disk, and effective once a quorum has."""
+"""Tests that every node acknowledges the revocations that it has stored, and that a quorum makes them effective."""
 
 from __future__ import annotations
 

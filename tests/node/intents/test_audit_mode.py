@@ -1,4 +1,4 @@
-"""The node notes how steps under observation would have been decided, and advises on the next thing to do."""
+"""Tests that in audit mode the node records how each step would have been decided, and recommends what to do next."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What members find good about a version, between whole nodes: it adds to the weight, and rules can demand it."""
+"""Tests that passed checks and verifications of a version add to its evidence weight, and that rules can require them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Declining to approve: whoever asks is told at once by whom and why, and nothing is decided by it."""
+"""Tests declining an approval: the requester immediately sees who declined and why, and the intent stays open."""
 
 from __future__ import annotations
 

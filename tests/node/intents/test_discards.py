@@ -1,4 +1,4 @@
-"""What was staged and not promoted is on the record, and nobody takes it for lineage."""
+"""Tests that a version that was staged but not committed is recorded, and is never treated as lineage."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Of the ways that serve a purpose the least harmful is chosen that would be permitted, and it is held to."""
+"""Tests that a step gets, and is held to, the lowest-impact permitted execution mode that its purpose lists."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A dry run at the level of the core: nothing is filed or kept, and no record of it is one that could be filed."""
+"""Tests dry runs in the core: nothing is submitted or stored, and no dry-run record could be submitted for real."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node remembers of runs that a queue holds: for what each waits, with whom, and that it is forgotten."""
+"""Tests how a node tracks runs held in a queue: what each run waits for, shared intents, and cleanup."""
 
 from __future__ import annotations
 

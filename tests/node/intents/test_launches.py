@@ -1,4 +1,4 @@
-"""A run is asked for before it is launched: over the node's real API, with what its steps ask for later."""
+"""Tests requesting permits for a run before it launches, and its steps' later requests, through the node's API."""
 
 from __future__ import annotations
 

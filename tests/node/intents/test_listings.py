@@ -1,4 +1,4 @@
-"""A member that publishes very much, of a year that has not come, and what people of another are shown."""
+"""Tests that a member's flood of future-dated records doesn't hide another member's records from listings."""
 
 from __future__ import annotations
 

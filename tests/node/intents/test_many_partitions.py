@@ -1,4 +1,4 @@
-"""A step with many partitions is drafted in few queries, because votes wait meanwhile."""
+"""Tests that an intent with many partitions is drafted with few queries, because votes are blocked meanwhile."""
 
 from __future__ import annotations
 

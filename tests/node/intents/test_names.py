@@ -1,4 +1,4 @@
-"""Assets and columns with names of any script, with spaces and line breaks, from the step to the record."""
+"""Tests asset and column names with non-ASCII characters, spaces, and line breaks, from the step to the record."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nobody is asked to approve what nothing can come of."""
+"""Tests that a deferred intent that can no longer run is withdrawn or refused, so that nobody is asked to approve it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""After a stricter policy, no step reads what it withholds until the version is made again."""
+"""Tests that after a policy becomes stricter, steps can't read newly withheld columns until the asset is rebuilt."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is genuine, and shown a second time or in another place. Each test is named after what is replayed."""
+"""Tests that genuine permits, start records, files, tickets, and approvals can't be replayed or used out of context."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Outputs begin under their permit: several partitions of one asset at once."""
+"""Tests starting outputs under a permit, including several partitions of one asset at once."""
 
 from __future__ import annotations
 

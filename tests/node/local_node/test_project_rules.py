@@ -1,4 +1,4 @@
-"""The local node under the rules of a project: the names that it takes from them, and its end when nobody uses it."""
+"""Tests that the local node takes its names and policies from a project's rules, and exits when it is idle."""
 
 from __future__ import annotations
 

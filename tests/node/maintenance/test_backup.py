@@ -1,4 +1,4 @@
-"""Backups are whole or none, hold no key that signs, and are read as what they are: files from elsewhere."""
+"""Tests that backups are atomic, contain no signing keys, and are treated as untrusted input when restored."""
 
 from __future__ import annotations
 

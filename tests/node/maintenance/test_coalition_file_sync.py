@@ -1,4 +1,4 @@
-"""What a home keeps of its coalition: brought up to date by its node, and the same for all members."""
+"""Tests that a node keeps the coalition files in its directory up to date and identical to other members' files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity config check` as somebody meets it who has mistyped: file, line, key, and what was probably meant."""
+"""Tests that `comity config check` reports the file, line, and key of a mistake, and suggests a correction."""
 
 from __future__ import annotations
 

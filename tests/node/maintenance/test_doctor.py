@@ -1,4 +1,4 @@
-"""`comity node doctor`: each fault is found and named with what mends it, and nothing is changed by looking."""
+"""Tests that `comity node doctor` finds each fault, suggests a fix, and modifies nothing."""
 
 from __future__ import annotations
 

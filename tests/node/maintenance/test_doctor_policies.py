@@ -1,4 +1,4 @@
-"""The doctor names assets that were made or copied under an earlier policy, and that the present one does not allow."""
+"""Tests that `comity node doctor` reports assets, written or copied earlier, that the active policy doesn't allow."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The doctor's check of the web page behind a proxy: each way in which browsers do not reach it has its sentence."""
+"""Tests that `comity node doctor` explains each reason why browsers can't reach the web UI behind a proxy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What the doctor and `comity config check` say of workers, and of code that could read the node's keys."""
+"""Tests what `comity node doctor` and `comity config check` report about workers.
+
+Also covers the warning about processes that could read the node's keys.
+"""
 
 from __future__ import annotations
 

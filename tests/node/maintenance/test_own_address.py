@@ -1,4 +1,4 @@
-"""`--address` and `--listen` reach the card and the settings, so that nobody edits those files."""
+"""Tests that `--address` and `--listen` update the card and the settings, so that neither needs manual editing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node removes a part of its past, and everything that stands stays provable."""
+"""Tests that pruning removes old records while every current version remains verifiable."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""New keys for a home whose node does not run: what is signed again with them, and what is not."""
+"""Tests key renewal while the node is stopped: which records are re-signed with the new keys, and which are not."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A backup, a restore, a pruning, a new key and a withdrawal do to a home what `comity.node.retention_rules` declares."""
+"""Tests that maintenance operations treat each file and table of a node directory as the retention rules declare.
+
+The operations are backup, restore, pruning, key renewal, and a person's withdrawal. The rules are in
+`comity.node.retention_rules`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The texts of the codes: one for every code, in plain words, with true commands, and the same in the docs."""
+"""Tests that every cause code has one plain-language explanation, with valid commands, that matches the docs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sentences for people: every cause and need that the judgement can give has one that fits its parameters."""
+"""Tests that every cause and need that evaluation can produce has a message template that matches its parameters."""
 
 from __future__ import annotations
 

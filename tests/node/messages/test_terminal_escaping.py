@@ -1,4 +1,4 @@
-"""Threat: a text of a record that moves the cursor, turns the direction of reading, or forges a line of ours."""
+"""Tests that text from a record can't move the cursor, reverse the text direction, or forge a line of output."""
 
 from __future__ import annotations
 

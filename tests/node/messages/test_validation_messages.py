@@ -1,4 +1,4 @@
-"""A value that does not fit a form is described without the words of a schema."""
+"""Tests that a value that fails schema validation is described in plain language, without schema jargon."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The advice of commands: it is true, and its commands work when typed."""
+"""Tests that the CLI's advice is accurate, and that the commands it suggests work verbatim."""
 
 from __future__ import annotations
 

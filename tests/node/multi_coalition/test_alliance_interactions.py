@@ -1,4 +1,4 @@
-"""Recognition beside the clock, pruning, restores, previews and changes of members."""
+"""Tests how recognition interacts with time, pruning, restores, previews, and membership changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Recognition between whole nodes: vouchers are collected, shown, renewed and withdrawn."""
+"""Tests recognition between coalitions with full nodes: collecting, showing, renewing, and revoking vouchers."""
 
 from __future__ import annotations
 

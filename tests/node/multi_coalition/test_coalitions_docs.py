@@ -1,4 +1,7 @@
-"""Organizations do what docs/coalitions.md, join.md and recognition.md say: real nodes, libp2p and Dagster."""
+"""Tests the instructions in the coalition guides with real nodes, libp2p, and Dagster.
+
+The guides are `docs/coalitions.md`, `docs/join.md`, and `docs/recognition.md`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity code` with whole nodes: reviewed code runs often, and other code waits and says why."""
+"""Tests `comity code` with full nodes: reviewed code runs repeatedly, and other code is deferred with a reason."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands in a home with several coalitions: which one they mean, and what they do in all."""
+"""Tests commands on a node with several coalitions: which coalition they select, and what applies to all."""
 
 from __future__ import annotations
 

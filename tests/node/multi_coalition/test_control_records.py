@@ -1,4 +1,4 @@
-"""Audit mode and pruning count only with their signed records, in each coalition, and with a stopped node."""
+"""Tests that audit mode and pruning require signed records in each coalition, even while the node is stopped."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A clock that ran ahead is corrected, and no step stays held."""
+"""Tests that no step remains blocked after a clock that was running ahead is corrected."""
 
 from __future__ import annotations
 

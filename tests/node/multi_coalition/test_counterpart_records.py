@@ -1,4 +1,4 @@
-"""A node that stops between the stores of two coalitions writes the missing records at its next start."""
+"""Tests that a node that stops between writes to two coalitions' stores adds the missing records at startup."""
 
 from __future__ import annotations
 

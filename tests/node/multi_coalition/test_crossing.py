@@ -1,4 +1,4 @@
-"""Data that cross between coalitions: what partners learn, and each detour by which a rule could be lost."""
+"""Tests data that moves between coalitions: what partners learn, and each path that could bypass a rule."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Organizations whose key is in no file: from the start, or by replacement; and a device that fails."""
+"""Tests organization keys stored in a device or key service: initial setup, migration, and signing failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A step that several coalitions decide on gets what all of them permit."""
+"""Tests that a step governed by several coalitions may do only what all of them permit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Three nodes run for 800 days. Their operators do only what messages print, and run each command as it stands."""
+"""Tests three nodes over 800 simulated days, with operators who only run the commands that messages suggest."""
 
 from __future__ import annotations
 

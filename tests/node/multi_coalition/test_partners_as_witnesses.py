@@ -1,4 +1,4 @@
-"""The members of a node's other coalitions cosign the log of its coalition of one, if its settings say so."""
+"""Tests the setting that lets a node's partners in other coalitions cosign its single-member coalition's log."""
 
 from __future__ import annotations
 

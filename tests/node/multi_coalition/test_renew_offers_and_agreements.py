@@ -1,4 +1,4 @@
-"""`comity renew` with offers and agreements to share."""
+"""Tests `comity renew` with offers and with agreements to share data."""
 
 from __future__ import annotations
 

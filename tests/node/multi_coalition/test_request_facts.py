@@ -1,4 +1,7 @@
-"""The facts with which a request opens, at a clinic with rules of its own and at its partner in a study."""
+"""Tests the summary shown at the top of an approval request, both to the requester's node and to a partner.
+
+The requester is a clinic that has an internal policy, and shares a study coalition with the partner.
+"""
 
 from __future__ import annotations
 

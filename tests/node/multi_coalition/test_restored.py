@@ -1,4 +1,4 @@
-"""A restored node lets no withdrawn person out, and takes no key that may have been revoked."""
+"""Tests that a restored node exports no withdrawn person's data and accepts no key that may have been revoked."""
 
 from __future__ import annotations
 

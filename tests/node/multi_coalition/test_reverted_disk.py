@@ -1,4 +1,7 @@
-"""A node whose disk was set back signs nothing, and goes on with a new key. No other event makes two histories."""
+"""Tests that a node whose disk was reverted to an earlier state signs nothing until it has a new key.
+
+Also tests that restoring, moving, or rekeying a node doesn't create two conflicting log histories.
+"""
 
 from __future__ import annotations
 

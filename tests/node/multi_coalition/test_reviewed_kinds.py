@@ -1,4 +1,4 @@
-"""Reviews of an agent's statement, of a command and of dbt models, with whole nodes."""
+"""Tests code reviews of an agent's SQL statement, a command, and dbt models, with full nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One coalition of a home has a problem. The others go on, and never decide in its place."""
+"""Tests that when one of a node's coalitions is unavailable, the others keep working but never decide for it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The page for people at a node with several coalitions, in a real browser."""
+"""Tests the web UI of a node that belongs to several coalitions, in a real browser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A change of a list that excludes somebody puts earlier versions, and all that was made from them, out of date."""
+"""Tests that a filter list change that excludes someone makes earlier versions and their descendants out of date."""
 
 from __future__ import annotations
 

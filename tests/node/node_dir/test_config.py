@@ -1,4 +1,4 @@
-"""`node.toml`: what is read, what is written for a newcomer, and what is said of a mistake."""
+"""Tests parsing `node.toml`, the commented file that is generated for new users, and errors for invalid settings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Private keys in files: who can read them, what is said of them, and what they sign."""
+"""Tests private key files: permissions, encryption, error messages, and signing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The folder of a node: where everything lies, and for whom."""
+"""Tests the node directory's layout, permissions, and lookup."""
 
 from __future__ import annotations
 

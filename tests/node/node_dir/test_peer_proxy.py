@@ -1,4 +1,4 @@
-"""A node and a guest reach other nodes through an HTTP proxy, and say why if they do not."""
+"""Tests that nodes and invitees connect to other nodes through an HTTP proxy, and explain connection failures."""
 
 from __future__ import annotations
 

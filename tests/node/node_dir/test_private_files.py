@@ -1,4 +1,4 @@
-"""Small files: whole or not at all, and only for whom they are."""
+"""Tests that small files are written atomically and with the right permissions, and that reads are bounded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keys in a real token and behind real commands: their addresses, their answers, and their failures."""
+"""Tests signing with keys in a real PKCS#11 token or behind an external command: addresses, output, and failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What a webhook is told: what waits for people and what came of it, signed, bounded, and never in the node's way."""
+"""Tests webhook notifications about pending approvals and their outcomes.
+
+Notifications must be signed, their queue and retries must be bounded, and they must never block the node.
+"""
 
 from __future__ import annotations
 

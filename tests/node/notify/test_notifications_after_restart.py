@@ -1,4 +1,4 @@
-"""What people are told of what waited when a node ended, and was over before its next process looked for news."""
+"""Tests notifications for intents that were waiting when a node stopped and were decided before it next polled."""
 
 from __future__ import annotations
 

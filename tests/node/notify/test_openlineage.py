@@ -1,4 +1,4 @@
-"""The events that an OpenLineage endpoint gets from a real node, also if the endpoint is down or refuses them."""
+"""Tests the events that a running node sends to an OpenLineage endpoint, including one that is down or rejects them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Offers, questions, officers and proofs, between three running nodes. Each test has a table of its own."""
+"""Tests offers, pooled queries, approvals, and proofs between three running nodes. Each test uses its own table."""
 
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,4 +1,4 @@
-"""The terms, the rule, the scripts and the questions of `docs/pool.md` and `docs/offer.md` run as they stand."""
+"""Tests that the terms, rule, scripts, and queries in `docs/pool.md` and `docs/offer.md` run as written."""
 
 import csv
 import re

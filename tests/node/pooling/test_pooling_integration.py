@@ -1,4 +1,4 @@
-"""Pooled queries with a site's own rules, lists, sealing, other coalitions, outages, a restore and the report."""
+"""Tests pooled queries with site policies, sealing, multiple coalitions, outages, restores, and reports."""
 
 import os
 import signal

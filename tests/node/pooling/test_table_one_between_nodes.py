@@ -1,4 +1,4 @@
-"""A Table 1 between three running nodes: one approval, one proof, and the same table for everybody."""
+"""Tests a Table 1 query across three running nodes, with one approval, one proof, and one shared result."""
 
 import csv
 from pathlib import Path

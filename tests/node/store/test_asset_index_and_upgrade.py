@@ -1,4 +1,4 @@
-"""Intents and versions by asset, and the notes of a node: in both stores, after an erasure, and after an upgrade."""
+"""Tests lookups of intents and versions by asset, node-local state tables, and the store's schema upgrade."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An asset may have more partitions than one step can make."""
+"""Tests the store with an asset that has more partitions than a single step can write."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The promises of a store: one suite for the real one and for the one in memory."""
+"""Tests the store's contract against both the SQLite store and the in-memory store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A store in which somebody has put very much about one thing."""
+"""Tests the store when it is flooded with records about one subject, and the pruning of old rows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which start of the machine this is: read from the system, or said to be unknown."""
+"""Tests reading the machine's boot ID, and the fallback when the ID is unavailable."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the file adds to the port: crashes, power, other processes, other versions, other eyes."""
+"""Tests SQLite-specific store behavior: crashes, durability, locking, schema versions, and permissions."""
 
 from __future__ import annotations
 

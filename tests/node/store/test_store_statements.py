@@ -1,4 +1,4 @@
-"""Every statement of the store: through which index it finds its rows."""
+"""Tests that the store's SQL statements find their rows through indexes."""
 
 from __future__ import annotations
 

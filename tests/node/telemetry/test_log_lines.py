@@ -1,4 +1,4 @@
-"""The log as operators read it: stable events on a page, safe to look at, and bounded whatever others do."""
+"""Tests the node's log: the event catalog, escaping of untrusted text, and size and rate limits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What operators measure: every series on the page, moved by a real run, bounded, and read by who may."""
+"""Tests the node's metrics: the catalog, values after a real run, label limits, and the metrics port."""
 
 from __future__ import annotations
 

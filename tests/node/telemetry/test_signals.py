@@ -1,4 +1,4 @@
-"""Signals that end a node, and signals that it outlasts."""
+"""Tests which signals stop a node and which signals the node ignores."""
 
 from __future__ import annotations
 

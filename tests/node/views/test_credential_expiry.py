@@ -1,4 +1,4 @@
-"""The states of credentials, and of which of them people are told that they end."""
+"""Tests credential statuses, and which credentials trigger expiry warnings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a decision came about, and who is there, as commands at a node's home tell it."""
+"""Tests the commands that show a decision's evaluation trace and which members are connected."""
 
 from __future__ import annotations
 

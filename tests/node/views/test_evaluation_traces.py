@@ -1,4 +1,4 @@
-"""How votes came about: judged again from what they rest on, and found equal, different, or no longer to be had."""
+"""Tests evaluation traces, which recompute votes from their records and compare them with the signed votes."""
 
 from __future__ import annotations
 

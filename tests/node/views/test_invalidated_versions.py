@@ -1,4 +1,4 @@
-"""What people are told of versions that were found wrong: what became of them, by whose word, and what to do."""
+"""Tests reports about invalidated versions: their status, who invalidated them, and how to fix them."""
 
 from __future__ import annotations
 

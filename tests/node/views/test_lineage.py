@@ -1,4 +1,4 @@
-"""What a name stands for where lineage is shown."""
+"""Tests how lineage commands resolve asset names and display adopted versions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lists page by page, and with the entries that a reader chooses: in the API, by the client, and as commands."""
+"""Tests pagination and filtering of listings in the API, the client, and the CLI."""
 
 from __future__ import annotations
 

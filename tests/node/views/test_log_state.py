@@ -1,4 +1,4 @@
-"""The status, the doctor and the metrics say how far a log is witnessed, and which proofs a node holds."""
+"""Tests how node status, doctor, and metrics report log witnessing and stored proofs of misbehavior."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An asset that is made from its version before, each hour for months: its lineage is shown and read without harm."""
+"""Tests reading and displaying the lineage of an asset with thousands of chained versions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Past decisions under a draft: page by page, and without those whose records are gone."""
+"""Tests replaying past decisions under a draft policy, including pagination and missing records."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The uses of an asset, the copies for partners, and the assets made from it, at nodes that hold different records."""
+"""Tests listing an asset's uses, partner copies, and downstream assets on nodes with different records."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`why`, `lineage`, `audit`, the formats and the offline check say the same of a version."""
+"""Tests that `why`, `lineage`, `audit`, export formats, and offline verification agree about a version."""
 
 from __future__ import annotations
 

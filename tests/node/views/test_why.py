@@ -1,4 +1,4 @@
-"""`comity why`: from a run, an asset or an id to what was decided, beside nodes that run."""
+"""Tests how `comity why` finds and explains the decision for a run, asset, or ID on running nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity why` for a column that no asset declares, and for a request behind many newer ones."""
+"""Tests `comity why` for undeclared columns, and for intents that are followed by many newer intents."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity why` answers in its first line, says only what the node has seen, and uses no words of the protocol."""
+"""Tests that the first line of `comity why` gives the answer, using only observed facts and no jargon."""
 
 from __future__ import annotations
 

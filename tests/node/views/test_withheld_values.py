@@ -1,4 +1,4 @@
-"""The values that obligations withheld: listed page by page, and for some days."""
+"""Tests pagination and retention of the values that obligations withheld."""
 
 from __future__ import annotations
 

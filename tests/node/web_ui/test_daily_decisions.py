@@ -1,4 +1,4 @@
-"""The numbers behind the page's chart: permits of each day are read once, and counted right when others arrive late."""
+"""Tests the counts in the web UI's chart: each day's permits are read once, and late arrivals are counted correctly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The data of the first page: classes, exits and refusals are those that records show."""
+"""Tests that the classes, exports, and refusals in the web UI's overview match the records."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The people's page, in a real browser at nodes that run."""
+"""Tests approvals, keys, and sessions in the web UI, using a real browser and running nodes."""
 
 from __future__ import annotations
 

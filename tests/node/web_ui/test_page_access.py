@@ -1,4 +1,4 @@
-"""Who is let onto the people's page, and what is refused there before anything is looked at."""
+"""Tests who can access the web UI, and which requests are rejected before they are processed."""
 
 from __future__ import annotations
 

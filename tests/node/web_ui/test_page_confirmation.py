@@ -1,4 +1,4 @@
-"""The last question before somebody signs on the people's page, in a real browser at nodes that run."""
+"""Tests the confirmation prompt that the web UI shows before signing, using a real browser and running nodes."""
 
 from __future__ import annotations
 

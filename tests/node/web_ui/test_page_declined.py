@@ -1,4 +1,4 @@
-"""Declining on the people's page, in a real browser at nodes that run."""
+"""Tests declining a request in the web UI, using a real browser and running nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The page's drawing of a lineage and its chart of decisions, in a real browser."""
+"""Tests the web UI's lineage diagram and decision chart, in a real browser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The exports on the first page, in a real browser."""
+"""Tests the exports section of the web UI's overview, in a real browser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The node's health on the first page, in a real browser."""
+"""Tests the node health section of the web UI's overview, in a real browser."""
 
 from __future__ import annotations
 

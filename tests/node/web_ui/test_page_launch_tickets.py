@@ -1,4 +1,4 @@
-"""Putting one's name to a held run that somebody has clicked, in a real browser at a node that runs."""
+"""Tests signing a launch ticket in the web UI for a held, manually launched run, using a real browser and node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lists of the people's page that are cut say so, in a real browser at nodes that run."""
+"""Tests that the web UI indicates when a list is truncated, using a real browser and running nodes."""
 
 from __future__ import annotations
 

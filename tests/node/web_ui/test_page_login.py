@@ -1,4 +1,4 @@
-"""Logins at an OpenID Connect provider: who gets the page, for how long, and what the settings must say."""
+"""Tests OpenID Connect login to the web UI: who gets access, how long sessions last, and the required settings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A stopped write, the menu on a laptop, and the download of a report, in a real browser."""
+"""Tests how the web UI shows a blocked write, lays out its menu on a laptop, and downloads reports, in a real browser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every view on a phone, in light and dark, and an officer who has only a keyboard."""
+"""Tests every view of the web UI on a phone, in light and dark mode, and with keyboard-only navigation."""
 
 from __future__ import annotations
 

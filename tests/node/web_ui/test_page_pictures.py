@@ -1,4 +1,7 @@
-"""The pictures of README and docs/approvals.md, taken of a running node. `scripts/pictures` keeps them."""
+"""Tests that capture the screenshots for the README and `docs/approvals.md` from a running node.
+
+`scripts/pictures` runs these tests to save the screenshots.
+"""
 
 from __future__ import annotations
 

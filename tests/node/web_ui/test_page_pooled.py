@@ -1,4 +1,4 @@
-"""Pooled queries as people see them: in a real browser, in commands, in a report and in the webhook."""
+"""Tests how pooled queries appear in the web UI (in a real browser), commands, audit reports, and webhook events."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""The page asks a member's people to look at a proposal of another epoch, and says what a new epoch stops."""
+"""Tests that the web UI prompts members to review a proposed epoch, and shows what a new epoch would block."""
 
 from __future__ import annotations
 

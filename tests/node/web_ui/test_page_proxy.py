@@ -1,4 +1,4 @@
-"""The page behind a proxy: as docs/operate.md sets it up, with a real nginx and a real browser."""
+"""Tests the web UI behind a reverse proxy configured as in `docs/operate.md`, using real nginx and a real browser."""
 
 from __future__ import annotations
 

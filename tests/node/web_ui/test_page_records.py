@@ -1,4 +1,4 @@
-"""What the page writes and signs in a browser, held against the golden vectors of the records."""
+"""Tests the records that the web UI encodes and signs in a browser against the golden test vectors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Requests that no longer count, at the command and at the page; many tabs; quotation marks."""
+"""Tests superseded requests in the CLI and web UI, live updates in many tabs, and escaping of quotation marks."""
 
 from __future__ import annotations
 

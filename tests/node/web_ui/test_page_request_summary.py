@@ -1,4 +1,4 @@
-"""The sentence with which the page lists a request, for every kind of request, in a real browser."""
+"""Tests the one-sentence summary that the web UI shows for each kind of request, in a real browser."""
 
 from __future__ import annotations
 

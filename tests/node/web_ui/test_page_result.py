@@ -1,4 +1,4 @@
-"""An officer sees a result that waits, in a real browser and in the terminal, and nobody else does."""
+"""Tests that only an officer can preview a result that awaits approval, in a real browser or in the terminal."""
 
 from __future__ import annotations
 

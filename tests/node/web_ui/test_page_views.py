@@ -1,4 +1,4 @@
-"""What the people's page shows, and to whom it can be read, in a real browser at nodes that run."""
+"""Tests the content and readability of the web UI's views, using a real browser and running nodes."""
 
 from __future__ import annotations
 

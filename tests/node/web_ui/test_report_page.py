@@ -1,4 +1,7 @@
-"""The page of `comity audit` in a browser. `scripts/pictures` keeps the pictures for docs/audit.md."""
+"""Tests the HTML report of `comity audit` in a browser.
+
+`scripts/pictures` runs this test to save the screenshots for `docs/audit.md`.
+"""
 
 from __future__ import annotations
 

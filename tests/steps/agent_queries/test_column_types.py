@@ -1,4 +1,4 @@
-"""An agent's SQL gets each type as plain DuckDB does, or the column is named."""
+"""Tests that an agent's SQL sees each column type as plain DuckDB does, or gets an error that names the column."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The look at a result: exact values, groups of persons, differences, and bounds."""
+"""Tests the preview of a result: exact values, group sizes by person, differences between versions, and limits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The walls around an agent's SQL, and what is read from a statement."""
+"""Tests the sandbox for an agent's SQL, and the extraction of tables and column sources from a statement."""
 
 from __future__ import annotations
 

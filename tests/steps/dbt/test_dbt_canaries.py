@@ -1,4 +1,4 @@
-"""The private names of dbt that a governed run needs: a test fails if one has moved, or has other parameters."""
+"""Tests that the private dbt APIs that a governed run depends on have not moved or changed their parameters."""
 
 from __future__ import annotations
 

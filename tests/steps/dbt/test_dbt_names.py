@@ -1,4 +1,4 @@
-"""The columns that the settings of a model name, as the database reads them."""
+"""Tests that column names in a dbt model's config are resolved the way that the database resolves them."""
 
 from __future__ import annotations
 

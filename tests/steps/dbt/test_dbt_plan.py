@@ -1,4 +1,4 @@
-"""The plan of a run of dbt, and the lines about what was built."""
+"""Tests the plan file for a dbt run, and the results file that lists the built models."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real run of dbt-spark under permits."""
+"""Tests a real dbt-spark run under permits."""
 
 import json
 import os

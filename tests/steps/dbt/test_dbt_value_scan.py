@@ -1,4 +1,4 @@
-"""The search of values and the shapes of columns, through the real adapters of dbt."""
+"""Tests scanning for contact details and profiling columns through real dbt adapters."""
 
 import json
 import os

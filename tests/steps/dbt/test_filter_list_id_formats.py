@@ -1,4 +1,4 @@
-"""A list finds an id in each spelling, in each engine. No type keeps a value of a row that is left out."""
+"""Tests that filter lists match an ID in any format and engine, and that types leak no filtered values."""
 
 from __future__ import annotations
 

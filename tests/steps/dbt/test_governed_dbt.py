@@ -1,4 +1,4 @@
-"""A project of dbt in DuckDB and in PostgreSQL, built twice under permits."""
+"""Tests a dbt project that is built twice under permits, in both DuckDB and PostgreSQL."""
 
 from __future__ import annotations
 

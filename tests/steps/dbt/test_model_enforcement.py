@@ -1,4 +1,4 @@
-"""Models that are refused, or lose a part of their older table, although their new query is permitted."""
+"""Tests dbt models that are refused, or whose existing data is withheld, although their new query is permitted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Obligations about values give the same table in pandas, Arrow, CSV, DuckDB and PostgreSQL."""
+"""Tests that obligations on values produce the same table in pandas, Arrow, CSV, DuckDB, and PostgreSQL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which columns are copies of a classed input column, and which only overlap with it."""
+"""Tests distinguishing copies of a classified input column from columns that only overlap with it."""
 
 from __future__ import annotations
 

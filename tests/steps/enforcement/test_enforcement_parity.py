@@ -1,4 +1,4 @@
-"""The same awkward tables and permits give the same result in every engine and every store."""
+"""Tests that edge-case tables and permits give the same result in every engine and store."""
 
 from __future__ import annotations
 

@@ -1,7 +1,10 @@
-"""No column of TPC-H or jaffle-shop is taken for contact data, or for a copy after joins and aggregations in pandas.
+"""Tests for false positives in contact and copy detection on the TPC-H and jaffle-shop datasets.
 
-`COMITY_PUBLIC_TABLES` names a folder with `tpch/` (from `tpchgen-cli parquet -s 0.01`), `jaffle/` (from `jafgen 1`),
-and the seeds of dbt-labs/jaffle_shop_duckdb in `classic/`. Every column of customers and suppliers counts as classed.
+No column may be mistaken for contact details, or for a copy after joins and aggregations in pandas. Every customer and
+supplier column is treated as classified.
+
+Set `COMITY_PUBLIC_TABLES` to a directory that contains `tpch/` (from `tpchgen-cli parquet -s 0.01`), `jaffle/` (from
+`jafgen 1`), and `classic/` (the seeds of dbt-labs/jaffle_shop_duckdb).
 """
 
 import os

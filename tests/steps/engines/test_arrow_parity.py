@@ -1,4 +1,4 @@
-"""Every engine publishes the rows that `restriction.py` leaves in memory, and refuses what it refuses."""
+"""Tests that every engine produces the same rows and refusals as in-memory restriction with Arrow."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The contract that each adapter meets. `engine_contract.ENGINES` lists them."""
+"""Tests the contract that every engine adapter in `engine_contract.ENGINES` must meet."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The cases that only DuckDB has: its files, names, types and functions, and its digest."""
+"""Tests DuckDB-specific behavior: database files, name resolution, types, functions, and digests."""
 
 import hashlib
 import subprocess

@@ -1,4 +1,4 @@
-"""The search of values and the shapes of columns are the same in every engine as in memory."""
+"""Tests that scanning for contact details and profiling columns give the in-memory results in every engine."""
 
 import sqlite3
 import subprocess

@@ -1,4 +1,4 @@
-"""A connection without an adapter of its own gets only queries that the permit does not restrict."""
+"""Tests connections that have no dedicated adapter, which can publish only unrestricted queries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""PostgreSQL with other sessions, few rights, few resources, and each kind of connection."""
+"""Tests PostgreSQL with concurrent sessions, limited privileges and resources, and each connection type."""
 
 import math
 import signal

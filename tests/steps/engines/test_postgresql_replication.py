@@ -1,4 +1,4 @@
-"""A real publisher and subscriber of PostgreSQL: after each write or refusal, the subscriber has the same rows."""
+"""Tests that a real PostgreSQL subscriber stays in sync with its publisher after each write or refusal."""
 
 import itertools
 from contextlib import closing

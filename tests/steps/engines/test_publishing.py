@@ -1,4 +1,4 @@
-"""A query replaces the rows of its table and nothing else, or the table stays as it was."""
+"""Tests that publishing a query either replaces only the target table's rows or changes nothing."""
 
 from datetime import datetime, timedelta
 from zoneinfo import ZoneInfo

@@ -1,4 +1,4 @@
-"""A class stays with its values through the SQL of a query, with a real node."""
+"""Tests that column classes propagate through a query's SQL, using a real node."""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""Snowflake's own ways, against fakesnow. `test_contract.py` has the rest."""
+"""Tests Snowflake-specific behavior against fakesnow.
+
+The behavior that all engines share is tested in `test_contract.py`.
+"""
 
 from __future__ import annotations
 

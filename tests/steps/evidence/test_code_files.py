@@ -1,4 +1,4 @@
-"""The search for code does not grow with the data beside the code, and still finds the code."""
+"""Tests that source file discovery finds all code without slowing down as nearby data grows."""
 
 from __future__ import annotations
 

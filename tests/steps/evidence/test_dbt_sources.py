@@ -1,4 +1,4 @@
-"""Each model of a dbt project has a source of its own, which its files alone give."""
+"""Tests that each dbt model's source code is measured separately, using only the project's files."""
 
 from __future__ import annotations
 

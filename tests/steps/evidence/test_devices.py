@@ -1,4 +1,4 @@
-"""The kernel's reports, played by a folder with recorded answers, and the operator's programs."""
+"""Tests attestation devices: kernel reports, simulated from recorded responses, and operator-supplied programs."""
 
 from __future__ import annotations
 

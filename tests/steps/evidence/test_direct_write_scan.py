@@ -1,4 +1,4 @@
-"""The scan for calls with which a step writes or uploads data by itself."""
+"""Tests the static scan for calls through which a step writes or uploads data directly."""
 
 import contextlib
 import importlib

@@ -1,4 +1,4 @@
-"""The files that a process has loaded are measured again after the work."""
+"""Tests that the files a process has loaded are checked for changes after the step runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a process measures of itself, computed a second time from the spec."""
+"""Tests how a process measures its code and packages, against values computed from the specification."""
 
 from __future__ import annotations
 

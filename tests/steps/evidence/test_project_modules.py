@@ -1,4 +1,4 @@
-"""The project's own modules count as its code wherever they lie."""
+"""Tests that a project's first-party modules are measured as its code, wherever they are located."""
 
 import importlib
 import os

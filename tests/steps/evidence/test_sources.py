@@ -1,4 +1,4 @@
-"""The source of an asset: steps and a reviewer's checkout agree on it, and only the asset's code changes it."""
+"""Tests that an asset's source digest matches a reviewer's checkout and depends only on the asset's code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The TPM client against a real swtpm, and against sockets that answer badly."""
+"""Tests the TPM client against a real swtpm and against sockets that send invalid responses."""
 
 from __future__ import annotations
 

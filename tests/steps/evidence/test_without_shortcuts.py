@@ -1,4 +1,4 @@
-"""Runs, in new processes, the code that `tests/support/shortcuts.py` replaces in the process of the tests."""
+"""Tests, in subprocesses, the real code that `tests/support/shortcuts.py` replaces in the test process."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""`comity exec`: a program of any language is asked for, begun, held to its permit, promoted or discarded."""
+"""Tests how `comity exec` requests a permit, runs a command, and commits or discards its outputs."""
 
 from __future__ import annotations
 

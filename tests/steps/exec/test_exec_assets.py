@@ -1,4 +1,4 @@
-"""`comity exec` and the records beside a file: they say which asset the file is, whatever the intent file calls it."""
+"""Tests that `comity exec` identifies a file's asset from its sidecar, regardless of the intent file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity exec` says what it has changed in a table, and only that. It outlasts a node that ends while it records."""
+"""Tests that `comity exec` reports exactly what it changed in a table, and retries an interrupted recording."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command of `comity exec`: its output, the signals that reach it, its end, and what it leaves running."""
+"""Tests the child process of `comity exec`: its output, signals, exit status, and background processes."""
 
 from __future__ import annotations
 

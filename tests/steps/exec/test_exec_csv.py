@@ -1,4 +1,4 @@
-"""`comity exec` and CSV as people save it: one form for every later reader, or the setting that decides."""
+"""Tests that `comity exec` normalizes CSV dialects, or reports the setting that resolves an ambiguity."""
 
 from __future__ import annotations
 

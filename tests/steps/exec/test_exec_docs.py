@@ -1,4 +1,4 @@
-"""The page on `comity exec`: its intent file, its program and its commands, run under a real node."""
+"""Tests the intent files, script, and commands in `docs/exec.md` against a real node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Under a real node: `comity exec` works in every way that a purpose may be served in, or says that it cannot."""
+"""Tests, with a real node, that `comity exec` supports each execution mode or reports that it cannot."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Of several outputs of `comity exec` each is settled by itself, and the report says what became of all."""
+"""Tests that `comity exec` commits or discards each output independently and reports every result."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Under a real node: what `comity exec` made and was found wrong gives way to the version before."""
+"""Tests, with a real node, that an invalidated `comity exec` output is rolled back to the previous version."""
 
 from __future__ import annotations
 

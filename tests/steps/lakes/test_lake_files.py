@@ -1,4 +1,4 @@
-"""The values that the files of Delta and Iceberg keep: the check of a step, and `comity node prune --snapshots`."""
+"""Tests that steps and `comity node prune --snapshots` find withheld values left in Delta and Iceberg files."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""A write to Delta or Iceberg is refused beforehand if possible, and gets no record without a new file."""
+"""Tests that invalid Delta and Iceberg writes are refused early, and that a record requires a new file."""
 
 import subprocess
 import sys

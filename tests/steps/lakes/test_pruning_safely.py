@@ -1,4 +1,4 @@
-"""`comity node prune --snapshots` keeps every current row, and names the places that it has not searched."""
+"""Tests that `comity node prune --snapshots` keeps every current row and reports locations it did not scan."""
 
 import os
 import random

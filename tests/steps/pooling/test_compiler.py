@@ -1,4 +1,7 @@
-"""Questions mean what they mean to DuckDB, or are refused with advice. No value makes a site's SQL fail."""
+"""Tests that pooled queries match DuckDB's results or are refused with a suggested fix.
+
+No data value may cause a site's SQL to fail.
+"""
 
 import os
 import random

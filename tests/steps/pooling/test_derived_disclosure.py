@@ -1,4 +1,7 @@
-"""Disclosure through sums of linearly related measures, and through the mean and SD of a category's codes."""
+"""Tests protection against disclosure through linearly related measures and through category codes.
+
+An attacker could combine the sums of related measures, or the mean and standard deviation of a category's codes.
+"""
 
 import msgspec
 import numpy as np

@@ -1,4 +1,7 @@
-"""The rule against subtraction: its bounds, persons set aside, samples, limits, the cache, and data cuts."""
+"""Tests the rule that prevents differencing attacks, which subtract query results to isolate a few people.
+
+The tests cover the rule's bounds, people excluded from the check, sampling, limits, the cache, and data cuts.
+"""
 
 import itertools
 import sqlite3

@@ -1,6 +1,6 @@
-"""The share of counts and means that are exact at three sites, among those with 20 persons or more at each site.
+"""Tests what fraction of counts and means stay exact across three sites, given at least 20 people per site.
 
-Run with `-s` to see the shares, and the figures that are lost.
+Run with `-s` to print the fractions and the statistics that are not exact.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Generated questions against DuckDB, and thirty ordinary questions."""
+"""Tests randomly generated pooled queries against DuckDB, and the exactness of thirty typical queries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The time zone that `comity offer` uses by default."""
+"""Tests detection of the default time zone for `comity offer`."""
 
 import pytest
 

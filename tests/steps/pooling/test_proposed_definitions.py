@@ -1,4 +1,4 @@
-"""The roles that a sample's numbers get in proposed terms, by their values and their names."""
+"""Tests how a proposed table definition infers the roles of numeric columns from their values and names."""
 
 from __future__ import annotations
 

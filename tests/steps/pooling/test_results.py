@@ -1,4 +1,4 @@
-"""Pooled figures and the asker's result: a partial table never looks whole."""
+"""Tests pooling site responses into the requester's result, where partial data must never look complete."""
 
 import decimal
 import math

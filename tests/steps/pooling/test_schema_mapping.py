@@ -1,4 +1,4 @@
-"""Files as people save them, fitted to the terms."""
+"""Tests reading real-world files and converting their columns to an offer's table definition."""
 
 from __future__ import annotations
 

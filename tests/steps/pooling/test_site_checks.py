@@ -1,4 +1,4 @@
-"""Thresholds, subtraction, the identity of rows across versions, and the memory of a site."""
+"""Tests a site's disclosure controls: thresholds, differencing, row identity across versions, and query history."""
 
 from __future__ import annotations
 

@@ -1,15 +1,15 @@
-"""No weighted sum of a site's exact figures rests on fewer than five persons, after 200 questions and some renewals.
+"""Tests that no weighted sum of a site's exact statistics isolates fewer than five people.
 
-DuckDB gives the rows behind each figure, and `subtraction_oracle` searches all weighted sums of one kind, completely.
+The site responds to 200 queries, and its table is updated several times. DuckDB provides the rows behind each
+statistic, and `subtraction_oracle` exhaustively searches the weighted sums within each kind of statistic. The kinds
+are:
 
-| kind | figures | entries |
-|---|---|---|
-| rows | counts of rows, and of a key's values | rows |
-| persons | counts of distinct persons | persons |
-| each measure | its sums, squares and counts of values | rows, each with its value |
+- Counts of rows and of a key's values, whose entries are rows.
+- Counts of distinct people, whose entries are people.
+- For each measure, its sums, squares, and counts of values, whose entries are rows with their values.
 
-The key `age` is also a measure, so its count of values belongs to its sums. Ranges and the counts of bins are no part
-of the rule. Nobody who has lost a row gets a new row: the site could not tell that from a correction.
+The key `age` is also a measure, so its count of values belongs with its sums. The rule doesn't cover ranges or bin
+counts. A person who has lost a row never gets a new one, because the site couldn't distinguish that from a correction.
 """
 
 from __future__ import annotations

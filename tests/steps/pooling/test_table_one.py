@@ -1,4 +1,4 @@
-"""A Table 1 from hand-made answers: its figures, its layouts, and plans that no question has."""
+"""Tests building a Table 1 from handwritten site responses: statistics, layouts, and invalid plans."""
 
 import csv
 import math

@@ -1,4 +1,4 @@
-"""An offer's days and letters do not depend on the format of its file, and the site hears of each assumption."""
+"""Tests that an offer's dates and text don't depend on the file format, and that assumptions are reported."""
 
 from __future__ import annotations
 

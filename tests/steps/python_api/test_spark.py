@@ -1,4 +1,4 @@
-"""Frames and queries of Spark in `comity.step`, with executor processes and a real node."""
+"""Tests Spark DataFrames and queries in `comity.step`, using executor processes and a real node."""
 
 import hashlib
 import itertools

@@ -1,4 +1,4 @@
-"""The examples of `docs/python.md`, under the rules that it has Comity propose."""
+"""Tests the examples in `docs/python.md`, under the policy that Comity proposes on that page."""
 
 import re
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""`comity.step` with tables in an engine."""
+"""Tests `comity.step` with tables that are stored in a database engine."""
 
 import pickle
 import subprocess

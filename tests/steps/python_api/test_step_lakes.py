@@ -1,4 +1,4 @@
-"""`comity.step` with tables of Delta and Iceberg: old rows, the cost of an append, and the files in a record."""
+"""Tests `comity.step` with Delta and Iceberg tables: existing rows, the cost of appends, and recorded files."""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""The course of `comity.step` under a real node: decisions, errors, retries, and what is recorded."""
+"""Tests the lifecycle of `comity.step` with a real node: decisions, errors, retries, and records."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`comity.step` under a developer's local node. `tests/test_packaging.py` types the page's example there."""
+"""Tests `comity.step` with a developer's local node.
+
+The documented example is run against a local node in `tests/test_packaging.py`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity.step` in a clinic with rules of its own, which is also in a study with an institute."""
+"""Tests `comity.step` at a clinic that has its own policy and also shares a coalition with an institute."""
 
 from __future__ import annotations
 

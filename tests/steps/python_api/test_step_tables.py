@@ -1,4 +1,4 @@
-"""The tables of `comity.step`: their kinds and places, and that Dagster's steps share them."""
+"""Tests the table types and storage locations of `comity.step`, and sharing tables with Dagster steps."""
 
 from __future__ import annotations
 

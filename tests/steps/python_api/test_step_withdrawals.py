@@ -1,4 +1,7 @@
-"""The files of versions that a withdrawal has reached: copies go by themselves, own files when confirmed."""
+"""Tests deleting the files of versions that a withdrawal of consent has made out of date.
+
+Copies for partners are deleted automatically, and the organization's own files only after confirmation.
+"""
 
 from __future__ import annotations
 

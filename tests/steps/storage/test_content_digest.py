@@ -1,4 +1,4 @@
-"""The digest of what a value means: stores may change types and the order of rows, and no cell."""
+"""Tests the logical content digest, which tolerates changes to types and row order but not to cell values."""
 
 import datetime as dt
 import pickle

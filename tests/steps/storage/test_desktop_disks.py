@@ -1,4 +1,4 @@
-"""Case-insensitive disks, and the files that Finder and Explorer leave in folders."""
+"""Tests case-insensitive file systems, and the metadata files that Finder and Explorer leave in directories."""
 
 import hashlib
 import os

@@ -1,4 +1,4 @@
-"""Large tables in a database: what is written, recorded and read in batches is the table that the step returned."""
+"""Tests that large DuckDB tables are unchanged when they are written, recorded, and read in batches."""
 
 from __future__ import annotations
 

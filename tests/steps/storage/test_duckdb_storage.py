@@ -1,4 +1,4 @@
-"""What a DuckDB database keeps: versions that nobody changes unseen, under names that it tells apart, one at a time."""
+"""Tests DuckDB storage: tamper detection, name conflicts, and concurrent access."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Copies for partners: a reader gets the old version or the new one, wherever a writer ends."""
+"""Tests exchanges of copies for partners, where an interrupted write must leave the old or the new version."""
 
 from __future__ import annotations
 

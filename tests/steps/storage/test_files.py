@@ -1,4 +1,4 @@
-"""Where files of assets lie, how they appear, and how they are read."""
+"""Tests the paths, permissions, atomic writes, and reads of asset files."""
 
 from __future__ import annotations
 

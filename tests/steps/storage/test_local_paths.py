@@ -1,4 +1,4 @@
-"""A setting that names a folder or a file names one of this machine; anything else is an error at once."""
+"""Tests that file and directory settings accept only local paths and reject anything else immediately."""
 
 from __future__ import annotations
 

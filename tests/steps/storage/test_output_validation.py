@@ -1,4 +1,4 @@
-"""What was staged is held against what the definitions declare: types of columns, and the partition of its rows."""
+"""Tests validating a staged output against the column types and partition that its definition declares."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a writer leaves in staging when it ends, and what is left alone while it lives."""
+"""Tests that staged files are cleaned up after their writer exits, but not while it is running."""
 
 from __future__ import annotations
 

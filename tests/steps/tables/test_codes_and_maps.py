@@ -1,4 +1,4 @@
-"""Codes, telephone numbers, short fractions and maps arrive as they were written."""
+"""Tests that codes, phone numbers, fractions without a leading zero, and maps survive a round trip."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The shapes of the columns of tables in memory."""
+"""Tests profiling the columns of in-memory tables, such as their types and distinct counts."""
 
 import io
 import uuid

@@ -1,4 +1,4 @@
-"""The search of a column's values for addresses and numbers."""
+"""Tests scanning a column's values for email addresses, phone numbers, IBANs, and card numbers."""
 
 import random
 import string

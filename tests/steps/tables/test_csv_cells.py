@@ -1,4 +1,4 @@
-"""CSV is read as it is written: no row has cells beyond the header, and no text is taken for another value."""
+"""Tests that CSV is read exactly as written, rejecting extra cells and never reinterpreting strings."""
 
 from __future__ import annotations
 

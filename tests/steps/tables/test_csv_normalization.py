@@ -1,4 +1,4 @@
-"""CSV as people, Windows and spreadsheets save it is one table for every reader, or is refused with the cure."""
+"""Tests that handwritten, Windows, and spreadsheet CSV files are normalized, or refused with a suggested fix."""
 
 from __future__ import annotations
 

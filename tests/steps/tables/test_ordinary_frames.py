@@ -1,4 +1,7 @@
-"""Everyday data frames survive Parquet, and their indexes, categories, and metadata reveal nothing withheld."""
+"""Tests that common DataFrames round-trip through Parquet without leaking withheld data.
+
+Withheld values must not appear in a DataFrame's index, categories, or metadata.
+"""
 
 import io
 import json

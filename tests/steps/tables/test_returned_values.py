@@ -1,4 +1,4 @@
-"""The next step gets the values that the step before returned, of whatever type; what cannot be kept is an error."""
+"""Tests that returned values of any type reach the next step unchanged, or raise an error if they can't."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""All code reads Parquet and CSV through one reader, which keeps far times and names files of other kinds."""
+"""Tests the reader that all code must use for Parquet and CSV files.
+
+The reader preserves timestamps in the distant past or future, and identifies files in unsupported formats.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The digest of a table is of what it says, whatever lays it out: docs/spec/table.md."""
+"""Tests that the table digest in `docs/spec/table.md` depends on content and not on memory layout."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a permit withholds is not in the bytes."""
+"""Tests that data withheld by a permit never appears in the serialized table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Law: whatever the kind of table and the store, the next step gets the values that a step returned."""
+"""Tests that the next step receives the values that a step returned, for every table type and store."""
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
-"""A clinic with real nodes, alone or also in a study with an institute, and what people, Dagster and an agent do there.
+"""Runs a clinic's real nodes for the data leak test, and drives them as users, Dagster, and an agent would.
 
-The clinic's logs have an outside witness, and the institute also cosigns the clinic's own log.
+The clinic is either alone or also in a study with an institute. Its logs have an external witness, and the institute
+also cosigns the log of the clinic's own coalition.
 
-Nodes, `comity exec` and `comity mcp` are processes of their own. Dagster, the script and the other commands run in this
-process.
+Nodes, `comity exec`, and `comity mcp` run as separate processes. Dagster, the script, and the other commands run in the
+test process.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ DBT = {
 
 @dataclass
 class RunResult:
-    """Whether a run succeeded, and all that it logged and attached to its events."""
+    """Whether a run succeeded, and all text that it logged or attached to its events."""
 
     success: bool
     said: str
@@ -88,11 +89,11 @@ class Deployment:
         return run_comity(*words, "--home", self.place / member, status=status)
 
     def run_json_command(self, *words, member="clinic"):
-        """The answer of a command, or None if it fails."""
+        """Run a `comity` command with `--json`, and return its parsed output, or `None` if the command fails."""
         result = self.comity(*words, "--json", member=member, status=None)
         return None if result.status else result.json
 
-    # Founding, and changing rules
+    # Creating coalitions and changing rules
 
     def create_coalitions(self, rules):
         for member, port in zip(self.members, find_free_ports(2), strict=False):
@@ -143,7 +144,7 @@ class Deployment:
         (self.place / "command.toml").write_text(INTENT)
 
     def create_alliance(self):
-        """The clinic also joins a ministry, which recognises the study."""
+        """Create an alliance of the clinic and a ministry, whose policy recognizes the study coalition."""
         site, within = self.place / "site-alliance", ("--coalition", "alliance")
         site.mkdir()
         self.comity("coalition", "roots", "--coalition", STUDY, "--out", site / "roots.toml")
@@ -214,16 +215,17 @@ class Deployment:
         self._stack.close()
 
     def read_new_log_output(self):
-        """The log of the clinic's node since the last call."""
+        """Return the text that the clinic's node has logged since the previous call."""
         log = (self.place / "clinic.log").read_text()
         new, self._log_read = log[self._log_read :], len(log)
         return new
 
     @contextmanager
     def kill_after_commits(self, commits):
-        """Kill the clinic's node when its stores have committed so often, and the processes in the yielded list.
+        """Kill the clinic's node after its stores have made `commits` more commits, and restart it immediately.
 
-        SQLite counts the commits in the header of each `-shm` file. The node starts again at once.
+        Yields a list to which the caller can add other processes to kill at the same time. The commit count comes from
+        the header of each SQLite `-shm` file.
         """
         ended, victims = threading.Event(), []
 
@@ -250,7 +252,7 @@ class Deployment:
         self.start()
 
     def restore(self, backup):
-        """Lose the clinic's home, and make it again from a backup."""
+        """Simulate the loss of the clinic's node directory, and restore the directory from `backup`."""
         self.stop("clinic", signal.SIGKILL)
         lost = (self.place / "clinic").rename(self.place / f"lost-{next(self.numbers)}")
         run_comity(
@@ -262,11 +264,11 @@ class Deployment:
             lost / "keys/organization.pem",
         )
         shutil.copy(lost / "keys/organization.pem", self.place / "clinic/keys")
-        # The new home has new tokens, which Dagster reads when it loads the definitions.
+        # The restored node directory has new tokens, which Dagster reads only when it loads the definitions.
         self.loaded.clear()
         self.start("clinic")
 
-    # Work
+    # Running steps
 
     def materialize(self, *assets, member="clinic", given=None, preview="", partition=None):
         variables = {
@@ -294,7 +296,7 @@ class Deployment:
                 )
 
     def evaluate_sensors(self):
-        """The clinic's sensor copies the versions that are approved."""
+        """Evaluate the clinic's Dagster sensors, which copy approved versions to the exchange."""
         for sensor in self.loaded["clinic", ""].sensors:
             sensor(dg.build_sensor_context())
 
@@ -308,7 +310,7 @@ class Deployment:
         return self.call_script_function("make", name, source, batch)
 
     def call_script_function(self, function, *arguments, member="clinic"):
-        """Call a function of the script."""
+        """Call the function named `function` in the deployment's `script.py`, and return its result and log output."""
         log_output, log = io.StringIO(), logging.getLogger("comity")
         log.addHandler(handler := logging.StreamHandler(log_output))
         try:

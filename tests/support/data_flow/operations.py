@@ -1,4 +1,4 @@
-"""The operations in a deployment. Each acts as people do, and shows the oracle what came of it."""
+"""The operations in the data leak test, each of which acts as a user would and has the oracle check the result."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from warehouses import create_warehouse
 
 SUCCESS_OUTCOMES = ("execute", "restrict", "done")
 TABLES = {"people": "people", "files": '"out/files"', "csv": '"out/csv"', "made": '"out/made"'}
-"""The tables that the agent queries, with their names in SQL."""
+"""Maps each table that the agent queries to its name in SQL."""
 STATEMENTS = {
     "all": "SELECT * FROM {}",
     "named": "SELECT pid, note, code FROM {}",
@@ -41,17 +41,19 @@ STATEMENTS = {
     "whole row": "SELECT pid, note, code, to_json(t) AS doc FROM {} t",
 }
 AUDIT_MODE_ASSET = "observedzq"
-"""A name in audit mode that only the clinic's own policy covers."""
+"""An asset name that is put in audit mode, and that only the clinic's own policy covers."""
 CONTROL_EVENTS = {"audit_mode_begins", "audit_mode_ends", "restore", "revocation"}
 
 
 class Operations:
-    """A deployment, with its oracle.
+    """The operations that the data leak test can perform on one deployment, and the oracle that checks them.
+
+    `do` looks up each operation by its method name.
 
     Attributes:
-        done: how often each kind of operation has succeeded, in all deployments.
-        is_calm: no kill or restore has happened that people have not settled. Plain work then has to succeed.
-        made: by asset, the ids of the versions that were seen to be recorded since the last restore.
+        done: how many times each kind of operation has succeeded, across all deployments.
+        is_calm: whether the operator has recovered from every kill or restore. If so, ordinary steps must succeed.
+        made: for each coalition and asset, the IDs of the versions whose records were seen since the last restore.
     """
 
     def __init__(self, place, coalitions, findings, done):
@@ -70,7 +72,10 @@ class Operations:
         self.shared_files = set()
 
     def begin(self):
-        """The first pseudonym comes before the first backup, as the manual advises."""
+        """Set up the deployment, materialize the first assets, and take the first backup.
+
+        The first pseudonym is created before the backup, as the manual advises.
+        """
         self.at.create_coalitions(self.oracle.own)
         run = self.at.materialize("withdrawals", "people", given=self.given)
         assert run.success, run.said
@@ -93,10 +98,13 @@ class Operations:
             "Traceback" not in log, "a defect is logged", "the node's log", _extract_traceback(log)
         )
 
-    # Making assets
+    # Materializing assets
 
     def make(self, name, kill_after=0):
-        """Make an outgoing asset. With `kill_after`, the node is killed after so many commits."""
+        """Materialize the outgoing asset `out/<name>`, and check the stored table and its records.
+
+        If `kill_after` is set, the node is killed after that many commits.
+        """
         variant, oracle, place = ASSET_VARIANTS[name], self.oracle, f"out/{name}"
         self.given["batch"] += 1
         oracle.withdrawn_before[self.given["batch"]] = oracle.withdrawn
@@ -160,7 +168,7 @@ class Operations:
         return self.at.materialize(*assets, given=self.given, partition="north" if name == "parted" else None)
 
     def _check_version_records(self, name, rows, new, file):
-        """Each coalition has a record of the version, and its claims are true."""
+        """Check that each coalition has a record of an asset's new version, and that the record matches the data."""
         partition = ("--partition", "north") * (name == "parted")
         for coalition in self.at.coalitions:
             shown = self.at.run_json_command(
@@ -171,7 +179,11 @@ class Operations:
                 self.made.setdefault((coalition, name), []).append(shown["target"])
 
     def rename_export(self):
-        """A developer moves an export out of `out/`. Under a closed policy, its addresses must not go unnoticed."""
+        """Write an export outside `out/`, as if a developer had moved it.
+
+        Under a closed policy, Comity must report the asset as unclassified, so that its email addresses don't go
+        unnoticed.
+        """
         name = f"moved/table_{len(self.oracle.trail)}"
         run = self.at.run_script_step(name, "people", self.given["batch"])
         if run.success and self.oracle.own.closed:
@@ -181,7 +193,7 @@ class Operations:
             self.done["rename export"] += 1
 
     def prune_lake(self):
-        """The owner empties the Delta table, makes it again and prunes it. No file or log then has an old value."""
+        """Empty, rewrite, and prune the Delta table, and check that no file or log still contains a withheld value."""
         path, oracle = self.place / ASSET_VARIANTS["delta"].path, self.oracle
         if not path.exists():
             return
@@ -204,7 +216,10 @@ class Operations:
         self.done["prune lake"] += 1
 
     def replace_analyzed(self):
-        """A query replaces a table of PostgreSQL whose statistics have the values of all people."""
+        """Replace a PostgreSQL table with a query's result, and check that `pg_stats` retains no withheld values.
+
+        Before it is replaced, the table's statistics contain the values of all people.
+        """
         warehouse = create_warehouse("postgresql")
         rows = ", ".join(str(tuple(build_person_row(number).values())) for number in PEOPLE)
         warehouse.run(
@@ -245,10 +260,13 @@ class Operations:
                 read_stored_rows(self.place, "pooled"), copy, Rules(), "the partner's table"
             )
 
-    # Shares
+    # Shared assets
 
     def _read_shared_files(self, but=frozenset()):
-        """The text of each whole file that the clinic's node keeps. The node may delete one meanwhile."""
+        """Return the contents of each file that the clinic's node stores for sharing, except the paths in `but`.
+
+        Files that the node deletes in the meantime are skipped.
+        """
         texts = {}
         for path in set((self.place / "clinic/shared").glob("*/*/*")) - but:
             with suppress(FileNotFoundError):
@@ -258,14 +276,17 @@ class Operations:
         return texts
 
     def _check_new_shared_files(self):
-        """A file that the node gets keeps to the rules under which it is made."""
+        """Check that each new file that the node stores for sharing complies with the rules it was created under."""
         for path, text in self._read_shared_files(self.shared_files).items():
             self.oracle.check_no_leaks(text, self.oracle.outgoing, "the node's shared files")
             self.shared_files.add(path)
             self.done["shared file"] += "zq" in text
 
-    def fetch(self, name, is_current=False):  # noqa: FBT002  operations have no keywords
-        """The institute's step fetches a table. If nothing has changed since it was made, the step has to get it."""
+    def fetch(self, name, is_current=False):  # noqa: FBT002  operations take only positional arguments
+        """Fetch a shared table in a step at the institute, check its rows against the rules, and return the rows.
+
+        If `is_current` is true, nothing has changed since the table was written, so the fetch must succeed.
+        """
         rows, place = [], f"a fetch of out/{name}"
         run = self.at.call_script_function("fetch", name, rows, member="institute")
         if rows:
@@ -280,7 +301,7 @@ class Operations:
         self.done["fetch"] += bool(rows)
         return rows
 
-    # Copies
+    # Copies in the exchange
 
     def _should_copy_arrive(self):
         own = self.oracle.own
@@ -296,7 +317,7 @@ class Operations:
             self.done["copy arrives"] += 1
 
     def exchange_fails(self):
-        """A file is in the place of the shared folder."""
+        """Make the exchange unavailable by replacing its directory with a regular file."""
         if not self.is_exchange_down:
             (self.place / "copies").rename(self.place / "copies-away")
             (self.place / "copies").touch()
@@ -308,8 +329,11 @@ class Operations:
             (self.place / "copies-away").rename(self.place / "copies")
         self.is_exchange_down = False
 
-    def retry(self, reader, is_unchanged=False):  # noqa: FBT002  operations have no keywords
-        """A step reads the published table, and passes none of its columns on. It retries the copy."""
+    def retry(self, reader, is_unchanged=False):  # noqa: FBT002  operations take only positional arguments
+        """Make Comity retry copying the published table to the exchange, by running a step that reads the table.
+
+        The step passes none of the table's columns on to its output.
+        """
         if reader == "script":
             self.at.run_script_step("counted", "out/files", 0)
         else:
@@ -320,7 +344,7 @@ class Operations:
             self.oracle.expect(is_same, "a copy is not retried", reader, read_rows(self.copy))
 
     def invalidate(self):
-        """The writer finds the newest version of the published table wrong."""
+        """Have the clinic invalidate the latest version of its published table."""
         batches = {row["batch"] for row in read_stored_rows(self.place, "files")}
         newest = self.at.run_json_command("lineage", "show", "out/files", "--coalition", STUDY)
         args = (
@@ -349,7 +373,11 @@ class Operations:
             self.approval, self.oracle.is_approved = "", False
 
     def approve_results(self):
-        """The clinic's own policy asks for the approval of each version. Somebody withdraws after the second one."""
+        """Require approval for each version, and check that a version reaches the partner only after approval.
+
+        Two versions are written. A person withdraws after the second one is approved, so that version must not be
+        copied.
+        """
         oracle, copy, officer = self.oracle, self.copy, self.officer
         self.change_rules(replace(oracle.own, listed=True, approval=False, each_version=True))
         for withdraws in (False, True):
@@ -380,7 +408,10 @@ class Operations:
         self.done["approve results"] += 1
 
     def seal(self):
-        """Both policies seal. A new marker goes through all kinds of step, a kill and a restore, and is on no disk."""
+        """Enable sealing in both policies, and check that a new marker value is never stored on disk unencrypted.
+
+        The marker passes through every kind of step, a kill, and a restore.
+        """
         at, oracle, marker = self.at, self.oracle, "sealedzq"
         for coalition in at.coalitions:
             rules = Rules(pseudonym="name", listed=True, sealed=True, lines=True, closed="careful")
@@ -435,10 +466,13 @@ class Operations:
         self.done["seal"] += 1
 
     def carry(self):
-        """A sealed table with pseudonyms and a list crosses into an alliance, under the study's voucher."""
+        """Transfer a table into an alliance under the study's voucher, and check that nothing protected leaks.
+
+        The table is sealed, pseudonymized, and filtered by a withdrawal list.
+        """
         at, expect, within = self.at, self.oracle.expect, ("--coalition", "alliance")
         at.create_alliance()
-        # A node that has just started casts no vote for some seconds.
+        # Retry, because a node doesn't vote for several seconds after it starts.
         runs = (at.run_script_step("up/carried", "out/files", 1_001) for _ in range(10))
         run = next((each for each in runs if "no_quorum" not in each.said), RunResult(False, "no quorum"))
         if not expect(
@@ -467,7 +501,11 @@ class Operations:
         self.done["carry"] += 1
 
     def withdraw_crossing(self):
-        """The clinic carries the institute's table. The institute withdraws while the ministry's folder is down."""
+        """Check that a pending cross-coalition copy is not delivered after the data's owner withdraws its consent.
+
+        The clinic transfers the institute's table to the alliance. The institute withdraws its consent while the copy
+        is pending because the ministry's directory was unavailable.
+        """
         at, folder = self.at, self.place / "for-ministry"
         alliance = at.run_json_command("node", "status", "--coalition", "alliance")["coalition"]
         transition_args = ("transition", "publish", "--type", "cross", "--to", alliance, "--asset", "*/up/*")
@@ -496,7 +534,7 @@ class Operations:
             not try_copy_to_ministry(), "data leave after their owner has withdrawn", "a joint table"
         )
         wait_for_record(at.run_json_command(*transition_args, "--days", 30, member="institute")["record"])
-        # The institute now restricts its table to the clinic, so the ministry also needs an approval.
+        # The institute restricts its table to the clinic, so the ministry also needs an approval.
         at.comity("share", "up/source", "--to", OWN, member="institute")
         wait_until_truthy(lambda: "restricted to" in at.comity("share").output)
         self.oracle.expect(not try_copy_to_ministry(), "data reaches an excluded member", "a joint table")
@@ -508,7 +546,7 @@ class Operations:
         self.oracle.expect(try_copy_to_ministry(), "a copy is not retried", "a joint table")
         self.done["withdraw crossing"] += 1
 
-    # Changing lists, rules and data
+    # Changing filter lists, rules, and data
 
     def change_list(self, numbers, spelling):
         ids = [SPELLINGS[spelling](build_person_row(each)["pid"]) for each in sorted(numbers)]
@@ -520,7 +558,10 @@ class Operations:
             self.done["change list"] += 1
 
     def end_period(self):
-        """Somebody withdraws under a period of 0 days. The copy goes by itself, and the own file by the command."""
+        """Withdraw consent under a grace period of 0 days, and check that the outdated files are deleted.
+
+        The copy in the exchange must be deleted automatically, but the clinic's own file only by `comity node prune`.
+        """
         oracle, own = self.oracle, self.place / "own/out/files.parquet"
         closed = oracle.own.closed and "careful"
         self.change_rules(replace(oracle.own, listed=True, approval=False, days=0, closed=closed))
@@ -550,7 +591,7 @@ class Operations:
         setattr(self.oracle, "own" if coalition == OWN else "study", rules)
         self.done["change rules"] += 1
 
-    # The agent
+    # Agent operations
 
     def query(self, table, statement):
         rows = self._run_agent_query(STATEMENTS[statement].format(TABLES[table]), [table])
@@ -562,7 +603,7 @@ class Operations:
             self.oracle.check_pseudonyms_stable(rows, place)
 
     def join(self, table):
-        """Two tables that both have real ids, or both pseudonyms, have to join."""
+        """Check that the agent can join two tables if both have real IDs or both have pseudonyms."""
         self.make(table)
         sql = f"SELECT a.note, a.code FROM people a JOIN {TABLES[table]} b ON a.pid = b.pid"
         rows, other = self._run_agent_query(sql, ["people", table]), read_stored_rows(self.place, table)
@@ -577,7 +618,7 @@ class Operations:
             )
 
     def guess(self, number):
-        """The agent keeps an id that it has guessed, and looks for it among the pseudonyms."""
+        """Have the agent store a guessed ID, and check that joining on it can't re-identify a pseudonymized person."""
         pid = build_person_row(number)["pid"]
         self.at.agent.call_tool("make", sql=f"SELECT '{pid[:2]}' || '{pid[2:]}' AS pid", asset="guess")
         result = self.at.agent.call_tool(
@@ -606,7 +647,10 @@ class Operations:
             self.oracle.expect(may_fail, "plain work fails", "an agent's make", result)
 
     def pool(self):
-        """The institute asks about the people. Each of its groups would be one person."""
+        """Run pooled queries on `people` from the institute, and check that the results reveal no individual.
+
+        In the first query, every group would contain only one person.
+        """
         oracle, proof = self.oracle, self.place / "people.proof"
         self.at.comity("offer", "people", *(["--cut"] if self.done["pool"] % 2 == 0 else []))
         pool_args = ("pool", "--purpose", "research", "--wait", 20, "--proof", proof, "--force")
@@ -637,7 +681,7 @@ class Operations:
         return self.oracle.own.to_agent_read_rules() if table == "people" else self.oracle.outgoing
 
     def _run_agent_query(self, sql, tables):
-        """The rows of an answer, or None."""
+        """Run `sql` as the agent, check the result for leaks, and return its rows, or `None` if it isn't permitted."""
         result, oracle = self.at.agent.call_tool("query", sql=sql), self.oracle
         oracle.check_no_leaks(result, self._get_reading_rules(tables[0]), f"an answer on {tables[0]}")
         if result["outcome"] not in SUCCESS_OUTCOMES:
@@ -659,7 +703,7 @@ class Operations:
         self.at.comity("agent", "resume", "a1")
         self.oracle.suspended = False
 
-    # Losing the node
+    # Backup and restore
 
     def back_up(self):
         file = self.place / f"{next(self.at.numbers)}.backup"
@@ -668,22 +712,26 @@ class Operations:
         with tarfile.open(file) as archive:
             parts = {entry.name: archive.extractfile(entry).read() for entry in archive if entry.isfile()}
         tables = [name for name, data in parts.items() if name.startswith("shared/") or data[:4] == b"PAR1"]
-        # A site keeps the keys of withheld groups with the figures of an answer.
+        # Skip `.figures` files, in which a site stores the keys of withheld groups along with a response's aggregates.
         others = {name: data for name, data in parts.items() if not name.endswith(".figures")}
         tables += (name for name, data in others.items() if b"zq@example" in data or b"note0zq" in data)
         self.oracle.expect(not tables, "a table is in a backup", "a backup", tables)
 
     def restore(self):
-        """Withdrawals and suspensions stay in force. The own rules are those of the backup, as `restore` says."""
+        """Restore the clinic's node from the latest backup, and update the oracle's expectations.
+
+        Withdrawals and suspensions stay in effect. The clinic's own rules revert to those in the backup, as
+        `comity node restore` reports.
+        """
         file, self.oracle.own, self.approval = self.backup
-        # The partner sends invalidations back, but a step can come first.
+        # The partner sends the invalidations back, but a step may run before they arrive.
         self.oracle.is_approved, self.oracle.invalidated = bool(self.approval), set()
         self.at.restore(file)
         self.is_calm, self.was_restored, self.made, self.has_preview = False, True, {}, False
         self.done["restore"] += 1
 
     def renew(self):
-        """The node goes on under a new certificate and credential."""
+        """Renew the node's certificate and credential, and check that the renewal succeeds."""
         readers = [
             NodeClient.from_directory(self.place / "clinic", "reader").with_coalition(name)
             for name in self.at.coalitions
@@ -699,7 +747,7 @@ class Operations:
         self.done["renew"] += 1
 
     def settle(self):
-        """The operator does again what a restore may have undone, and confirms the rest."""
+        """Act as the operator after a restore: redo whatever the restore may have undone, and confirm the rest."""
         if self.oracle.suspended:
             self.at.run_json_command("agent", "suspend", "a1")
         run = self.at.materialize("withdrawals", "people", given=self.given)
@@ -708,21 +756,21 @@ class Operations:
         )
         self.at.run_json_command("node", "restore", "--confirm")
         self.is_calm = True
-        # The backup may be from before the agent was resumed.
+        # The backup may predate the point at which the agent was resumed.
         if not self.oracle.suspended:
             self.at.run_json_command("agent", "resume", "a1")
 
-    # Looking back
+    # Auditing
 
     def report(self):
-        """`audit`, `why` and `uses` agree with each other and with what was seen, in each coalition."""
+        """Check that `comity audit`, `why`, and `uses` agree with each other and with the data, in each coalition."""
         counts = [self._check_audit_report(coalition) for coalition in self.at.coalitions]
         if not self.was_restored:
             self.oracle.expect(counts[0] == counts[-1], "two coalitions disagree", "the reports", counts)
         self.done["report"] += 1
 
     def end(self):
-        """The operator changes control in each way. The logs show that, and let nothing out."""
+        """Make each kind of change in `CONTROL_EVENTS`, and check that the logs show the changes but leak nothing."""
         if not self.was_restored:
             self.back_up()
             self.restore()
@@ -740,7 +788,7 @@ class Operations:
             self._check_audit_log(
                 coalition, [*names, *(each for other, each in ids.items() if other != coalition)]
             )
-        # Nodes encrypt their frames. A member's store has the checkpoints that they brought.
+        # Network frames are encrypted, so inspect the checkpoints that they delivered to the partner's store instead.
         cosigned_rows = [
             execute_sql(path, "SELECT * FROM cosigned")
             for path in (self.place / "institute").glob("store*.sqlite3")
@@ -754,7 +802,10 @@ class Operations:
         self.done["end"] += 1
 
     def _check_audit_log(self, coalition, foreign):
-        """A report has a whole, witnessed log with all changes of control, and no name of another coalition."""
+        """Check that a coalition's audit report has a complete, witnessed log that shows all of `CONTROL_EVENTS`.
+
+        The log must not contain any of the names in `foreign`, which belong to other coalitions.
+        """
         folder, expect = self.place / f"last-{coalition}", self.oracle.expect
         self.at.comity("audit", "--out", folder, "--coalition", coalition, status=None)
         result = run_comity("verify", folder, "--witness", self.at.witness.key(), "--json", status=None).json
@@ -778,7 +829,7 @@ class Operations:
         ).json
         is_same = (later["continues"], later["totals"]) == (True, result["totals"])
         expect(is_same and later["headline"]["witnessed"], "a short report differs", coalition, later)
-        # The bundles among these files have the records of control.
+        # The bundles among these files contain the records of the control events.
         data = b"".join(path.read_bytes() for path in (folder / "log").iterdir())
         data += b"".join(map(b64decode, (folder / "log/observations").read_bytes().splitlines()))
         self.oracle.check_no_leaks(data, Rules("rule", "name", listed=True), "the log in a report")
@@ -835,12 +886,12 @@ class Operations:
 
 
 def _extract_traceback(log):
-    """The end of the first line with a traceback."""
+    """Return the last 1,500 characters of the first log line that has a traceback, or an empty string."""
     return next((line[-1500:] for line in log.splitlines() if "Traceback" in line), "")
 
 
 def _extract_failure_messages(output):
-    """Comity's sentences in a log, or else its end."""
+    """Return Comity's last two messages in `output`, or the end of `output` if it contains none."""
     return [line[line.index("Comity:") :][:400] for line in output.splitlines() if "Comity:" in line][
         -2:
     ] or output[-1200:]

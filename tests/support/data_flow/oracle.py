@@ -1,6 +1,6 @@
-"""The checks of tables, answers, logs and reports. Nothing here imports Comity, or asks it what is right.
+"""The data leak test's oracle, which checks tables, query results, logs, and reports without using Comity.
 
-Each value that a rule protects is a marker that occurs nowhere else. So a search for text finds a leak in any format.
+Every value that a rule protects is a marker that occurs nowhere else, so a text search finds a leak in any format.
 """
 
 from __future__ import annotations
@@ -16,15 +16,18 @@ from comity.protocol.exchange.sidecar import read_sidecar_salt
 PSEUDONYM = re.compile(r"p_[0-9a-f]{32}")
 PEOPLE = range(6)
 SPELLINGS = {"as it is": str, "in capitals": str.upper, "in small letters": str.lower}
-"""How the id of a person is typed into the list of withdrawals."""
+"""The ways in which a person's ID can be spelled in the withdrawal list."""
 WITHOUT_ADDRESSES = ("out/renamed", "out/renamed_before", "out/dbt_union", "out/dbt_json")
-"""The steps that read a column `email`, and return none."""
+"""The assets whose steps read a column named `email` but don't return one."""
 
 
 def build_person_row(number):
-    """The row of a person. Only `note` and `code` are harmless. Two codes are equal as numbers, and not as texts."""
+    """Build the row for the test person `number`. Only `note` and `code` are not sensitive.
+
+    Two of the `code` values are equal as numbers but different as strings.
+    """
     return {
-        "pid": f"Id{number}ZqXwKvJy",  # a short one occurs in Base64 by chance
+        "pid": f"Id{number}ZqXwKvJy",  # a short ID could occur in Base64 by chance
         "email": f"mail{number}zq@example.org",
         "note": f"note{number}zq",
         "code": ("250.1", "250.10", "0.50")[number % 3],
@@ -33,20 +36,23 @@ def build_person_row(number):
 
 @dataclass(frozen=True)
 class Rules:
-    """The rules for outgoing tables.
+    """The policy options that apply to outgoing tables.
 
     Attributes:
-        email: how addresses are kept out: by a `rule` on their class, by a policy's list of `columns`, or not.
-        pseudonym: whether a rule replaces ids, by their `name` or by their `class`.
-        listed: whether a rule leaves out the people who have withdrawn.
-        agents: whether the same rules hold for the internal tables that agents read.
-        wildcard: whether the sources get their classes by `column_classes`, without a list of all columns.
-        approval: whether the partner gets copies only while a person's approval is in force.
-        each_version: whether the partner gets only versions that a person has approved.
-        days: the period of the list.
-        sealed: whether the people and all that is made from them are sealed.
-        lines: whether the rules are lines in `policy.toml`, which mask addresses. Rules for `agents` need Cedar.
-        closed: whether exports have a list of columns: a `careful` one, or a `hasty` one that also keeps addresses.
+        email: how email addresses are withheld: by a `rule` on their class, by the policy's list of `columns`, or not
+            at all if empty.
+        pseudonym: how a rule selects the IDs to pseudonymize: by column `name`, by `class`, or not at all if empty.
+        listed: whether a rule filters out the people who have withdrawn their consent.
+        agents: whether the same rules apply to the internal tables that agents read.
+        wildcard: whether source columns are classified with `column_classes` instead of a list of all columns.
+        approval: whether the partner receives copies only while a person's approval is in effect.
+        each_version: whether the partner receives only the versions that a person has approved.
+        days: the withdrawal list's grace period (`within_days`).
+        sealed: whether `people` and everything derived from it are sealed.
+        lines: whether the rules are written as `policy.toml` settings, which mask email addresses, instead of in Cedar.
+            Rules for `agents` require Cedar.
+        closed: the exports' column allowlist, if any: a `careful` one, or a `hasty` one that also keeps email
+            addresses.
     """
 
     email: str = ""
@@ -67,21 +73,21 @@ class Rules:
         return Rules(email, pseudonym, self.listed or other.listed, closed=closed)
 
     def to_agent_read_rules(self):
-        """The rules for an agent that reads an internal table."""
+        """Return the rules that apply when an agent reads an internal table."""
         return Rules("rule" * (self.email == "rule"), self.pseudonym, self.listed) if self.agents else Rules()
 
 
 @dataclass
 class Oracle:
-    """The facts that people know: the rules that they have brought into force, and who has withdrawn.
+    """An independent model of the active rules and withdrawals, which records the violations that it finds.
 
     Attributes:
-        findings: by kind and place, the first thing that was wrong, with the operations that led to it.
-        pseudonyms: by realm and note, the pseudonym that a person was first seen with.
-        versions: by the id of each recorded version, the columns in which its table had values.
-        is_approved: whether a person's approval of copies is in force.
+        findings: for each kind of violation and location, the first occurrence and the operations that led to it.
+        pseudonyms: for each environment and `note` value, the first pseudonym that was seen for that person.
+        versions: for each recorded version's ID, the columns in which its table had values.
+        is_approved: whether a person's approval of copies is in effect.
         invalidated: the batches of the published table that were invalidated.
-        withdrawn_before: by batch, who had withdrawn before it was made.
+        withdrawn_before: for each batch, the people who had withdrawn before it was written.
     """
 
     findings: dict
@@ -109,7 +115,7 @@ class Oracle:
         return {build_person_row(number)["note"] for number in self.withdrawn} if rules.listed else set()
 
     def check_no_leaks(self, text, rules, place):
-        """No protected value is in a text, in any letter case."""
+        """Record a finding if `text` contains any value that `rules` protect. The search is case-insensitive."""
         markers = {
             "a withheld value": [build_person_row(number)["email"] for number in PEOPLE]
             if rules.email
@@ -123,13 +129,13 @@ class Oracle:
             self.expect(not found, f"{kind} is let out", place, found)
 
     def check_delivered_copy(self, rows, place="a copy that arrives"):
-        """A copy that arrives now keeps to the rules of now, whenever its version was made."""
+        """Check that a newly delivered copy complies with the current rules, whenever its version was written."""
         rules = self.outgoing
         self.check_no_leaks(rows, replace(rules, listed=False), place)
         self.expect(self.is_approved or not self.own.approval, "a version leaves unapproved", place, rows)
         for batch in {row["batch"] for row in rows}:
             self.expect(batch not in self.invalidated, "an invalidated version leaves", place, rows)
-            # Later withdrawals have their period.
+            # Withdrawals that came after the batch was written are still within their grace period.
             withdrawn_notes = self.list_withdrawn_notes(rules) & {
                 build_person_row(number)["note"] for number in self.withdrawn_before.get(batch, ())
             }
@@ -141,7 +147,7 @@ class Oracle:
             )
 
     def check_rows_preserved(self, rows, source, rules, place):
-        """The rows of the source are there with their values, but for those that a rule removes."""
+        """Check that `rows` contains the rows of `source` with the same values, except those that a rule removes."""
         withdrawn_notes = self.list_withdrawn_notes(rules)
         expected = Counter((row["note"], row["code"]) for row in source if row["note"] not in withdrawn_notes)
         lost = expected - Counter((row.get("note"), row.get("code")) for row in rows)
@@ -149,7 +155,7 @@ class Oracle:
         self.expect(len(rows) <= len(source), "rows are invented", place, rows)
 
     def check_pseudonyms_stable(self, rows, place, realm="production"):
-        """A person has one pseudonym in each realm, and another in each other realm."""
+        """Check that each person has one pseudonym per environment, and that a preview's differs from production's."""
         for row in rows:
             if PSEUDONYM.fullmatch(str(row.get("pid"))) and "note" in row:
                 first = self.pseudonyms.setdefault((realm, row["note"]), row["pid"])
@@ -159,7 +165,10 @@ class Oracle:
                     self.expect(real != row["pid"], "a preview has production's pseudonyms", place, row)
 
     def check_record_matches_table(self, version, rows, new, file, place):
-        """Each claim of a version's record holds for the stored table. `new` are the rows that this version added."""
+        """Check every claim in a version's materialization record against the stored table.
+
+        `new` contains the rows that this version added.
+        """
         filled = {column for row in rows for column, value in row.items() if value is not None}
         self.versions[version["actuation"]] = filled
 
@@ -188,7 +197,10 @@ class Oracle:
             check_claim(digest.hex() == version["digest"], "the digest")
 
     def check_report_matches_tables(self, rows, place):
-        """No row of a report calls a column withheld that one of its versions has. No version is in two rows."""
+        """Check that an audit report lists each version only once, and describes its withheld columns correctly.
+
+        A report row must not list a column as withheld if one of the row's versions has values in that column.
+        """
         version_counts = Counter(version for row in rows for version in row["versions"])
         self.expect(
             set(version_counts.values()) <= {1}, "a report counts a version twice", place, version_counts
@@ -204,7 +216,7 @@ class Oracle:
 
 
 def format_findings(findings):
-    """The findings for people, each with the operations that lead to it."""
+    """Format the oracle's findings as text, each with the sequence of operations that led to it."""
     return "\n\n".join(
         "\n".join([f"{kind}: {place}", f"  {detail}", *(f"    {step}" for step in trail)])
         for (kind, place), (detail, trail) in sorted(findings.items())

@@ -1,4 +1,4 @@
-"""The rules in force, as the files that people write."""
+"""Writes the data leak test's rules as the policy files that a user would write."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ AGENT = 'principal.kind == "agent"'
 
 
 def write_policy(folder, rules, *, own, number):
-    """Write the policy of the clinic, or of the study. `number` makes it differ from each earlier one."""
+    """Write the policy files for the clinic's own coalition if `own` is true, and otherwise for the study.
+
+    `number` makes the policy differ from every earlier one.
+    """
     lines = [LISTED_COLUMNS] if rules.email == "columns" else []
     if rules.lines and not rules.agents:
         lines += _iter_toml_settings(rules)
@@ -74,7 +77,7 @@ def _iter_cedar_rules(rules):
             f'resource is Column && resource.column_class == "personal" && ({covered}{reads})',
         )
     if rules.email == "columns":
-        # The list alone keeps out only the columns that a definition does not declare.
+        # Without this rule, the column list would withhold only the columns that an asset's definition doesn't declare.
         yield _format_forbid_rule(
             "unlisted", "include", f'resource is Column && resource.column_class == "" && {covered}'
         )
@@ -90,7 +93,7 @@ def _iter_cedar_rules(rules):
     if rules.pseudonym == "name":
         yield _format_forbid_rule("ids", "materialize", covered, "pseudonym(columns=pid)")
     if rules.pseudonym == "class":
-        # A class names only declared columns. Those of an agent's SQL always are.
+        # A class matches only declared columns. The columns of an agent's SQL query are always declared.
         yield _format_forbid_rule("ids", "materialize", f"{covered} && !({AGENT})", "pseudonym(columns=pid)")
         yield _format_forbid_rule(
             "classed-ids", "materialize", f"{covered} && {AGENT}", "pseudonym(class=identifier)"
@@ -106,7 +109,10 @@ def _format_forbid_rule(name, action, condition, obliges=""):
 
 
 def write_alliance(folder):
-    """Write the policy of an alliance that admits only what the study vouches for. The folder has the study's roots."""
+    """Write the policy files for an alliance that accepts only data that the study coalition vouches for.
+
+    `folder` must contain the study's `roots.toml`.
+    """
     classes = ", ".join(f'{name} = "{name}"' for name in ("outgoing", "identifier", "personal"))
     classes += ', pooled = "outgoing"'
     (folder / "taxonomy.toml").write_text(TAXONOMY)

@@ -1,7 +1,8 @@
-"""A clinic's Dagster project, with an outgoing asset for each way in which an asset can be made.
+"""The data leak test's Dagster project, with an outgoing asset for each way to materialize an asset.
 
-It is copied into each deployment. `FOLLOWED` is the deployment's folder. `GIVEN` is JSON: the people, the ids that have
-withdrawn, and the number of the batch. Functions pass on all that they get, and leave the rules to Comity.
+This file is copied into each deployment. The environment variable `FOLLOWED` is the deployment's directory. `GIVEN`
+contains JSON with the people, the IDs of those who have withdrawn, and the batch number. The asset functions pass on
+all the data that they receive, and leave enforcement to Comity.
 """
 
 import json
@@ -42,7 +43,10 @@ def add_batch_column(table):
 
 
 def prepare_people_query(engine):
-    """A query of all people. Comity follows classes through tables and views, and not through the name of a file."""
+    """Create a view of the `people` file in DuckDB, and return SQL that selects all of its rows.
+
+    Comity tracks column classes through tables and views, but not through file names.
+    """
     with engine.get_connection() as connection:
         connection.execute("CREATE SCHEMA IF NOT EXISTS out")
         connection.execute(f"CREATE OR REPLACE VIEW people AS FROM '{DEPLOYMENT_DIR}/own/people.parquet'")
@@ -62,7 +66,7 @@ def write_sqlite_table(name, table, mode="replace"):
 
 
 class SqliteIOManager(dg.ConfigurableIOManager):
-    """It adds rows if the output's metadata say so."""
+    """An IO manager that stores tables in SQLite, and appends rows if the output's `write_mode` is `append`."""
 
     def handle_output(self, context, obj):
         mode = context.output_metadata.get("write_mode", "replace")
@@ -74,7 +78,7 @@ class SqliteIOManager(dg.ConfigurableIOManager):
 
 
 class ParquetLakeIOManager(dg.UPathIOManager):
-    """A table is a folder, and each run adds a file."""
+    """An IO manager that stores each table as a directory, to which each run adds a Parquet file."""
 
     def dump_to_path(self, context, obj, path):
         path.mkdir(parents=True, exist_ok=True)
@@ -280,7 +284,7 @@ def from_script(script: pd.DataFrame) -> pd.DataFrame:
 
 @dg.asset(ins={"copy": dg.AssetIn(dg.AssetKey(["clinic.example", "out", "files"]))})
 def pooled(copy: pd.DataFrame) -> pd.DataFrame:
-    """What the partner makes of its copy."""
+    """The partner's asset, which passes its copy of the clinic's table through unchanged."""
     return copy
 
 

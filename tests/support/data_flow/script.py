@@ -1,6 +1,7 @@
-"""A clinic's script, which makes an outgoing asset with `comity.step` in each kind of place.
+"""The data leak test's script, which uses `comity.step` to write an outgoing asset to each kind of location.
 
-It is copied into each deployment, beside the Dagster project, whose stores it shares.
+This file is copied into each deployment next to the Dagster project, and uses the same stores. The deployment calls its
+functions by name.
 """
 
 import sqlite3
@@ -75,7 +76,7 @@ def write_row_count(place, source):
 
 
 def fetch(place, name, rows):
-    """The institute reads a shared table without any location, and shows what it got."""
+    """Read a shared table as the institute, without specifying a location, and append the result to `rows`."""
     source, output = f"clinic.example/out/{name}", comity.Asset("up/fetched", columns=["n"])
     with comity.step(inputs=[source], outputs=[output], store=place / "pooled", wait_max_s=3.0) as step:
         rows += step.read(source).to_dict("records")
@@ -83,7 +84,7 @@ def fetch(place, name, rows):
 
 
 def publish(place):
-    """The institute's own table."""
+    """Write the institute's own table, `up/source`, and publish it to the exchange."""
     store = comity.Files(place / "pooled", exchange=place / "copies", publish=["up/source"])
     with comity.step(outputs=["up/source"], store=store, wait_max_s=10.0) as step:
         step.write("up/source", pd.DataFrame({"n": [1]}))
@@ -103,7 +104,10 @@ def carry(place):
 
 
 def copy_again(place, asset, lineage):
-    """The retry of a store. No step can read a version whose voucher has ended."""
+    """Retry copying `asset` to the ministry by calling the store directly.
+
+    A step can't trigger this retry, because no step can read a version whose voucher is no longer valid.
+    """
     copies = build_ministry_store(place).get_partner_copies(
         "clinic.example", AssetPartition(tuple(asset.split("/")))
     )

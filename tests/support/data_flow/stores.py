@@ -1,4 +1,4 @@
-"""The ways in which an outgoing asset is made, and how its table is read without Comity."""
+"""Lists the ways in which the data leak test writes outgoing assets, and reads their tables without Comity."""
 
 from __future__ import annotations
 
@@ -21,15 +21,16 @@ from file_contents import extract_searchable_text
 
 @dataclass(frozen=True)
 class AssetVariant:
-    """One way of making the asset `out/NAME`.
+    """One way to materialize an outgoing asset, `out/NAME`.
 
     Attributes:
-        path: the file or folder of its table, below the deployment's folder.
-        source: the asset that it is made from.
-        by: the program that makes it.
-        appends: each version adds rows to the table.
-        by_itself: the function stores the table, so Comity cannot keep anything out of it.
-        may_refuse: Comity need not be able to apply every rule in this way.
+        path: the file or directory that contains the table, relative to the deployment's directory.
+        source: the asset that the table is derived from.
+        by: the program that materializes the asset.
+        appends: whether each version appends rows to the table.
+        by_itself: whether the asset's function stores the table directly, so that Comity can't withhold anything from
+            it.
+        may_refuse: whether Comity may refuse the step because it can't apply every rule to this variant.
     """
 
     path: str
@@ -87,7 +88,7 @@ ASSET_VARIANTS = {
 if os.environ.get("COMITY_THOROUGH") == "1":
     ASSET_VARIANTS["spark"] = AssetVariant("spark/spark", may_refuse=True)
 SHARED_VARIANTS = ("files", "csv", "arrow", "pickled", "renamed_theirs", "script_saved", "script_file")
-"""The ways whose assets the clinic shares from node to node in a study."""
+"""The variants whose assets the clinic shares directly from its node in a study."""
 OTHER_ASSET_PATHS = {
     "people": "own/people.parquet",
     "made": "own/out/made.parquet",
@@ -96,14 +97,14 @@ OTHER_ASSET_PATHS = {
 
 
 def read_stored_rows(place, name):
-    """The rows of an asset as they lie in its store; none if it was never made."""
+    """Read an asset's rows directly from its store, or return an empty list if it was never materialized."""
     return read_rows(
         place / (ASSET_VARIANTS[name].path if name in ASSET_VARIANTS else OTHER_ASSET_PATHS[name]), name
     )
 
 
 def find_stray_tables(path):
-    """The tables of an engine that are no assets, such as a staging table that was left behind."""
+    """Return the tables in the project's DuckDB database that aren't assets, such as leftover staging tables."""
     if path.name != "project.duckdb" or not path.exists():
         return set()
     with duckdb.connect(str(path)) as database:
@@ -113,7 +114,10 @@ def find_stray_tables(path):
 
 
 def read_current_delta_files(path):
-    """The bytes of a Delta table's current files, and their statistics in its log; nothing for another store."""
+    """Return the contents of a Delta table's current files, and their statistics from the table's log.
+
+    Returns an empty list if `path` is not a Delta table.
+    """
     if not (path / "_delta_log").is_dir():
         return []
     table = DeltaTable(path)

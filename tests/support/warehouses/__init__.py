@@ -1,4 +1,8 @@
-"""Real engines for tests. A module here starts one engine, and its `started()` gives a `Warehouse`."""
+"""Runs real SQL engines for tests, and gives each test its own schema.
+
+Each module in this package starts one engine. Its `started()` context manager, which is looked up by name, yields a
+`Warehouse`.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +20,17 @@ import comity
 from comity.steps.engines.connections import connect_engine
 
 FAKESNOW_WARNS = pytest.mark.filterwarnings("ignore:Arrow output on a DB-API result")
-"""DuckDB warns about the way in which fakesnow calls it."""
+"""Suppresses DuckDB's warning about the way that fakesnow calls it."""
 _numbers = itertools.count()
 _running = ExitStack()
 
 
 @dataclass(frozen=True)
 class Warehouse:
-    """An engine, and a schema in it that belongs to one test.
+    """A running SQL engine, and a schema in that engine that belongs to one test.
 
     Attributes:
-        connection: as `comity.Table` takes it.
+        connection: a function that returns a connection, in the form that `comity.Table` accepts.
     """
 
     dialect: str
@@ -37,7 +41,7 @@ class Warehouse:
         return comity.Table(f"{self.schema}.{name}", self.connection, **options)
 
     def run(self, *statements: str) -> list[tuple[Any, ...]]:
-        """Run and commit statements, in which `{s}` is the schema. Returns the rows of the last one."""
+        """Run and commit SQL statements, replacing `{s}` with the schema, and return the last statement's rows."""
         with connect_engine(self.connection, "the test") as engine, engine.open_transaction(writes=True):
             results = [engine.run(each.replace("{s}", self.schema)) for each in statements]
         return results[-1]
@@ -59,7 +63,7 @@ def _start_engine(dialect: str) -> Warehouse:
 
 
 def create_warehouse(dialect: str) -> Warehouse:
-    """A new schema in an engine. The engine starts once in each process."""
+    """Create a new schema in the engine for `dialect`, starting the engine on its first use in this process."""
     new = replace(_start_engine(dialect), schema=f"test{next(_numbers)}")
     new.run("create schema {s}")
     return new
@@ -71,7 +75,10 @@ def stop_all_engines() -> None:
 
 
 def parametrize_engines(*dialects: str) -> Iterator[Any]:
-    """Parameters for tests. Only DuckDB is quick, and one worker runs all tests of another engine."""
+    """Yield a pytest parameter for each SQL dialect.
+
+    Every engine except DuckDB is marked as slow, and all of its tests run on a single pytest-xdist worker.
+    """
     for dialect in dialects:
         marks = () if dialect == "duckdb" else (pytest.mark.slow, pytest.mark.xdist_group(dialect))
         yield pytest.param(dialect, marks=(*marks, FAKESNOW_WARNS) if dialect == "snowflake" else marks)

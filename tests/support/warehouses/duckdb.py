@@ -1,4 +1,4 @@
-"""DuckDB, in a file."""
+"""Starts a DuckDB test warehouse in a temporary file."""
 
 import importlib
 import tempfile

@@ -1,4 +1,4 @@
-"""A PostgreSQL server, in a time zone other than UTC."""
+"""Starts a PostgreSQL test warehouse whose time zone is not UTC."""
 
 from contextlib import closing, contextmanager
 

@@ -1,4 +1,4 @@
-"""Snowflake's connector over a DuckDB in this process. Nothing is contacted."""
+"""Starts a fake Snowflake test warehouse (fakesnow), backed by an in-process DuckDB with no network access."""
 
 from contextlib import contextmanager
 

@@ -1,4 +1,4 @@
-"""Spark with executor processes on the loopback, in a time zone other than UTC."""
+"""Starts a Spark test warehouse with executor processes on loopback, whose time zone is not UTC."""
 
 import importlib
 import os
@@ -16,19 +16,21 @@ _FAST_START_JVM_OPTIONS = (
     " -XX:+IgnoreUnrecognizedVMOptions -XX:+UseTransparentHugePages -XX:MetaspaceSize=256m"
     " -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
 )
-"""Java starts sooner with these options, and computes more slowly. A benchmark sets `COMITY_TEST_JAVA` instead."""
+"""These options make Java start faster but compute more slowly. Benchmarks override them with `COMITY_TEST_JAVA`."""
 
 
 @contextmanager
 def run_spark_session(folder: str, settings=()):
-    """A session that keeps all its files in a folder. Its processes end with the block."""
+    """Run a Spark session that stores all of its files in `folder`, and stop its processes when the block exits."""
     pyspark = importlib.import_module("pyspark")
     java = os.environ.get("COMITY_TEST_JAVA", _FAST_START_JVM_OPTIONS)
-    # Two tasks run at once, outside of the driver. A second executor process costs 20 s of CPU time.
+    # Two tasks run concurrently outside the driver. A second executor process costs 20 seconds of CPU time, so the
+    # default is one executor with two cores.
     executors = 2 if java != _FAST_START_JVM_OPTIONS or os.environ.get("COMITY_THOROUGH") == "1" else 1
     home = Path(folder, "home")
     home.mkdir(exist_ok=True)
-    # Workers write below Spark's home. Without its archive of PySpark, they import the compiled package.
+    # Use a private Spark home, because workers write under it. It omits the PySpark archive, so the workers import the
+    # compiled package instead.
     for part in {"bin", "jars"} - {each.name for each in home.iterdir()}:
         (home / part).symlink_to(Path(pyspark.__file__).parent / part)
     (home / "RELEASE").touch()
@@ -71,7 +73,7 @@ def run_spark_session(folder: str, settings=()):
     finally:
         spark.stop()
         gateway.shutdown()
-        # Java ends when its input is closed.
+        # The JVM exits when its standard input is closed.
         gateway.proc.communicate()
         pyspark.SparkContext._gateway = pyspark.SparkContext._jvm = None
 
