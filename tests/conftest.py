@@ -156,7 +156,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 @pytest.fixture(params=[False, pytest.param(True, marks=pytest.mark.slow)], ids=["no-gossip", "gossip"])
 def gossip(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
-    """The nodes of `nodes.running` do not gossip, and in a slow case they do: nothing may depend on it."""
+    """The nodes of `virtual_time_nodes` do not gossip, and in a slow case they do: nothing may depend on it."""
     monkeypatch.setattr("virtual_time_nodes.GOSSIP", request.param)
     return bool(request.param)
 
@@ -164,6 +164,6 @@ def gossip(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> b
 def pytest_sessionfinish() -> None:
     """Stop the engines that tests have started, and collect the garbage once. pytest would do that five times."""
     if "warehouses" in sys.modules:
-        sys.modules["warehouses"].stop_all()
+        sys.modules["warehouses"].stop_all_engines()
     gc.collect()
     gc.freeze()

@@ -232,8 +232,11 @@ class _ConditionWalker:
         return self._narrow_by_entities(state, {"Var": variable}, [entity], operator, wanted)
 
     def narrow_by_condition(
-        self, state: DomainState, expression: Expression, expected: bool
-    ) -> DomainState | None:  # noqa: FBT001
+        self,
+        state: DomainState,
+        expression: Expression,
+        expected: bool,  # noqa: FBT001
+    ) -> DomainState | None:
         """Narrow `state` to the requests for which `expression` evaluates to `expected`.
 
         Return `None` if there is no such request.
@@ -271,8 +274,12 @@ class _ConditionWalker:
         return narrowed_state
 
     def _narrow_by_atom(
-        self, state: DomainState, operator: str, expression: Expression, expected: bool
-    ) -> DomainState | None:  # noqa: FBT001
+        self,
+        state: DomainState,
+        operator: str,
+        expression: Expression,
+        expected: bool,  # noqa: FBT001
+    ) -> DomainState | None:
         arguments = expression[operator]
         if operator in _NORMALIZED_COMPARISONS:
             # Four of the six comparison operators are rewritten in terms of `==` and `<`.
@@ -299,8 +306,11 @@ class _ConditionWalker:
         return self._narrow_by_boolean(state, expression, expected)
 
     def _narrow_by_boolean(
-        self, state: DomainState, expression: Expression, expected: bool
-    ) -> DomainState | None:  # noqa: FBT001
+        self,
+        state: DomainState,
+        expression: Expression,
+        expected: bool,  # noqa: FBT001
+    ) -> DomainState | None:
         """Narrow `state` by assuming that a boolean attribute or an unrecognized expression equals `expected`.
 
         An unrecognized expression is treated as a boolean variable that has the same value throughout the rule.
@@ -314,8 +324,11 @@ class _ConditionWalker:
         )
 
     def _narrow_by_type_test(
-        self, state: DomainState, arguments: dict[str, Any], expected: bool
-    ) -> DomainState | None:  # noqa: FBT001
+        self,
+        state: DomainState,
+        arguments: dict[str, Any],
+        expected: bool,  # noqa: FBT001
+    ) -> DomainState | None:
         types = {
             "principal": "Subject",
             "resource": "Asset" if self._assumptions.action == "materialize" else "Column",
@@ -348,8 +361,12 @@ class _ConditionWalker:
         return self._narrow_by_boolean(state, {operator: {"left": left, "right": right}}, expected)
 
     def _narrow_by_equality(
-        self, state: DomainState, left: Expression, right: Expression, expected: bool
-    ) -> DomainState | None:  # noqa: FBT001
+        self,
+        state: DomainState,
+        left: Expression,
+        right: Expression,
+        expected: bool,  # noqa: FBT001
+    ) -> DomainState | None:
         if _are_equivalent(left, right):
             return state if expected else None
         if "Value" in left:
@@ -403,8 +420,12 @@ class _ConditionWalker:
     # Set and entity membership
 
     def _narrow_by_set_operation(
-        self, state: DomainState, operator: str, expression: Expression, expected: bool
-    ) -> DomainState | None:  # noqa: FBT001
+        self,
+        state: DomainState,
+        operator: str,
+        expression: Expression,
+        expected: bool,  # noqa: FBT001
+    ) -> DomainState | None:
         arguments = expression[operator]
         if operator == "isEmpty":
             one = arguments["arg"]
@@ -573,8 +594,12 @@ def _narrow_by_range_comparison(
 
 
 def _narrow_integer_domain(
-    domain: Domain, operator: str, value: int, is_left: bool, expected: bool
-) -> Domain | None:  # noqa: FBT001
+    domain: Domain,
+    operator: str,
+    value: int,
+    is_left: bool,
+    expected: bool,  # noqa: FBT001
+) -> Domain | None:
     """Narrow an integer attribute's possible values to those whose comparison with `value` yields `expected`.
 
     `is_left` is true if the attribute is the left operand.

@@ -183,9 +183,9 @@ async def _await_witnesses_after_start(service: CoalitionService) -> None:
     )
     with trio.move_on_after(remaining_s):
         # The node queries a witness before it reads that partner's records.
-        while not service.core.is_disk_reverted and not all(
+        while not service.core.is_disk_reverted and not all(  # noqa: ASYNC110
             coalition_service.last_synced_at for coalition_service in witnessed
-        ):  # noqa: ASYNC110
+        ):
             await trio.sleep(WITNESS_POLL_INTERVAL_S)
 
 

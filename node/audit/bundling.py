@@ -127,9 +127,9 @@ class ReportBundleBuilder:
     ) -> Iterator[tuple[bytes, StoredRecord | None]]:
         find, unprovable = self._store.find, self.unprovable
         if unprovable or skipped:
-            return cast("Any", iter_transitive_dependencies)(
+            return cast("Any", iter_transitive_dependencies)(  # type: ignore[no-any-return]
                 targets, lambda i: None if i in unprovable or i in skipped else find(i)
-            )  # type: ignore[no-any-return]
+            )
         return cast("Any", iter_transitive_dependencies)(targets, find)  # type: ignore[no-any-return]
 
     def _filter_provable_targets(self, targets: Iterable[bytes]) -> list[bytes]:

@@ -24,7 +24,7 @@ class ErrorResponse:
     hint: str = ""
 
 
-class RequestRefusedError(ComityError):  # noqa: N818  # a normal response, not a fault
+class RequestRefusedError(ComityError):
     """The node refused a local API request. The API returns this error as an `ErrorResponse` with an HTTP status."""
 
     def __init__(self, code: str, message: str, status: int = 409, hint: str = "") -> None:

@@ -63,8 +63,11 @@ class OutsideWitness:
         self.name = self._key.name
 
     async def request_cosignature(
-        self, origin: str, request: AddCheckpointRequest | None, old_root: bytes
-    ) -> WitnessReply | str:  # noqa: ARG002
+        self,
+        origin: str,
+        request: AddCheckpointRequest | None,
+        old_root: bytes,  # noqa: ARG002
+    ) -> WitnessReply | str:
         reply, deadline = WitnessReply(), trio.current_time() + TIMEOUT_S
         if request is not None:
             response = await self._call_endpoint(self._url, "add-checkpoint", request.to_bytes(), deadline)

@@ -77,8 +77,11 @@ class _PeerWitness:
         return self.node.removeprefix("spiffe://")
 
     async def request_cosignature(
-        self, origin: str, request: AddCheckpointRequest | None, old_root: bytes
-    ) -> WitnessReply | str:  # noqa: ARG002
+        self,
+        origin: str,
+        request: AddCheckpointRequest | None,
+        old_root: bytes,  # noqa: ARG002
+    ) -> WitnessReply | str:
         service = self.service
         frame = CosignFrame(
             request.to_bytes() if request else b"",

@@ -24,10 +24,7 @@ from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.name_escaping import split_asset_name
 
 __all__ = [
-    "ANSWER_BYTES_MAX",
-    "ENDED",
     "FINISHED_STATUSES",
-    "PARTITIONS_SHOWN",
     "PARTITION_TAG",
     "RESPONSE_BYTES_MAX",
     "TICKET_TAG",
@@ -36,10 +33,16 @@ __all__ = [
     "Launch",
     "OrchestratorError",
     "OrchestratorUnreachableError",
-    "Place",
     "RunState",
     "Webserver",
     "build_ticket_tags",
+]
+# Aliases for the names in earlier releases.
+__all__ += [
+    "ANSWER_BYTES_MAX",
+    "ENDED",
+    "PARTITIONS_SHOWN",
+    "Place",
     "ticket_tags",
 ]
 
@@ -467,3 +470,4 @@ _RUN: Final = """query($run: ID!) { runOrError(runId: $run) { __typename
 Place = JobLocation
 ANSWER_BYTES_MAX = RESPONSE_BYTES_MAX
 ENDED = FINISHED_STATUSES
+ticket_tags = build_ticket_tags

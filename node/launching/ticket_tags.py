@@ -38,7 +38,3 @@ def _iter_tag_keys() -> Iterator[str]:
     yield TICKET_TAG
     for number in itertools.count(2):
         yield f"{TICKET_TAG}_{number}"
-
-
-# Aliases for the names in earlier releases.
-ticket_tags = build_ticket_tags

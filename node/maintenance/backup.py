@@ -48,11 +48,11 @@ which is limited to half of this.
 CHUNK_BYTES: Final = 1_048_576
 STORE_FILE_NAME: Final = "store.sqlite3"
 """The file name of the store in a backup, regardless of where the settings put the store."""
-WEBHOOK_SECRET_NAME: Final = "notify-secret"
+WEBHOOK_SECRET_FILE: Final = "notify-secret"  # noqa: S105  a file name
 """The file name of the webhook secret in a backup."""
-OPENLINEAGE_TOKEN_NAME: Final = "openlineage-token"
+OPENLINEAGE_TOKEN_FILE: Final = "openlineage-token"  # noqa: S105  a file name
 """The file name of the OpenLineage endpoint's token in a backup."""
-LOGIN_SECRET_NAME: Final = "login.secret"
+LOGIN_SECRET_FILE: Final = "login.secret"  # noqa: S105  a file name
 """The file from which a restored node reads its login provider's client secret. Backups never contain that secret."""
 
 
@@ -207,8 +207,8 @@ def _iter_small_files(home: NodeDirectory, config: Config) -> Iterator[tuple[str
     """
     yield from _find_files_by_backup_rule(home, "copied").items()
     for name, secret in (
-        (WEBHOOK_SECRET_NAME, config.notify_secret_file),
-        (OPENLINEAGE_TOKEN_NAME, config.openlineage_token_file),
+        (WEBHOOK_SECRET_FILE, config.notify_secret_file),
+        (OPENLINEAGE_TOKEN_FILE, config.openlineage_token_file),
     ):
         if secret:
             yield name, home.path / secret
@@ -280,9 +280,9 @@ def unpack_backup(
     safe_config = replace(
         config,
         store=Path(STORE_FILE_NAME),
-        notify_secret_file=config.notify_secret_file and WEBHOOK_SECRET_NAME,
-        openlineage_token_file=config.openlineage_token_file and OPENLINEAGE_TOKEN_NAME,
-        login_secret_file=config.login_secret_file and LOGIN_SECRET_NAME,
+        notify_secret_file=config.notify_secret_file and WEBHOOK_SECRET_FILE,
+        openlineage_token_file=config.openlineage_token_file and OPENLINEAGE_TOKEN_FILE,
+        login_secret_file=config.login_secret_file and LOGIN_SECRET_FILE,
     )
     if safe_config != config:
         write_config(home.config, safe_config, replace=True)

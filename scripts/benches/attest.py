@@ -32,10 +32,10 @@ HASHES = {256: hashes.SHA256(), 384: hashes.SHA384()}
 CURVES = {256: ec.SECP256R1(), 384: ec.SECP384R1()}
 CACHES = (
     certificates.parse_x509_file,
-    certificates._parse_certificate_or_crl,
+    certificates._parse_certificate_or_crl,  # noqa: SLF001
     byte_readers.format_oid,
-    tdx_collateral._parse_endorsement,
-)  # noqa: SLF001
+    tdx_collateral._parse_endorsement,  # noqa: SLF001
+)
 
 
 def build_evidence_samples(vectors: Path) -> dict[Hardware, tuple[HardwareEvidence, VerifierContext]]:

@@ -236,9 +236,9 @@ class _PreviewBuilder:
             if time.monotonic() > self._deadline:
                 raise _LimitExceededError("`seconds`")
             if of_persons:
-                batch = add_person_id_columns(
+                batch = add_person_id_columns(  # noqa: PLW2901
                     batch.select(names), [CountObligation(MIN_GROUP_ROWS, "", 1, names[0])]
-                )  # noqa: PLW2901
+                )
             columns = batch.columns[-1:] if of_persons else [batch[name] for name in names]
             hashes = map(_hash_column, columns, map(self._keys.__getitem__, names))
             parts.append(sum(hashes, np.zeros(len(batch), np.uint64)))

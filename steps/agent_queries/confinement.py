@@ -137,7 +137,7 @@ def _apply_landlock(libc: Any, readable: Path, writable: Path) -> bool:
 
 def _apply_seccomp(libc: Any) -> bool:
     column, machine, clone, fcntl = _ARCHITECTURES[platform.machine()]
-    numbers = [int(token) for token in _SYSTEM_CALLS.split()[column::3] if token != "-"]
+    numbers = [int(number) for number in _SYSTEM_CALLS.split()[column::3] if number != "-"]
     load, if_equal, if_bits, return_op = 0x20, 0x15, 0x45, 0x06
     allow = return_op, 0, 0, 0x7FFF0000
     absent = return_op, 0, 0, 0x00050000 | 38

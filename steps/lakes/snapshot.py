@@ -240,10 +240,10 @@ class LakeSnapshot(ABC):
 
     def has_same_content(self, other: LakeSnapshot | None) -> bool:
         """Check whether another snapshot has the same files and fields. Changes to other partitions are ignored."""
-        return other is not None and (other.files, other._list_digest_fields()) == (
+        return other is not None and (other.files, other._list_digest_fields()) == (  # noqa: SLF001
             self.files,
             self._list_digest_fields(),
-        )  # noqa: SLF001
+        )
 
     def measure_content(self, hashes: FileHashes | None = None) -> MeasuredVersion:
         """Compute the snapshot's digest, size, and row count from its schema and files.

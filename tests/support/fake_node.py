@@ -63,7 +63,7 @@ F = TypeVar("F")
 DecisionFunction = Callable[[StepRequest], StepResponse]
 
 
-class ScriptedApiError(Exception):  # noqa: N818  # an API response, not a failure of the fake
+class ScriptedApiError(Exception):
     """An exception that makes the fake node respond with an HTTP error status and a problem body."""
 
     def __init__(self, status: int, code: str, message: str = "scripted", hint: str = "") -> None:

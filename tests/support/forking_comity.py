@@ -179,8 +179,8 @@ def _prepare_for_tests() -> None:
     sys.path.append(os.path.dirname(__file__))  # noqa: PTH120  # sys.path contains strings
     shortcuts = importlib.import_module("shortcuts")
     sys.path.pop()
-    shortcuts.take_shortcuts()
-    shortcuts.to_context_measurement.measure_distributions(sys.path)
+    shortcuts.install_shortcuts()
+    shortcuts.measurement.measure_distributions(sys.path)
 
 
 @functools.cache

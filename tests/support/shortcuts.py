@@ -99,7 +99,7 @@ def _cache_test_source_listings() -> None:
     )
     code = caller.ProjectCode = cache_for_test_paths(sources.ProjectCode)
     if bridge := sys.modules.get("comity.dagster_bridge.introspection.asset_sources"):
-        bridge.Code = code
+        bridge.ProjectCode = code
 
 
 def _cache_package_record_digests() -> None:

@@ -328,8 +328,11 @@ class _InviterClient:
         """
         with suppress(RequestRefusedError, ConfigError):
             trio.run(
-                replace(self, has_responded=False)._poll_until_stage, "", request, ProgressLine("", None)
-            )  # noqa: SLF001  a copy of self
+                replace(self, has_responded=False)._poll_until_stage,
+                "",
+                request,
+                ProgressLine("", None),  # noqa: SLF001  a copy of self
+            )
 
     async def _poll_until_stage(
         self, stage: str, request: InviteeRequest, progress: ProgressLine

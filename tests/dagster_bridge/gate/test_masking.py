@@ -107,8 +107,8 @@ async def test_every_store_writes_same_masked_values(place: Path) -> None:
         assert csv_rows(place / "released/b.csv") == build_expected_rows(key)
         assert database_rows(place / "governed.duckdb", "released.c") == build_expected_rows(key)
         assert normalize_rows(
-            pickle.loads((place / "released/d").read_bytes()).values
-        ) == build_expected_rows(key)  # noqa: S301
+            pickle.loads((place / "released/d").read_bytes()).values  # noqa: S301
+        ) == build_expected_rows(key)
         assert database_rows(place / "plain.duckdb", "released.e") == build_expected_rows(key)
         said = results[0].asset_materializations_for_node("released__a")[0].metadata
         assert said["comity/rows_withheld"].value == 4

@@ -300,7 +300,7 @@ def test_traceback_shows_only_project_frames(node: FakeNode, tmp_path: Path) -> 
         governed(node, tmp_path, file=file)
     lines = format_project_traceback(raised.value)
     assert lines[-1] == "ZeroDivisionError: division by zero"
-    shown = [line for line in lines if line.strip().startswith("File") and "test_project_program" not in line]
+    shown = [line for line in lines if line.strip().startswith("File") and "test_project_loading" not in line]
     assert all(str(file) in line for line in shown)
     assert len(shown) == 2
 
