@@ -78,9 +78,9 @@ class _PeerWitness:
 
     async def request_cosignature(
         self,
-        origin: str,
+        origin: str,  # noqa: ARG002
         request: AddCheckpointRequest | None,
-        old_root: bytes,  # noqa: ARG002
+        old_root: bytes,
     ) -> WitnessReply | str:
         service = self.service
         frame = CosignFrame(

@@ -80,8 +80,8 @@ def generate_varied_queries(count: int) -> list[str]:
     ]
     combinations = Random(1).sample(list(itertools.product(GROUPS, AGGREGATES, filters)), count)
     return [
-        "SELECT {}, {} FROM visits WHERE {} GROUP BY ALL".format(*combination)
-        for combination in combinations  # noqa: S608
+        "SELECT {}, {} FROM visits WHERE {} GROUP BY ALL".format(*combination)  # noqa: S608
+        for combination in combinations
     ]
 
 

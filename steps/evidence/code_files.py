@@ -84,8 +84,8 @@ def _collect_code_files(
 ) -> int:
     """Add the code files under a directory to `files`, recursively, and return the number of directories read."""
     if prefix and any(
-        os.path.exists(folder / marker)
-        for marker in (_DBT_SKIP_MARKERS if in_dbt else _SKIP_MARKERS)  # noqa: PTH110
+        os.path.exists(folder / marker)  # noqa: PTH110
+        for marker in (_DBT_SKIP_MARKERS if in_dbt else _SKIP_MARKERS)
     ):
         return 1
     try:

@@ -339,8 +339,8 @@ class LakeOutput:
             [name for name in view.names if name in self._where or name in grouped]
         ):
             inside = {
-                output: output._filter_partition_rows(rows)
-                for output in (self, *self._sibling_partitions)  # noqa: SLF001
+                output: output._filter_partition_rows(rows)  # noqa: SLF001
+                for output in (self, *self._sibling_partitions)
             }
             if len(rows) and not any(map(len, inside.values())):
                 raise _build_outside_partition_error(self._where, len(rows), "Nothing was written.")

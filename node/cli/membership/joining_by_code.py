@@ -328,10 +328,10 @@ class _InviterClient:
         """
         with suppress(RequestRefusedError, ConfigError):
             trio.run(
-                replace(self, has_responded=False)._poll_until_stage,
+                replace(self, has_responded=False)._poll_until_stage,  # noqa: SLF001  a copy of self
                 "",
                 request,
-                ProgressLine("", None),  # noqa: SLF001  a copy of self
+                ProgressLine("", None),
             )
 
     async def _poll_until_stage(
