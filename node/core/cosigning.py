@@ -1,6 +1,6 @@
 """Cosigns other members' checkpoints as their witness, and publishes proof if a log has two conflicting histories.
 
-The functions run on the core.
+The functions run in the node's worker thread.
 
 Spec: docs/spec/logs.md sections 3 and 4.
 """

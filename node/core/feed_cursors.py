@@ -1,6 +1,6 @@
 """Tracks this node's cursor in each peer's governance records, and detects when a pull has caught up.
 
-The records are pulled one page at a time. The functions run on the core.
+The records are pulled one page at a time. The functions run in the node's worker thread.
 
 Spec: docs/spec/peer.md section 5.
 """

@@ -108,7 +108,7 @@ class GossipTask:
                 await trio.sleep(compute_publish_interval_s(1 + len(self._service.get_connected_nodes())))
 
     async def _pull_announced_records(self, author: str, payload: bytes) -> None:
-        """Pull the records that a gossip notice lists and this node lacks, from the author or from a few other nodes."""
+        """Pull the records that a gossip notice lists and this node lacks, from its author or a few other nodes."""
         core = self._service.core
         try:
             missing = await self._service.call(

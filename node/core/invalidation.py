@@ -208,7 +208,7 @@ def group_check_results(
 def _propagate_failed_checks(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> None:
     """Copy a version's failed asset checks to its records in other coalitions that lack them.
 
-    After a restore, a failed check may exist in only one coalition, because a partner sent it back.
+    After a restore, a failed check may exist only in the coalition in which a partner sent its record back.
     """
     for other, counterpart in core.coalitions.find_counterpart_records(core, version):
         counterpart_results = group_check_results(other, counterpart)

@@ -107,7 +107,7 @@ def save_recovery_progress(
 
 
 def collect_lost_records(core: CoalitionCore, peer: str, lost: HistoryCursor) -> list[SignedRecord]:
-    """Return the records that a peer has requested after losing them, plus the votes behind any decisions among them."""
+    """Return the lost records that a peer requests, plus other members' votes on the decisions among them."""
     member = get_member_id(peer)
     records = [
         record

@@ -2,7 +2,8 @@
 
 This module also tracks the drafts and the records of invitees, and delays voting after a restore.
 
-The functions run on the core. The node's ballot statements are written to disk before any peer receives them.
+The functions run in the node's worker thread. The node's ballot statements are written to disk before any peer receives
+them.
 
 Spec: docs/spec/epochs.md section 6.
 """

@@ -130,10 +130,10 @@ class OutsideWitness:
 def _send_http_request(
     route: HttpRoute, body: bytes | None, sockets: list[socket.socket | None]
 ) -> tuple[int, bytes] | str:
-    """Send an HTTP request to a witness from a worker thread, and return the status and body, or an error message.
+    """Send an HTTP request to a witness and return the status and body, or an error message.
 
-    The socket is appended to `sockets` so that the caller can close it, because the connection drops its reference
-    while the last response is being read.
+    This function blocks, so it runs in a separate thread. The socket is appended to `sockets` so that the caller can
+    close it, because the connection drops its reference while the last response is being read.
     """
     connection, headers = route.connection, {"User-Agent": f"comity/{__version__}", **route.headers}
     try:

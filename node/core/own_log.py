@@ -88,7 +88,7 @@ class NodeLog:
         self.logs = store.find_all(LogRow, self._coalition)
         self.problems: dict[str, str] = {}
         self.witnesses: Callable[[], dict[str, str]] = dict
-        """A callback that returns each witness with its problem, or an empty string. `WitnessTask` sets it."""
+        """A callback, set by `WitnessTask`, that maps each witness's name to its problem, which is empty if none."""
         self._witness_sizes: dict[str, int] = {}
         self._signed_at: float | None = None
         self._up_to_date_at = 0
@@ -98,7 +98,7 @@ class NodeLog:
 
     @property
     def origin(self) -> str:
-        """The name of the log that this node's current key signs, or an empty string if that log has not been started."""
+        """The name of the log that this node's current key signs, or an empty string until that log is started."""
         is_own = self.logs and self.logs[-1].key == self._signing_identity.signer.key_id
         return self.logs[-1].origin if is_own else ""
 
@@ -194,7 +194,7 @@ class NodeLog:
     def sign_checkpoint(self, *, at_once: bool = False) -> bool:
         """Sign a checkpoint if the log has grown and a minute has passed, and return whether one was signed.
 
-        `immediately` skips the one-minute wait. The checkpoint and all of its leaves are on disk when this method
+        `at_once` skips the one-minute wait. The checkpoint and all of its leaves are on disk when this method
         returns, because a power failure would otherwise fork the log.
         """
         if not self.origin or self.is_disk_reverted:

@@ -1,4 +1,6 @@
-"""Handles peers' requests for votes, records, and pages of the governance log. The functions run on the core.
+"""Handles peers' requests for votes, records, and pages of the governance log.
+
+The functions run in the node's worker thread.
 
 Spec: docs/spec/peer.md sections 4 to 6.
 """
@@ -82,8 +84,8 @@ def handle_peer_request(
 ) -> bytes | RequestWithRecords | SiteQueryFrame:
     """Return the response to a peer's request, or the attached records if they must be verified and stored first.
 
-    A request for this site's response to a pooled query is returned unprocessed, because a runner has to compute that
-    response.
+    A request for this site's response to a pooled query is returned unprocessed, because that response takes time and
+    is computed separately.
 
     Args:
         admitted: whether the request's records have already been passed to the core.

@@ -27,7 +27,7 @@ VOTES_READ_MAX: Final = 20_000
 Reading this many votes takes half a second.
 """
 _APPROVAL_MARKERS: Final = (b"approval", b"code_review")
-"""Byte strings that appear in every vote that requires an approval or a review, and in few other votes."""
+"""Every vote that requires an approval or a review contains one of these byte strings, and few other votes do."""
 
 
 def iter_recent_records(core: BaseCore, kind: str, member: str) -> Iterator[SignedRecord]:

@@ -209,7 +209,7 @@ class CoalitionService:
         return next(service for service in self.list_all_services() if service.core is core)
 
     def get_reachable_members(self) -> frozenset[str]:
-        """Return the members that could currently vote in any of this node's coalitions, including this organization."""
+        """Return the members, including this one, that could currently vote in any of this node's coalitions."""
         return frozenset({self.core.identity.member}).union(
             *(other.get_connected_members() for other in self.list_all_services())
         )
@@ -265,7 +265,7 @@ class CoalitionService:
         return False
 
     async def request_from_member(self, member: str, payload: bytes) -> bytes:
-        """Send a request to a member's nodes in turn, and return the first response, or empty bytes if there is none."""
+        """Send a request to a member's nodes in turn, and return the first response, or empty bytes if none."""
         for name in self.list_connected_member_nodes(member):
             if (data := await self.send_peer_request(name, payload, PULL_TIMEOUT_S)) is not None:
                 return data

@@ -37,7 +37,7 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 VOUCHED_VERSIONS_KEY: Final = b"versions that are made from a crossing with a voucher"
 """The store key that indexes the versions derived from a cross-coalition input with a voucher.
 
-The key is longer than any subject in a record header, so that a report doesn't mistake it for tampering.
+The key is longer than any subject in a record header, so that an audit report doesn't mistake it for tampering.
 """
 MISSING_REASONS_MAX: Final = 4_096
 """The maximum number of cross-coalition inputs for which the node remembers why they have no voucher."""

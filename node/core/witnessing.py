@@ -254,7 +254,10 @@ class WitnessTask:
         await self._request_cosignatures(self._log.needs_cosignature, SHUTDOWN_TIMEOUT_S)
 
     async def _request_cosignatures(self, should_contact: Callable[[str], bool], within_s: float) -> set[str]:
-        """Send the latest checkpoint to the reachable witnesses that `should_contact` selects, and return their names."""
+        """Send the latest checkpoint to the reachable witnesses that `should_contact` selects.
+
+        Returns the names of those witnesses.
+        """
         chosen = await self._service.call(
             lambda: [w for w in self._list_reachable_witnesses() if should_contact(w.name)]
         )

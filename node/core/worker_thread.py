@@ -59,7 +59,7 @@ class WorkerThread:
     """A thread with a deep stack that runs queued calls, in submission order within each lane (call queue).
 
     Args:
-        report_duration: a callback that is invoked in the thread with each call's duration in seconds.
+        timed: a callback that is invoked in the thread with each call's duration in seconds.
     """
 
     def __init__(self, name: str, timed: Callable[[float], None] = lambda _: None) -> None:

@@ -1,7 +1,7 @@
 """Builds and searches a version's data subject index, and defines which spellings of an ID are equivalent.
 
 The index lists the people that the version contains decisions about. It consists of one line of JSON, followed by the
-keyed hash of each subject in ascending order. The bridge builds the index, and the node stores it (see
+keyed hash of each subject in ascending order. The step builds the index, and the node stores it (see
 `comity.node.node_dir.subject_indexes`).
 
 Spec: docs/spec/execution.md section 12.1.

@@ -2,8 +2,8 @@
 
 The results come from the same functions that evaluate approvals during a vote, even before anyone has signed one.
 
-These functions run in the core's thread. Their results reflect how this node would vote right now. The other members
-evaluate an intent with the records that they have when they receive the vote request.
+These functions run in the node's worker thread. Their results reflect how this node would vote right now. The other
+members evaluate an intent with the records that they have when they receive the vote request.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Selects the automation credential and environment for previews, and for runs without a credential or ticket.
 
-These functions run on the core. The environment is production, unless the node has only ever had automation credentials
-for previews, as in the coalition that `comity dev` creates.
+These functions run in the node's worker thread. The environment is production, unless the node has only ever had
+automation credentials for previews, as in the coalition that `comity dev` creates.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ def get_default_environment(core: CoalitionCore) -> str:
 def is_isolated_environment(core: CoalitionCore, realm: str) -> bool:
     """Check whether the versions created in an environment are stored where the asset's regular readers don't look.
 
-    If an organization has never issued a credential for production, its previews are not isolated, because they can't
-    overwrite anything.
+    If an organization has never issued a credential for production, its previews are not isolated, because there are no
+    production versions that they could replace.
     """
     if realm == PRODUCTION or realm in ISOLATED_ENVIRONMENTS:
         return realm != PRODUCTION
@@ -79,7 +79,7 @@ def is_isolated_environment(core: CoalitionCore, realm: str) -> bool:
 
 
 def get_credential_environment(credential: Credential) -> str:
-    """Return the environment that runs under a credential use: production if it is covered, or else the first preview."""
+    """Return the environment for runs under a credential: production if it covers that, or else its first preview."""
     return PRODUCTION if PRODUCTION in credential.realms else credential.realms[0]
 
 

@@ -81,7 +81,7 @@ def _explain_empty_output(reason: CodedReason, causes: Sequence[Cause]) -> Coded
 
 
 def annotate_causes_with_outcomes(core: CoalitionCore, causes: Iterable[CodedReason]) -> list[VoteCause]:
-    """Convert causes to machine-readable dicts, each with the outcome that its rule requires under `mode`."""
+    """Convert causes to machine-readable dicts, each with a `mode` key for the outcome that its rule requires."""
     rule_outcomes = get_rule_outcomes(core)
     return [
         {**reason_to_json(cause), "mode": str(rule_outcomes.get((cause.rule, cause.code), ""))}

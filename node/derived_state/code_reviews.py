@@ -1,7 +1,7 @@
 """Determines the authors and reviews of an asset's code, what changed since its last review, and who can review it.
 
-These functions run on the core. Their results reflect how this node would vote right now, provided that the step's
-evidence includes the source code digest.
+These functions run in the node's worker thread. Their results reflect how this node would vote right now, provided that
+the step's evidence includes the source code digest.
 
 Spec: docs/spec/reviews.md.
 """
@@ -280,7 +280,7 @@ class CodeReviewState:
     def _find_previous_review(
         self, need: CodedReason | None
     ) -> tuple[CodeStatement | None, CodeChanges | None]:
-        """Return the latest valid or expired review of a different version of the asset's code, and the changes since."""
+        """Return the latest valid or expired review of another version of the asset's code, and the changes since."""
         core = self.core
         if self.intent is not None and self.intent.body.run.orchestrator == ORCHESTRATOR:
             return None, None
@@ -382,7 +382,7 @@ def list_missing_reviews(
 ) -> list[tuple[PartitionGroup, CodedReason]]:
     """List the partition groups of an intent that still need a code review, each paired with that need.
 
-    The needs come from `evaluations` if it is given, and otherwise from this organization's vote.
+    The needs come from the evaluations in `judgements` if any are given, and otherwise from this organization's vote.
     """
     vote = None if judgements else find_own_vote(core, intent.id)
     evaluated = zip(
@@ -448,7 +448,7 @@ def add_review_details_to_needs(
     """Return `needs`, extending each code review need with what changed, who can review it, and the command to run.
 
     Args:
-        evaluations: the evaluations from a dry run, whose intent was not submitted.
+        judgements: the evaluations from a dry run, whose intent was not submitted.
         asset: the only output that the needs refer to.
     """
     return [

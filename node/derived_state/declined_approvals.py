@@ -2,7 +2,7 @@
 
 A decline has no effect on the decision, because no vote reads it and no vote request refers to it. Anyone who is
 eligible may still approve, including the person who declined. A person is listed only if their approval would help now.
-These functions run on the core.
+These functions run in the node's worker thread.
 
 Spec: docs/spec/decision.md section 2.
 """

@@ -33,7 +33,7 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def get_export_kind(governance: Governance, asset: str) -> ExportKind | None:
-    """Return the kind of export that the policies define for an asset, or `None` if they don't treat it as an export."""
+    """Return the kind of export that the policies define for an asset, or `None` if they define none."""
     allowlist = governance.get_export_allowlist(asset)
     if allowlist is not None:
         return "listed" if allowlist else "unlisted"
@@ -196,7 +196,8 @@ def _find_withheld_personal_columns(permitted: PermittedGroup, governance: Gover
 def add_node_details_to_exports(core: CoalitionCore, outputs: list[PermittedOutput]) -> list[PermittedOutput]:
     """Return `outputs` with node-specific details added to their export terms.
 
-    The details include the columns that the node has already recorded, and the review command for this coalition.
+    The details include the columns that the step need not profile again, the policy's allowlist, and the review command
+    for this coalition.
     """
     terms = {output.asset: output.export for output in outputs if output.export is not None}
     if not terms:

@@ -85,7 +85,7 @@ class HeldRun:
 
 
 def get_held_run_store(core: CoalitionCore) -> Store:
-    """Return the store that contains the held runs. It is the first coalition's, because runs belong to no coalition."""
+    """Return the store for held runs. A run belongs to no coalition, so the first coalition's store is used."""
     return core.coalitions.first.store
 
 

@@ -4,7 +4,7 @@ A click in an orchestrator's UI proves nothing about who clicked. If a policy re
 the step until there is a launch ticket. Someone then signs a ticket for the held run, and the run continues under their
 credential.
 
-These functions run on the core.
+These functions run in the node's worker thread.
 """
 
 from __future__ import annotations

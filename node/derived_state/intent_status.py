@@ -140,7 +140,7 @@ def summarize_intent_inputs(
 ) -> dict[str, IntentInput]:
     """Summarize an intent's inputs for display, keyed by the ID of each input's materialization record.
 
-    If `limit` is given, only that many inputs are included, in ID order.
+    If `most` is given, only that many inputs are included, in ID order.
     """
     return {
         record_id.hex(): _summarize_input(core, record_id)

@@ -1,6 +1,6 @@
 """Lists pooled queries and the versions that they produced, and explains why a site declines a query.
 
-These functions run on the core.
+These functions run in the node's worker thread.
 
 Spec: docs/spec/pooling.md section 3.
 """

@@ -1,4 +1,7 @@
-"""Lists the assets that partners publish, with their latest versions and states. The functions run on the core."""
+"""Lists the assets that partners publish, with their latest versions and states.
+
+These functions run in the node's worker thread.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Resolves an asset name, a record ID, or an ID prefix that a user entered to a record."""
+"""Finds the record that a user refers to by an asset name, a record ID, or an ID prefix."""
 
 from __future__ import annotations
 

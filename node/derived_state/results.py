@@ -112,9 +112,9 @@ def is_subject_to_version_approval(core: CoalitionCore, version: VersionRecord, 
 def list_shareable_records(
     core: CoalitionCore, version: VersionRecord, member: str
 ) -> list[tuple[CoalitionCore, VersionRecord]]:
-    """Return a version's record in each coalition through which the version could be released to `member`.
+    """Return a version's records in the coalitions through which the version could be released to `member`.
 
-    `member` may also be `EVERYBODY`.
+    For a specific member, only the first such coalition is included. `member` may also be `EVERYBODY`.
     """
     records, present = list_records_across_coalitions(core, version), core.coalitions.list_active_cores()
     if member != EVERYBODY:
@@ -271,7 +271,8 @@ def merge_release_blockers(blockers: Iterable[ReleaseNeeds]) -> ReleaseNeeds:
 def _explain_outdated_permit(core: CoalitionCore, version: VersionRecord) -> str:
     """Explain why a version's permit is outdated, or return an empty string if it is not.
 
-    The possible reasons are a missing permit, an invalidated input, a restore from backup, and a change of rules.
+    The possible reasons are a missing permit, an invalidated version or input, a restore from backup, and a change of
+    rules.
     """
     record_set, state = core.record_set, version.header.governance
     permit = record_set.get(version.body.permit, Permit)

@@ -18,7 +18,7 @@ PROFILE_ROWS_MIN: Final = 1_000
 
 
 def decode_returned_columns(row: ReturnedColumnsRow) -> ReturnedColumns:
-    """Decode the list of columns that a step returned from a database row.
+    """Decode a database row that lists the columns that a step returned.
 
     Corrupted data is treated as an empty list, and the next run overwrites it.
     """

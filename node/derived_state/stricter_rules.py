@@ -93,9 +93,8 @@ def explain_stricter_rules(core: CoalitionCore, version: VerifiedRecord[Material
             f" {format_truncated_list([*map(unescape_column_name, stricter.columns)])}"
         )
     if stricter.obligations:
-        return (
-            f"{rules} require the step to"
-            f" {format_truncated_list([convert_obligation_to_reason(obligation).describe() for obligation in stricter.obligations])}"
+        return f"{rules} require the step to " + format_truncated_list(
+            [convert_obligation_to_reason(obligation).describe() for obligation in stricter.obligations]
         )
     return f"{rules} refuse it" if stricter.refuses else ""
 

@@ -16,7 +16,7 @@ def find_undeclared_assets(core: CoalitionCore, request: TableReadRequest) -> Ta
     Nothing needs to be declared in audit mode.
 
     Raises:
-        `RequestRefusedError`: if a coalition whose data is corrupted may govern the table.
+        `RequestRefusedError`: if an unavailable coalition may govern the table.
     """
     audit_mode, outputs = core.read_audit_mode(), [resolve_asset_id(core, name) for name in request.outputs]
     if all(map(audit_mode.covers, outputs)):

@@ -43,7 +43,7 @@ def convert_error_to_cause(refusal: RequestRefusedError) -> CodedReason:
 
 
 def require_confirmed_credential(core: CoalitionCore, credential: bytes) -> None:
-    """Refuse a credential that the node does not trust because it was restored from a backup.
+    """Refuse a credential that is no longer trusted because the node was restored from a backup.
 
     Raises:
         `RequestRefusedError`: `credential_missing` if the credential is treated as revoked or suspended, or

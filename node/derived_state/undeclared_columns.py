@@ -176,8 +176,8 @@ def _collect_classified_columns(
         extra_inputs: A function that returns the inputs of a partition group that the intent does not list.
 
     Returns:
-        For each output, a mapping from column key to one of the column's classes, and a mapping from column key to
-            column name for the names that are known.
+        A list with one mapping per output, from column key to one of the column's classes, and a single mapping from
+        column key to column name for the names that are known.
     """
     governance = core.record_set.get_governance()
     if governance is None or governance.edition < Edition.THIRD:

@@ -100,7 +100,7 @@ class DevMember:
 
     @property
     def log(self) -> Path:
-        """The path of the node's log file, which is outside the node directory because that directory may be missing."""
+        """The path of the node's log file. It is outside the node directory, which may be missing."""
         return self.home.path.parent / "logs" / f"{self.name}.log"
 
 

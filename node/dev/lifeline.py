@@ -87,7 +87,7 @@ def run_with_lifeline(argv: Sequence[str]) -> int:
     # group.
     early_signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: early_signals.append(number))
-    process = subprocess.Popen(list(argv), stdin=subprocess.DEVNULL, start_new_session=True)  # noqa: S603  caller's command
+    process = subprocess.Popen(list(argv), stdin=subprocess.DEVNULL, start_new_session=True)  # noqa: S603  as requested
     try:
         signal.signal(signal.SIGTERM, exit_on_signal)
         for number in early_signals:
