@@ -1,6 +1,7 @@
 """Selects the intents and copy events in an audit report's period, with the records needed for their rows.
 
-Those records include votes, approvals, declines, and asset versions.
+A copy event is an observation record about an asset version or its release to partners: a copy, an approval, a decline,
+a wait for approval, a view, or a deletion. The related records include votes, approvals, declines, and asset versions.
 """
 
 from __future__ import annotations

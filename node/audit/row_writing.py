@@ -59,7 +59,7 @@ class ReportWriter:
     def write_rows(
         self, candidates: Iterable[StoredRecord], progress: OnProgress, *, with_bundles: bool
     ) -> None:
-        """Write the report rows for the intents and copy events in `candidates`, with their bundles and policy files."""
+        """Write the rows for the intents and copy events in `candidates`, with their bundles and policy files."""
         query, store = self.audit.question, self.store
         total = store.count("intent", query.since, query.before)
         for name in ("policies", "bundles")[: 1 + with_bundles]:

@@ -70,6 +70,8 @@ COPY_EVENT_OUTCOMES: Final = {
 class RowSource:
     """An intent or copy event, together with the related records from which its audit report rows are derived.
 
+    A copy event is an observation record about a version's release, such as a copy, an approval, or a deletion.
+
     Attributes:
         proofs: by asset, the IDs of the records that prove the findings in the rows. `derive_rows` fills this in.
     """
@@ -195,7 +197,7 @@ class IntentRowBuilder:
         self._holder = past.describe_credential_holder(self.intent.body.credential)
 
     def iter_rows(self) -> Iterator[ReportRow]:
-        """Yield each asset's report rows in time order: its decisions, approvals and declines, and any pending status."""
+        """Yield each asset's rows in time order: its decisions, approvals, declines, and any pending status."""
         responses = [
             response
             for response in self.responses
@@ -381,7 +383,7 @@ class IntentRowBuilder:
     def _build_approver_response_row(
         self, response: StoredRecord, rows: list[ReportRow], *, is_active: bool
     ) -> ReportRow:
-        """Build the report row for an approval or a decline, copying the classes and epoch from the asset's next row."""
+        """Build the row for an approval or a decline, copying the classes and epoch from the asset's next row."""
         at, who, is_approval = (
             format_utc_timestamp(response.header.at),
             (self.past.describe_approver(response),),
@@ -423,7 +425,7 @@ class IntentRowBuilder:
     def _add_approvers_and_decliners(
         self, row: ReportRow, approvals: list[StoredRecord], until: int | None
     ) -> None:
-        """Add to `row` who approved, and who had declined by the time `until`, even if they later changed their minds."""
+        """Add to `row` who approved, and who had declined by the time `until`, regardless of later responses."""
         declines = [
             response
             for response in self.responses
@@ -577,7 +579,10 @@ class IntentRowBuilder:
         ]
 
     def add_versions(self, row: ReportRow, results: list[StoredRecord]) -> list[StoredRecord]:
-        """Add the committed versions in `results`, and any records that roll them back, to `row`. Return the versions."""
+        """Add the committed versions in `results` to `row`, and return them.
+
+        The other records in `results`, such as rollbacks, are listed in `row.taken_back`.
+        """
         versions = [record for record in results if record.header.outcome == "promoted"]
         row.versions = tuple(version.id.hex() for version in versions)
         later = (record.header for record in results if record.header.outcome != "promoted")

@@ -84,7 +84,10 @@ class ReportStatement(FolderStatement, kw_only=True):
 
 
 def read_report_statement(folder: Path) -> ReportStatement:
-    """Read and validate an audit report's `statement.json`. Call `verify_folder_statement` first to check its signature."""
+    """Read and validate an audit report's `statement.json`.
+
+    Call `verify_folder_statement` first to check the statement's signature.
+    """
     audit = decode_report_json((folder / STATEMENT_FILE).read_bytes(), ReportStatement, STATEMENT_FILE)
     if (audit.log is None) != (audit.v in (1, 2)):
         raise build_folder_error(f"{STATEMENT_FILE} does not have the fields that format {audit.v} requires")

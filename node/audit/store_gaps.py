@@ -20,7 +20,7 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 LISTED_FINDINGS_MAX: Final = 1_000
 """The maximum number of findings to list. Additional findings are only counted."""
 PAGES_MAX: Final = 100_000
-"""The maximum number of pages of votes to request from one member, which is a hundred million votes."""
+"""The maximum number of pages of votes to request from one member, enough for a hundred million votes."""
 _LEGACY_RESTORE_PREFIX: Final = "The store was restored or copied"
 """Formats up to 6 have no `restore_notes`. They mark a restore with an entry of `uncovered` that begins like this."""
 VotePageFetcher = Callable[[str, int, int, str], VoteComparisonResponse]

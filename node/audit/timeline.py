@@ -1,8 +1,8 @@
 """Builds an audit report's timeline of control changes, and the doubts that those changes raise.
 
 Control changes include changes to audit mode, rules, and members, as well as restores and prunings. A doubt is a reason
-why the report's headline cannot be green. Everything here follows from signed records, so `comity verify` can derive it
-again.
+why the report's headline (three yes-or-no questions at the top of the report) cannot be all "yes". Everything here
+follows from signed records, so `comity verify` can derive it again.
 """
 
 from __future__ import annotations

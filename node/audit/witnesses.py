@@ -79,7 +79,7 @@ def add_witness_confirmation(
 ) -> None:
     """Record in `verdict` how much of an audit report's period is confirmed by trusted witnesses' cosignatures.
 
-    The trusted witnesses are the coalition's members and `trusted_keys`, which the person verifying the report
+    The trusted witnesses are the coalition's members and the keys in `named`, which the person verifying the report
     specifies.
     """
     manifest, marks_by_witness = audit.log or LogManifest(), defaultdict[str, list[LogTimestamp]](list)

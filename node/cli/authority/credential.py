@@ -274,7 +274,7 @@ def list_credential_warnings(signing: SigningContext, body: Credential, *, named
     """Return warnings about parts of a credential that have no effect, or may not have the intended effect.
 
     Args:
-        assets_specified: whether the user specified the assets. The default is all of the organization's assets.
+        named: whether the user specified the assets. The default is all of the organization's assets.
     """
     from comity.node.signing.known_names import load_known_names
     from comity.protocol.decision_inputs.extracts import get_extract_source
@@ -480,10 +480,10 @@ def _print_remaining_credentials(console: Console, others: tuple[str, ...], *, i
 def _prepare_counterpart_revocations(
     signing: SigningContext, credential: str, reason: str, at: SigningOptions, *, should_sign: bool
 ) -> tuple[list[dict[str, str]], list[SignedRecord]]:
-    """List a credential's renewals, and the records for the same holder and key in other coalitions.
+    """List the records for the same holder and key as `credential` in other coalitions, and optionally revoke them.
 
-    If `should_sign` is true, also sign a revocation for each of these records. With `--coalition`, the records in other
-    coalitions are not revoked.
+    If `should_sign` is true, also list the credential's renewals, and sign a revocation for each listed record. With
+    `--coalition`, the records in other coalitions are listed but not revoked.
 
     Returns:
         A summary of each record, and the signed revocations.

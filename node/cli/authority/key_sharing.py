@@ -154,7 +154,10 @@ def _select_key_coalition_ids(
 def _store_shared_key(
     signing: SigningContext, purpose: str, coalitions: list[bytes], key: bytes
 ) -> list[str]:
-    """Save a shared pseudonym key for the first of `coalitions`, unless it already applies there. Return any warnings."""
+    """Save a shared pseudonym key for the first of `coalitions`, and return any warnings.
+
+    The key isn't saved again if it already applies to that coalition.
+    """
     from comity.node.node_dir.data_keys import get_shared_key_path, load_shared_key
     from comity.node.node_dir.private_files import write_file
 

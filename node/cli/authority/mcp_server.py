@@ -53,7 +53,10 @@ class ToolCaller:
     def call(
         self, tool: str, arguments: dict[str, Any], cancel: CancellationToken | None = None
     ) -> dict[str, Any]:
-        """Call an agent tool on the node and return its response. Comity errors are returned as responses, not raised."""
+        """Call an agent tool on the node and return its response.
+
+        Comity errors are returned as responses instead of being raised.
+        """
         try:
             client, request = self.client(), ToolCallRequest(tool, arguments, secrets.token_hex(16))
             try:
@@ -135,7 +138,7 @@ def _build_tool_definition(name: str) -> types.Tool:
 
 
 def serve(caller: ToolCaller) -> None:
-    """Run the MCP server on standard input and output. When the input closes, cancel any calls in progress and return."""
+    """Run the MCP server on stdin and stdout until stdin closes, which cancels any calls in progress."""
 
     async def list_tools(_context: ServerRequestContext[Any], _params: object) -> types.ListToolsResult:
         return types.ListToolsResult(tools=[_build_tool_definition(name) for name in TOOLS])

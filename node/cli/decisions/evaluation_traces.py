@@ -227,7 +227,7 @@ def _print_partition_group(out: Console, group: EvaluatedAsset) -> None:
 
 
 def _print_weight(out: Console, weight: EvaluatedWeight, minimum: int) -> None:
-    """Print a request's weight (its confidence score, from 0 to 1), the required minimum, and the contributing factors."""
+    """Print a request's weight (a confidence score from 0 to 1), the factors behind it, and the required minimum."""
     parts = [
         f"{part['ppm'] / 1e6:g} because {_WEIGHT_FACTOR_PHRASES.get(part['code'], part['code']).format(part['source'])}"
         for part in weight["terms"]

@@ -56,8 +56,8 @@ ID_DIGITS: Final = 12
 def format_asset_partitions(rows: Iterable[RequestedAsset], wanted: str = "", own_member: str = "") -> str:
     """Format assets and their partitions for a table cell, such as `released` or `pooled@2026-01-01,2026-01-02`.
 
-    A long list is truncated, and assets that match `asset_pattern` come first. Assets that belong to `own_member` are
-    shown without the member's domain.
+    A long list is truncated, and assets that match the pattern `wanted` come first. Assets that belong to `own_member`
+    are shown without the member's domain.
     """
     return _format_truncated_assets(rows, wanted, lambda row: _format_asset_with_partitions(row, own_member))
 
@@ -383,7 +383,7 @@ def _print_distinguishing_details(out: Console, intent: WaitingIntent) -> None:
 
 
 def print_waiting_intents(out: Console, rows: list[WaitingIntent], member: str) -> None:
-    """Print the waiting intents of this organization (`member`), and the partners' intents that its people may approve."""
+    """Print the waiting intents of this organization (`member`), and partners' intents that it may approve."""
     if not rows:
         out.print("Nothing is waiting.")
     for intent in rows:

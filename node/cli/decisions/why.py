@@ -87,7 +87,8 @@ INVALID_STATE_PHRASES: Final = {
 }
 
 _INPUT_RESTRICTED_CODE: Final = "input_restricted"
-"""The reason code for a step whose own function failed, as opposed to a step that the orchestrator integration refused.
+"""The reason code for a step whose own function failed after reading restricted data. Such a step is reported as
+failed, because the orchestrator integration didn't refuse it.
 """
 _DISCARD_CODE_FAMILIES: Final[tuple[Family, ...]] = ("bridge", "cause", "node")
 """The families of codes that explain why a staged output was discarded. They come from the orchestrator integration or
@@ -704,7 +705,8 @@ def _print_tier_advice(out: Console, intent: IntentDetails) -> None:
         deciding = next((line["check"] for line in evidence.get("lines", ()) if line["deciding"]), "")
         if deciding == "code" and "code_recognised" in evidence:
             out.print(
-                f"      {_UNRECOGNIZED_CODE_MESSAGES[evidence['code_recognised'], evidence['distributions_recognised']]}"
+                "      "
+                f"{_UNRECOGNIZED_CODE_MESSAGES[evidence['code_recognised'], evidence['distributions_recognised']]}"
             )
         if not evidence.get("publishers"):
             out.print(

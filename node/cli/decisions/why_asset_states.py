@@ -114,7 +114,8 @@ class AssetSummary:
         columns: the columns listed in the materialization record.
         is_checked: whether the step wrote its table directly, and Comity only checked it.
         notes: additional sentences.
-        copies: the columns that copy an input column, and their sources, each with a sentence that mentions both.
+        copies: `(column, sentence)` pairs, for each column that copies an input column and for each source column.
+            The sentence mentions both the copy and its source.
         withheld: the withheld columns, according to the materialization record or else the permit.
         absent_disallowed: the columns that the permit does not allow and that the step's table did not have.
         unnamed_count: the number of additional withheld columns, or `None` if the record does not say what the step
@@ -254,7 +255,7 @@ def is_outdated(explanation: WhyResponse) -> bool:
 
 
 def _list_latest_version_notes(explanation: WhyResponse, state: AssetState) -> list[str]:
-    """Return notes on what happened to an asset's latest version, unless the newest request's `state` already says so."""
+    """Return notes on what happened to an asset's latest version, unless the newest request's `state` covers it."""
     invalid_version, is_barred = explanation["wrong"], bool(explanation.get("barred"))
     is_earlier = (
         bool(explanation["actuation"]) and state < AssetState.TAINTED and state is not AssetState.INVALIDATED

@@ -107,7 +107,7 @@ def _format_pending_signers(status: Any) -> str:
 
 
 def print_coalition_warnings(out: Console, warnings: Sequence[Any], most: int | None = None) -> None:
-    """Print warnings about entries that are valid but possibly unintended, up to `limit` if it is given."""
+    """Print warnings about entries that are valid but possibly unintended, limited to the first `most` if given."""
     for warning in warnings[:most]:
         location = f":{warning['line']}:{warning['column']}" if warning["line"] else ""
         hint = f" ({warning['hint']})" if warning["hint"] else ""

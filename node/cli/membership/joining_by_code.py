@@ -71,8 +71,8 @@ _JOIN_BY_FILE_HINT: Final = (
     " Once all members have signed, you can also join using any member's coalition.toml."
 )
 _GATHERED_STAGE: Final = "gathered"
-"""A pseudo-stage that any response counts as having reached, in addition to its own stage, if it lists all founding
-members.
+"""A pseudo-stage for `wait_for_stage`. A response that lists all founding members matches it, whatever stage the
+response itself reports.
 """
 _NEW_CODE_HINT: Final = "Ask the inviter for a new code."
 
@@ -382,7 +382,11 @@ class _InviterClient:
         raise _build_expired_error(code)
 
     def _describe_pending_parties(self, response: InviterResponse) -> str:
-        """Describe who the invitee is waiting for, or raise `RequestRefusedError` if the invitation is no longer open."""
+        """Describe who the invitee is waiting for.
+
+        Raises:
+            `RequestRefusedError`: if the invitation is no longer open.
+        """
         match response.stage:
             case "waiting" if response.founders.awaited:
                 return ", ".join(response.founders.awaited)

@@ -1,1 +1,4 @@
-"""Commands that create, run, and grant access to a node: `comity init`, `node`, `config`, `worker`, and `page`."""
+"""Commands that create, run, maintain, and grant access to a node.
+
+These are `comity init`, `node`, `config`, `renew`, `worker`, and `page`.
+"""

@@ -29,8 +29,8 @@ from comity.protocol.errors import ConfigError
 app = create_command_group()
 
 DAYS_MIN: Final = 30
-"""The minimum for `--older-than`. Votes on an undecided intent are requested for up to a week, and a permit is used
-within an hour.
+"""The minimum for `--older-than`, in days. Intents that old are no longer active, because votes on an undecided intent
+are requested for up to a week, and a permit is used within an hour.
 """
 MIB: Final = 1_048_576
 ASSETS_SHOWN_MAX: Final = 5

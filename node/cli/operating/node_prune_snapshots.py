@@ -45,7 +45,10 @@ _RECORD_TABLE_HINT: Final = (
 
 
 def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, yes: bool) -> None:
-    """Delete a table's old snapshots and files after confirmation, and scan the remaining files for withheld data."""
+    """Print how much of a table's history can be removed, and delete those snapshots and files after confirmation.
+
+    The remaining files are then scanned for withheld data.
+    """
 
     def open_history() -> TableHistory:
         return IcebergHistory(catalog, name) if catalog else DeltaHistory(name)
@@ -167,7 +170,7 @@ def _is_column_withheld(intent: ExplainedIntent, asset: str, column: str) -> boo
 def _collect_permitted_outputs(
     at: CommonOptions, asset: str, versions: list[LineageVersion]
 ) -> list[PermittedOutput]:
-    """Return what the asset may contain under the permit that it would get now and under its latest version's permit."""
+    """Return the outputs allowed by the permit that the asset would get now, and by its latest version's permit."""
     request = build_step_request(None, StepOptions((asset,)))
     if versions:
         newest = versions[0]
@@ -189,7 +192,7 @@ def _collect_permitted_outputs(
     ]
     if versions:
         version = versions[0]
-        # If the current policy yields no classes, only the recorded columns are known to be permitted.
+        # If the current policy permits no output, only the recorded columns are known to be permitted.
         columns = [] if permits else [unescape_column_name(name) for name in version["columns"]]
         withheld = _list_forbidden_columns(version) if permits else []
         keys = "".join(compute_column_key(name).hex() for name in withheld)

@@ -249,7 +249,7 @@ def _fetch_other_coalition_exports(
 def _suggest_from_other_coalition(
     reviews: list[_ExportReview], other_export: ExportState, coalition: str
 ) -> None:
-    """Suggest keeping or withholding columns to match another coalition's decisions for the same export.
+    """Suggest keeping, masking, or withholding columns to match another coalition's decisions for the same export.
 
     Keeping a personal column is never suggested, because the user must choose that explicitly.
     """

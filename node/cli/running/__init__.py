@@ -1,4 +1,4 @@
-"""Commands that run work or adopt existing data.
+"""Commands that run work, adopt existing data, or share data with partners.
 
-These are `comity exec`, `launch`, `adopt`, `preview`, `dev`, `pool`, and `offer`.
+These are `comity exec`, `launch`, `adopt`, `preview`, `dev`, `pool`, `offer`, and `share`.
 """

@@ -286,7 +286,7 @@ class _DevSession:
         return setup
 
     def _run_or_wait(self, processes: DevProcesses) -> dict[str, Any]:
-        """Run the project once if that was requested, or else wait until Ctrl-C or until the Dagster webserver exits."""
+        """Run the project once if that was requested, or else wait for Ctrl-C or for the Dagster webserver to exit."""
         from comity.node.dev.dagster_processes import RUN_S_MAX, read_program_response
         from comity.node.dev.lifeline import GRACE_PERIOD_S
 

@@ -120,7 +120,7 @@ class RootCommandGroup(TyperGroup):
     """The top-level `comity` command group. With `--json`, it reports usage errors as JSON, like any other error."""
 
     def invoke(self, ctx: Any) -> Any:
-        """Run a command, replacing Typer's message for an invalid option value with one that states the allowed values."""
+        """Run a command, rewording Typer's error for an invalid option value to state the allowed values."""
         try:
             return super().invoke(ctx)
         except typer.BadParameter as exc:

@@ -36,7 +36,10 @@ def format_time(seconds: int) -> str:
 
 
 def format_time_to_minute(seconds: int) -> str:
-    """Format Unix seconds as a UTC time without seconds, for a table cell. `--since` and `--before` accept this format."""
+    """Format a Unix timestamp for a table cell, in UTC and to the minute.
+
+    `--since` and `--before` accept this format.
+    """
     return f"{format_time(seconds)[:16]}Z" if seconds else "-"
 
 
