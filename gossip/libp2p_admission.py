@@ -63,7 +63,7 @@ class MessageAdmission:
         self._newest_sequence_numbers: dict[bytes, int] = {}
 
     def is_well_formed(self, msg: rpc_pb2.Message) -> bool:
-        """Check that a message claims a member as its author, has only the expected topic, and meets the size limits."""
+        """Check whether a message claims a member as author, has only the expected topic, and meets the size limits."""
         return (
             len(msg.seqno) == SEQUENCE_BYTES
             and len(msg.signature) == SIGNATURE_BYTES

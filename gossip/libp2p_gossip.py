@@ -36,14 +36,14 @@ from comity.protocol.errors import LocalProtocolError, TransportError
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICES_PER_S
 
 PROTOCOLS: Final = (TProtocol(str(PROTOCOL_ID_V11)),)
-"""Only version 1.1 is offered. Version 1.2 doubles the message count and CPU use for a saving that small notices don't
-need, and no other implementation supports 1.4 or 2.0.
+"""Only version 1.1 is offered. Version 1.2 doubles the message count and CPU use for a saving that Comity's small
+messages don't need, and no other implementation supports 1.4 or 2.0.
 """
 DEGREE, DEGREE_LOW, DEGREE_HIGH = 6, 4, 12
 HEARTBEAT_S: Final = 1
 """The interval between mesh repairs. libp2p's default is 120 seconds."""
 RPC_BYTES_MAX: Final = 65_536
-"""The maximum size of one RPC from a peer, which is enough for a few notices and the control messages for one topic."""
+"""The maximum size of one RPC from a peer, enough for a few gossip messages and one topic's control messages."""
 CONTROLS_PER_S: Final = 10
 """The number of control messages read per second from one peer. A single-topic mesh needs one per heartbeat."""
 CONTROL_ENTRIES_MAX: Final = 4

@@ -457,8 +457,8 @@ class MembersSwarm(Swarm):
     async def dial(self, address: str, peer_id: PeerId) -> None:
         """Connect to a peer at one specific address.
 
-        libp2p's method for dialing by peer ID has three defects: it won't redial a peer that was down for 60 seconds,
-        each dial takes 0.25 seconds, and it tries only one of the peer's addresses.
+        libp2p's method for dialing by peer ID has three defects: it waits 60 seconds before redialing a peer that was
+        down, each dial takes 0.25 seconds, and it tries only one of the peer's addresses.
 
         Raises:
             `PeerKeyMismatchError`: if a different peer responds at the address.

@@ -76,7 +76,10 @@ def prepare_lake_outputs(
 
 
 class LakeInput:
-    """A Delta or Iceberg input whose partitions are verified from their files and then loaded by its IO manager."""
+    """A step input that is hashed from its files if it is a Delta or Iceberg table.
+
+    `load` works for any input, but checks only these tables for changes afterward.
+    """
 
     def __init__(self, course: StepLifecycle, name: str, manager: Any, context: dg.InputContext) -> None:
         self._lifecycle, self._name, self._manager, self._context = course, name, manager, context
@@ -104,7 +107,10 @@ class LakeInput:
             return lake.measure_content()
 
     def load(self) -> object:
-        """Load the input through its IO manager, and raise `ReadRefused` if the table has changed since verification."""
+        """Load the input through its IO manager.
+
+        Raises `ReadRefused` if a Delta or Iceberg table has changed since it was verified.
+        """
         value = self._manager.load_input(self._context)
         if self._hashed_tables and is_database_manager(self._manager):
             from comity.steps.tables.arrow import is_batch_reader, is_lazy_frame
@@ -150,7 +156,7 @@ class LakePartition:
     def measure_for_legacy_record(self, media_type: str) -> MeasuredVersion | None:
         """Hash the partition for comparison with a record whose digest was not computed from Delta or Iceberg files.
 
-        Returns `None` if the record has a lake table digest or no digest.
+        Returns `None` if the record's digest was computed from those files, or if the record has no digest.
         """
         if not media_type or media_type.startswith(LAKE_TABLE_MEDIA_TYPE):
             return None

@@ -129,7 +129,7 @@ class ManagedOutput(SavedOutput):
     def _check_and_measure(self, under_permit: OutputUnderPermit) -> MeasuredVersion:
         """Hash the output as its IO manager stores it, or at its declared location if no IO manager received it.
 
-        The data in both places must comply with the permit.
+        If the output has both an IO manager and a declared location, the data in each must comply with the permit.
         """
         location, summary, value_type = under_permit.location, self.value_summary, type(self.value)
         if summary is None:

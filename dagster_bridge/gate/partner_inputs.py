@@ -49,7 +49,10 @@ def complete_partner_assets(definitions: dg.Definitions) -> list[Any] | None:
 
 
 def find_undefined_inputs(definitions: dg.Definitions) -> Iterator[dg.AssetKey]:
-    """Yield the loaded inputs that look like partner assets, because their key starts with a domain, but are undefined."""
+    """Yield the keys of inputs that look like partner assets but are not defined anywhere.
+
+    A key looks like a partner asset's if it starts with a domain name. Inputs that aren't loaded are skipped.
+    """
     assets_defs = list(iter_executable_assets(definitions))
     defined = set(_iter_asset_keys((*(definitions.assets or ()), *assets_defs)))
     for assets in assets_defs:
@@ -91,7 +94,10 @@ def _is_listed_partner_asset(asset: object) -> bool:
 
 
 def _merge_specs(declared: dg.AssetSpec, listed: dg.AssetSpec) -> dg.AssetSpec:
-    """Merge the project's own spec for a partner asset with the spec from `partner_assets`, preferring the project's."""
+    """Merge the project's spec for a partner asset with the spec from `partner_assets`.
+
+    The project's values take precedence.
+    """
     metadata = {**listed.metadata, **declared.metadata}
     if declared.partitions_def is not None:
         metadata.pop(PARTITIONING, None)
@@ -103,6 +109,6 @@ def _merge_specs(declared: dg.AssetSpec, listed: dg.AssetSpec) -> dg.AssetSpec:
 
 
 def _build_placeholder(key: dg.AssetKey) -> dg.AssetSpec:
-    # `SHARED` sends a read to the writer's node, which reports the actual reason, instead of to a local store.
+    # `SHARED_KEY` sends a read to the writer's node, which reports the actual reason, instead of to a local store.
     metadata = {ASSET_KEY: "/".join(key.path), SHARED_KEY: True, UNAVAILABLE: _NOT_LISTED}
     return dg.AssetSpec(key, group_name="partners", metadata=metadata)

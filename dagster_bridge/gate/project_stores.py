@@ -145,9 +145,11 @@ class ProjectStores:
           loaded unverified.
         - Comity's IO managers (`VerifyingIOManager`) verify their own tables in `load_input`. They store other values
           in the files of a fallback IO manager. Those files are verified here, even with `unbound_reads="allow"`.
-        - Any other input is hashed as its IO manager stores it: as a lake table, a file, or the loaded value.
+        - Any other input is hashed as its IO manager stores it: as a Delta or Iceberg table, a file, or the loaded
+          value.
 
-        `LakeInput.load` has the IO manager load any kind of input. Only a lake table is checked again after that load.
+        Despite its name, `LakeInput.load` loads any kind of input through the IO manager. It rechecks only Delta and
+        Iceberg tables after loading.
         """
         if step is None:
             return manager.load_input(context)

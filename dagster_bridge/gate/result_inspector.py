@@ -26,7 +26,7 @@ RESERVED_PREFIX: Final = "comity/"
 
 @dataclass(frozen=True, slots=True)
 class StepResultInspector:
-    """An inspector that checks each result of a step's function before Dagster sees it. Implements `StepResultInspector`.
+    """A `ResultInspector` that checks each result of a step's function before Dagster sees it.
 
     Attributes:
         step: The governed step, or `None` if no policy covers the step.
@@ -62,7 +62,10 @@ class StepResultInspector:
         )
 
     def _report_check_result(self, evaluation: dg.AssetCheckEvaluation) -> None:
-        """Report an asset check's result, or log that it can't be recorded if the asset may be governed."""
+        """Submit an asset check's result to be recorded.
+
+        If the result can't be recorded and the asset may be governed, report that in the run's log.
+        """
         if self.step is not None and self.step.checks.submit_result(self.context, evaluation):
             return
         if is_in_test_mode() or (self.step is None and evaluation.passed):

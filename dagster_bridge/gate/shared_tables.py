@@ -111,7 +111,7 @@ def assemble_input_value(
 ) -> object:
     """Convert an input's per-partition tables into the value and type that the step's function expects.
 
-    `non_tabular` contains the values of any partitions that are not tables.
+    `others` contains the values of any partitions that are not tables.
     """
     from comity.steps.tables.data_frames import AS_STORED, RequestedTableType, disable_disk_spill
 

@@ -156,7 +156,7 @@ def _build_external_metadata(external_domain: str, key: dg.AssetKey) -> dict[str
 class SampleIOManager(dg.IOManager):
     """An IO manager that reads sample data for a partner's asset from `<folder>/<member>/<path>.csv` or `.parquet`.
 
-    If `prerequisite` describes something that the user must do first, every read fails with that advice.
+    If `lacking` describes something that the user must do first, every read fails with that advice.
     """
 
     def __init__(self, folder: Path, lacking: str = "") -> None:

@@ -111,7 +111,10 @@ def find_input_keys(graph: AssetGraph, keys: Collection[dg.AssetKey]) -> set[dg.
 
 
 def is_virtual(graph: AssetGraph, key: dg.AssetKey) -> bool:
-    """Check whether an asset is declared as a virtual view of its parents. Older Dagster releases have no such assets."""
+    """Check whether an asset is declared as a virtual view of its parents.
+
+    Older Dagster releases have no virtual assets.
+    """
     return graph.has(key) and bool(getattr(graph.get(key), "is_virtual", False))
 
 

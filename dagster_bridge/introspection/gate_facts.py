@@ -22,11 +22,10 @@ from comity.steps.storage.interfaces import Reversibility
 
 GATE_PREFIX: Final = "comity/gate/"
 FACTS_BYTES_MAX: Final = 4_194_304
-"""The maximum size of the serialized options, enough for tens of thousands of assets, each with a store and a purpose.
-"""
+"""The maximum size of the serialized options, enough for about 10,000 assets, each with a store and a purpose."""
 SOURCES_BYTES_MAX: Final = 2_097_152
-"""The maximum size of all assets' sources, which is half the limit for a request to the node. Above this size, only the
-steps send intents.
+"""The maximum size of the list of all assets' source files, which is half the limit for a request to the node. Above
+this size, the launcher sends no intents, and each step sends its own intent when it starts.
 """
 
 

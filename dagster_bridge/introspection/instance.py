@@ -83,7 +83,10 @@ ACTIVE_STATUSES: Final = tuple(
 
 
 def open_project_instance() -> dg.DagsterInstance:
-    """Return the project's Dagster instance, which tracks its partitions, or an ephemeral one without `DAGSTER_HOME`."""
+    """Return the project's Dagster instance, which tracks the project's partitions.
+
+    If `DAGSTER_HOME` is not set, return an empty, ephemeral instance.
+    """
     instance_class: Any = dg.DagsterInstance
     return cast(
         "dg.DagsterInstance", instance_class.get() if is_dagster_home_set() else instance_class.ephemeral()

@@ -5,7 +5,7 @@ op's function is replaced in place. Dagster's functions for loading inputs, stor
 too. This module also wraps the other non-public parts of Dagster's steps and definitions.
 
 `dagster_bridge/introspection/version_check.py` checks that the names used here exist in the installed Dagster. Tests
-fail if a new Dagster release uses them differently (tests/dagster_bridge/dagster_facts/test_canaries.py). Tested with
+fail if a new Dagster release uses them differently (tests/dagster_bridge/introspection/test_canaries.py). Tested with
 Dagster 1.12.0 and 1.13.
 """
 
@@ -82,7 +82,7 @@ class ComputeGate(Protocol):
     """The interface of a gate, which authorizes a step before its function runs and inspects the function's results."""
 
     def filter_event(self, context: StepExecutionContext, event: object) -> object:
-        """Return the part of an event reported by a step that Dagster may see, or raise if Dagster may see none of it."""
+        """Return the part of a step's event that Dagster may see, or raise an error if it may see nothing."""
         ...
 
     def on_step_failure(self, context: StepExecutionContext, error: BaseException) -> None:
@@ -114,7 +114,10 @@ class StorageHooks(Protocol):
         ...
 
     def redact_for_log(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
-        """Return the version of an output that Dagster's event log may see. The IO manager still gets all the metadata."""
+        """Return an output without the metadata that must not appear in Dagster's event log.
+
+        The IO manager still receives all of the metadata.
+        """
         ...
 
     def should_bypass_io_manager(self, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
@@ -210,7 +213,7 @@ def build_check_evaluation(
 
 
 def is_blocking_check(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
-    """Check whether an evaluation, or the definition of its asset check, says that the check blocks downstream assets."""
+    """Check whether an asset check blocks downstream assets, according to its evaluation or its definition."""
     spec = _get_check_specs(context).get(dg.AssetCheckKey(evaluation.asset_key, evaluation.check_name))
     return bool(evaluation.blocking) or (spec is not None and spec.blocking)
 
@@ -399,7 +402,7 @@ def _iter_jobs(definitions: dg.Definitions) -> Iterator[object]:
 
 
 def _iter_automation_targets(definitions: dg.Definitions) -> Iterator[AutomationTarget]:
-    """Yield the targets of schedules and sensors. A target may be a job that isn't listed elsewhere in the definitions."""
+    """Yield the targets of schedules and sensors, which may be jobs that the definitions don't otherwise list."""
     for schedule in definitions.schedules or ():
         if isinstance(schedule, dg.ScheduleDefinition):
             yield schedule.target
@@ -590,7 +593,10 @@ def install_dbt_hook() -> None:
 
 
 def _rewrite_dbt_command(command: Sequence[str]) -> Sequence[str]:
-    """Return the command that the current step runs in place of a dbt command, which is unchanged if it has no gate."""
+    """Return the command that the current step should run in place of a dbt command.
+
+    The command is unchanged if the step has no gate, which means that its op was not passed to `govern`.
+    """
     context = get_current_step()
     gate = get_op_gate(context.op_def) if context is not None else None
     return command if context is None or gate is None else gate.rewrite_dbt_command(context, command)

@@ -127,7 +127,7 @@ def _explain_unknown_partitioning_risk(
 
 
 def _are_chronologically_sortable(keys: Sequence[str]) -> bool:
-    """Check whether sorting the partition keys as strings puts them in chronological order, as it does for ISO dates."""
+    """Check whether the partition keys sort chronologically as strings, as ISO dates do."""
     return len(keys) == 1 or all(key[:4].isdecimal() and len(key) == len(keys[0]) for key in keys)
 
 

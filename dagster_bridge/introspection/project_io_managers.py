@@ -77,7 +77,7 @@ def clone_context_for_partition(
 ) -> dg.InputContext:
     """Copy an input context so that it loads a different partition outside of a run.
 
-    Dagster would create two instances if it built the context itself.
+    Having Dagster build a new context would create two Dagster instances.
     """
     clone: Any = copy.copy(context)
     clone._resources_cm = None

@@ -73,7 +73,7 @@ class AssetProducer:
         )
 
     def infer_value_type(self) -> type:
-        """Predict the type of the asset's value: `NoneType` if there is no value, or `object` if the type is unknown."""
+        """Predict the type of the asset's value: `NoneType` if there is no value, or `object` if unknown."""
         if self.output.dagster_type.is_nothing:
             return NoneType
         value_type: Any = self.output.dagster_type.typing_type

@@ -136,7 +136,7 @@ def get_step_outputs_and_ancestors(context: StepExecutionContext) -> tuple[froze
 def _find_runs_that_started_graph(context: StepExecutionContext, resumes: Iterable[str]) -> tuple[str, ...]:
     """Return the IDs of the runs in which earlier ops of this step's graph-backed asset may have started.
 
-    The result is empty if this step starts the graph from the beginning.
+    The result is empty if the step is not part of a graph, or if it is a retry that starts the graph over.
     """
     if context.node_handle.parent is None:
         return ()

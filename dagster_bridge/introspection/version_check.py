@@ -1,7 +1,7 @@
 """Checks that the installed Dagster version is supported and has the internal APIs that Comity uses.
 
 Only the modules in this package use those APIs. `explain_import_errors` checks the names that a module imports, and
-`check_dagster_compatibility` checks all other names. Neither function imports a module that the bridge wouldn't use
+`check_dagster_compatibility` checks all other names. Neither function imports a module that Comity wouldn't use
 anyway.
 """
 
@@ -147,14 +147,14 @@ _REQUIRED_NAMES: Final[Mapping[str, Mapping[str, int]]] = {
     "dagster._core.storage.dagster_run:DagsterRun": {"remote_job_origin": _EXISTS_ONLY},
     "dagster._serdes:ConfigurableClassData": {"rehydrate": 2},
 }
-"""The Dagster names that the bridge relies on, keyed by module or class. A number is the argument count with which the
-bridge calls or replaces that function. `_INSTANCE_ATTRIBUTE` marks an attribute that is set in `__init__`.
+"""The Dagster names that Comity relies on, keyed by module or class. A positive number is the argument count with which
+Comity calls or replaces that function. `_INSTANCE_ATTRIBUTE` marks an attribute that is set in `__init__`.
 """
 _REQUIRED_DBT_NAMES: Final[Mapping[str, Mapping[str, int]]] = {
     "dagster_dbt:DbtCliResource": {DBT_VERSION: _EXISTS_ONLY},
     "dagster_dbt.core.dbt_cli_invocation:DbtCliInvocation": {"run": _EXISTS_ONLY},
 }
-"""The `dagster-dbt` names that the bridge relies on. They are checked only if the project has imported that package."""
+"""The `dagster-dbt` names that Comity relies on. They are checked only if the project has imported that package."""
 
 
 @contextlib.contextmanager

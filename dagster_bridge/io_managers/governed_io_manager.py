@@ -197,10 +197,10 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         return is_table or (requested_type.by_partition and bool(permitted.partition))
 
     def may_hold(self, kind: type, permitted: PermittedOutput) -> bool:
-        """Check whether this IO manager's store may accept values of a type. The gate calls this instead of `holds`.
+        """Check whether this IO manager's store may accept values of a type.
 
-        A subclass written before Comity 0.3.0 may override `holds` to accept only values, in which case the override is
-        skipped.
+        Comity calls this method instead of `holds`, because a subclass written before Comity 0.3.0 may override `holds`
+        with a signature that takes a value and not a type. Such an override is skipped.
         """
         takes_value = "value" in signature(self.holds).parameters
         return self._may_be_tabular_type(kind, permitted) if takes_value else self.holds(kind, permitted)
@@ -217,7 +217,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     def has_location_for(self, name: str) -> bool:
         """Check whether this IO manager reads a partner's asset from an exchange.
 
-        If it doesn't, the gate fetches the asset from the partner's node.
+        If it doesn't, Comity fetches the asset from the partner's node.
         """
         return self._build_store().has_location_for(name)
 
@@ -240,8 +240,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         """Check that an asset's permitted outputs can be written, given either the step or its execution mode.
 
         Raises:
-            WriteRefused: if the store has no location for an output, or this version can't meet an obligation in the
-                permit.
+            WriteRefused: if the store has no location for an output, or this release of Comity can't meet an
+                obligation in the permit.
         """
         has_way = "way" in named or any(isinstance(argument, str) for argument in given)
         check: Callable[..., None] = self._check_writable_in_mode if has_way else self._check_writable_in_step

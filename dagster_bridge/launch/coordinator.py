@@ -97,7 +97,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
 
     @property
     def dequeue_interval_seconds(self) -> int:
-        """Dagster's dequeue interval setting. Reading it marks this coordinator as the daemon's instance.
+        """Dagster's dequeue interval setting. Reading it marks this coordinator as running in the daemon.
 
         Dagster reads the setting only when it creates the queue's daemon.
         """
@@ -271,7 +271,10 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
             self._instance.report_run_failed(run, message)
 
     def _is_run_unchanged(self, run: dg.DagsterRun) -> bool:
-        """Check that a run's status and tags are unchanged since it was read, as it may have been launched meanwhile."""
+        """Check whether a run's stored status and tags still match `run`.
+
+        Since `run` was read, it may have been passed to the inner launcher or may have started.
+        """
         current = self._instance.get_run_by_id(run.run_id)
         return current is not None and (current.status, current.tags) == (run.status, run.tags)
 

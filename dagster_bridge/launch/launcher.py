@@ -244,7 +244,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         return type(self._inner)
 
     def __getattr__(self, name: str) -> Any:
-        """Look up an attribute that this class doesn't define on the inner launcher."""
+        """Delegate to the inner launcher for any attribute that this class doesn't define."""
         if name == "_inner":
             # `_inner` isn't set yet, so looking it up here would recurse forever.
             raise AttributeError(name)

@@ -178,7 +178,7 @@ def _extract_sql_identifiers(metadata: Mapping[str, Any]) -> set[str]:
 
 
 def _is_non_tabular_output(assets: dg.AssetsDefinition, output: str, metadata: Mapping[str, Any]) -> bool:
-    """Check whether an asset's type or code shows that it returns no table, or dbt builds it without a query."""
+    """Check whether an asset's type or code shows that it returns no table, or it is a dbt seed or Python model."""
     if DBT_ID in metadata:
         model = get_dbt_node(metadata)
         return bool(model.get("resource_type") == "seed" or model.get("language") == "python")
