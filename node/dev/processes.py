@@ -34,7 +34,7 @@ CONNECT_TIMEOUT_S: Final = 60.0
 POLL_S: Final = 0.05
 """The polling interval for conditions that have no notification."""
 LINE_BYTES_MAX: Final = 16 * 1_048_576
-"""The maximum length of an output line. The description of a project with tens of thousands of assets is one line."""
+"""The maximum length of an output line. The description of a project with about 10,000 assets is one line."""
 TAIL_LINES: Final = 12
 TAIL_BYTES: Final = 8_192
 
@@ -95,7 +95,7 @@ class ChildProcess:
                 self.process.stdin.flush()
 
     def format_log_tail(self) -> str:
-        """Format the last lines of the process's log for appending to an error message, or return "" if there are none."""
+        """Format the last lines of the process's log to append to an error message. Empty if the log has no lines."""
         try:
             lines = self.log.read_bytes()[-TAIL_BYTES:].decode(errors="replace").splitlines()[-TAIL_LINES:]
         except OSError:

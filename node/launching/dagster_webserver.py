@@ -227,7 +227,7 @@ class Webserver:
         job's assets are checked, and some of them may be unpartitioned even when a partition is given.
 
         Raises:
-            `ConfigError`: The assets are unpartitioned, don't have this partition, or require a partition.
+            ConfigError: The assets are unpartitioned, don't have this partition, or require a partition.
             OrchestratorError: The webserver didn't respond.
         """
         job = _build_job_selector(place)

@@ -32,7 +32,7 @@ log = structlog.get_logger("comity.node")
 class SignedAuditMode:
     """A callable that returns the audit mode patterns in effect, for a node that has a node directory.
 
-    It serves as a core's `CoalitionCore.observed`. No asset is in audit mode until `sync_audit_mode` has been called.
+    It backs `CoalitionCore.read_audit_mode`. No asset is in audit mode until `sync_audit_mode` has been called.
 
     Attributes:
         synced_state: The requested patterns, the day, and the policies for which `signed` was determined.

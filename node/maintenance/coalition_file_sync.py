@@ -107,8 +107,8 @@ class GovernanceRecords:
 def merge_governance_records(file: CoalitionFile, governance: GovernanceRecords) -> CoalitionFile:
     """Return a coalition file extended with the newer epochs, nodes, and keys that the node has learned about.
 
-    Node keys matter because draft epochs take them from the file, and a node can vote in ballots only with a key that
-    it has.
+    Node keys matter because draft epochs take them from the file, and a node can vote in ballots only with the key that
+    the epoch lists for it.
 
     Raises:
         `ConfigError`: if the node's chain of epochs differs from the file's.

@@ -21,7 +21,7 @@ Theory of operation:
 
 Crash points:
 
-All of this runs in the thread that owns the cores, so no other request is handled between two writes. However, each
+All of this runs on the node's worker thread, so no other request is handled between two writes. However, each
 coalition has its own store, and no transaction spans two stores. The node can crash at these points:
 
 - Between storing two intents. The stored intent links to a missing one, so `resolve_step_decision` fails and no work

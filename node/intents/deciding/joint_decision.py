@@ -196,7 +196,7 @@ def _compute_joint_outcome(
 def _select_decisive_responses(
     responses: Sequence[StepResponse], outcome: StepOutcome
 ) -> Sequence[StepResponse]:
-    """Return the responses that led to an outcome, with those for intents that the node itself withdrew last."""
+    """Return the coalitions' responses that led to an outcome, listing responses to withdrawn intents last."""
     decisive = [
         response
         for response in responses

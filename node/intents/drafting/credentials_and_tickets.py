@@ -48,7 +48,10 @@ class StepDefaults:
 
 
 def get_coalition_defaults(core: CoalitionCore, defaults: StepDefaults) -> StepDefaults:
-    """Return the step defaults for one coalition, using its own automation credential if the node has several."""
+    """Return the default purpose and credential for steps in one coalition.
+
+    If the node belongs to several coalitions, each has its own automation credential.
+    """
     return (
         replace(defaults, credential=get_default_credential_id(core))
         if core.coalitions.has_multiple

@@ -514,7 +514,7 @@ def _require_owner_consent(
 
 
 def _require_output_sealed(core: CoalitionCore, asset: str, data: Sequence[_VersionBatch]) -> None:
-    """Check that data that a recognized coalition seals flows only into an asset that this coalition also seals."""
+    """Refuse to let sealed data from a recognized coalition flow into an asset that this coalition does not seal."""
     source_cores = {source_core.coalition: source_core for source_core in list_recognized_source_cores(core)}
     for batch, vouched in ((batch, batch.vouched) for batch in data if batch.vouched is not None):
         source_core = source_cores[vouched.coalition]

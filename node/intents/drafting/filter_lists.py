@@ -1,4 +1,4 @@
-"""Adds the filter lists that a step's rules apply to its inputs, and refuses the step if a list may be stale."""
+"""Adds the filter lists that a step needs as extra inputs, and refuses the step if a list may be stale."""
 
 from __future__ import annotations
 

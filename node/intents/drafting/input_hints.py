@@ -12,7 +12,7 @@ from comity.node.messages.escaping import quote_for_shell
 
 
 def format_audit_mode_hint(core: CoalitionCore, asset: str) -> str:
-    """Return advice for an input that has no lineage because it is in audit mode, or `""` if it is not in audit mode."""
+    """Return advice for an input that lacks lineage because it is in audit mode, or `""` for any other input."""
     if not core.read_audit_mode().covers(asset):
         return ""
     name = quote_for_shell(format_local_asset_name(core, asset))

@@ -1,1 +1,1 @@
-"""Handles execution under a permit: reading inputs, starting work, recording and reporting versions, and copying them."""
+"""Handles work under a permit: input reads, start records, new versions, reports on them, and copies for partners."""

@@ -161,9 +161,9 @@ def _refuse_copy(
 ) -> ReleaseResponse:
     """Build the response that denies a copy, with the causes and the ID of any earlier release.
 
-    An attempt to copy is recorded. If the version needs per-version approval, the attempt also signs a record, once per
-    recipient, that the version is awaiting approval. If the version can never be exported, that is the only cause
-    reported.
+    If `copying` is set, the node remembers the blocked recipient in memory. If the version needs per-version approval,
+    the node also signs a record, once per recipient, that the version is awaiting approval. If the version can never be
+    exported, that is the only cause reported.
     """
     ((core, version),) = request.versions
     records = [

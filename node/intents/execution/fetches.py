@@ -1,6 +1,7 @@
 """Authorizes and records partners' downloads of shared files, and prepares this node's own download requests.
 
-Neither node stores any transfer state, so a download can resume at any offset.
+Neither node stores any transfer state, so a download can resume at any offset. These functions run on the worker
+thread.
 
 Spec: docs/spec/sharing.md.
 """

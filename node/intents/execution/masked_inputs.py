@@ -81,8 +81,7 @@ class InputMaskingAnalyzer:
 
     Args:
         core: The coalition that has the record of `intent`.
-        get_key_id: Returns the hex ID of the step's key of a given kind, or an empty string if the node has no such
-            key.
+        key_of: Returns the hex ID of the step's key of a given kind, or an empty string if the node has no such key.
     """
 
     def __init__(
@@ -139,7 +138,7 @@ class InputMaskingAnalyzer:
         """Return the masking already applied to a table's inputs, and a warning if their pseudonyms may not join.
 
         The step is refused if pseudonyms that should share a key do not. Pseudonyms for different purposes, or a mix of
-        private and shared keys, cause at most a warning.
+        this organization's own key and a shared key, cause at most a warning.
         """
         inputs = self._trace_inputs(asset)
         input_replacements, unmasked_columns = (
@@ -189,7 +188,7 @@ class InputMaskingAnalyzer:
         return self._inputs[asset]
 
     def _build_planned_input(self, asset: str) -> TracedInput:
-        """Describe another output of the same step as the input that it will become once its permit has been applied."""
+        """Describe another output of the same step as the input that it becomes after its permit is applied."""
         name, columns = format_local_asset_name(self._core, asset), self._outputs[asset].columns
         names = columns or {column for table in self._trace_inputs(asset) for column in table.columns}
         output_obligations = list(expand_class_obligations(self._obligations.get(asset, ()), sorted(names)))

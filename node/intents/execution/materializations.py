@@ -177,11 +177,12 @@ def _require_salted_digests(
     *,
     is_retry: bool,
 ) -> None:
-    """Refuse new versions of an asset if a digest lacks a required salt, which would let members confirm a guess.
+    """Refuse new versions of an asset if a digest lacks a required salt.
 
-    A salt is required if the asset is sealed, or if partners receive it only after per-version approval. Versions
-    without a content digest are accepted, as are retries of versions that are already recorded. `first_requests`
-    contains the first version's request for each coalition.
+    Without the salt, other members could use the digest to confirm a guess about the content. A salt is required if the
+    asset is sealed, or if partners receive it only after per-version approval. Versions without a content digest are
+    accepted, as are retries of versions that are already recorded. `first_requests` contains the first version's
+    request for each coalition.
     """
     if all(request.salted or request.bound_by == "nothing" for request in requests):
         return
@@ -246,7 +247,7 @@ def _record_in_coalition(
     An error is raised only if the first version is refused. A version with a different asset or permit also stops the
     recording. A new version needs a start record, an unused version number, and content that is allowed by a permit
     that has not been used for the partition. The permit may have expired, but there must be no adverse record against
-    it.
+    it, such as a revocation.
     """
     candidates = _select_recordable_versions(core, requests, is_retry=is_retry)
     responses: list[MaterializationResponse] = []
@@ -321,13 +322,13 @@ def _select_recordable_versions(
 ) -> list[_PendingVersion]:
     """Return the leading versions of a request that can be recorded, without storing anything.
 
-    The list stops at the first version that is refused or has a different asset or permit. Dry runs are refused, as are
-    extracts from the third edition of the protocol onward. With `is_retry`, a version is accepted if an identical one
-    is already recorded under the same start record.
+    The list stops at the first version that is refused or has a different asset or permit. Dry runs are always refused.
+    From the third edition of the protocol onward, extracts are refused too. With `is_retry`, a version is accepted if
+    an identical one is already recorded under the same start record.
 
     A new version needs a start record, and a seal if the policy requires one. Its partition must not have been written
     already under this permit or by another intent. The permit may have expired, but there must be no later adverse
-    record against it.
+    record against it, such as a revocation.
 
     Raises:
         `RequestRefusedError`: for the first version only, `start_unknown`, `not_permitted`, `permit_used`,

@@ -1,6 +1,7 @@
 """Lists this organization's out-of-date versions for stores to delete, and records the deletions.
 
-A version is out of date if it is affected by a person's withdrawal of consent.
+A version is out of date if a filter list that was applied to it, or to its upstream data, has since excluded another
+person and the withdrawal period has ended.
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ def verify_read(core: CoalitionCore, request: ReadRequest) -> ReadResponse:
     versions = [(coalition, version) for coalition, version in records.items() if version is not None]
     if len(versions) < len(expected):
         return _build_rejection("lineage_missing", asset=asset)
-    # Put coalitions with partners first, so that the Dagster bridge gets the version ID that partners know.
+    # Put coalitions with partners first, so that the pipeline integration gets the version ID that partners know.
     versions.sort(key=lambda version: version[0].is_sole_member)
     try:
         grant = authorize_access(

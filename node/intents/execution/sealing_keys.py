@@ -1,8 +1,8 @@
 """Provides the encryption keys for sealed outputs and inputs.
 
 This module starts sealed outputs, releases the keys of this organization's sealed versions, and prepares requests for
-partners' keys. A key is handed out only after a record of that has been written to disk. For an output, that record is
-the start record.
+partners' keys. A key is handed out only after its release has been recorded on disk. For an output, the start record
+serves this purpose.
 
 Spec: docs/spec/sealing.md.
 """
@@ -152,7 +152,8 @@ def release_keys(
     """Return the decryption keys of this organization's versions, after recording their release.
 
     A release isn't recorded again if the same permit has already received the key. The salt always comes from the
-    version's record, never from a file. For a file that was sealed in place, the salt is the recorded digest.
+    version's record, never from a file. For a file that was sealed in place (encrypted after it was recorded), the salt
+    is the recorded digest.
 
     Args:
         release_template: The release record to sign, without its versions.
@@ -239,8 +240,8 @@ def _find_interchangeable_versions(
 ) -> tuple[list[VersionRecord], bool]:
     """Return the versions with the same plaintext as `version` whose files may be read in its place.
 
-    Also return whether a file that was sealed in place may be read instead. A step can record any digest, so a later
-    version must never unlock the key of an earlier version that may no longer be read.
+    Also return whether a file that was sealed in place (encrypted after it was recorded) may be read instead. A step
+    can record any digest, so a later version must never unlock the key of an earlier one that may no longer be read.
     """
     identical = find_versions_with_same_digest(core, version)
     earlier = (other for other in identical if other.body.generation < version.body.generation)
@@ -423,7 +424,7 @@ def release_key_for_check(
 ) -> bytes:
     """Return the wrapped key of one of this organization's versions for an asset check, which has no permit.
 
-    A check that has failed may run again.
+    An earlier failed check doesn't block the key, so that the check can run again.
 
     Raises:
         `RequestRefusedError`: `not_found`, `sealing_unready`, or `key_refused` if the version is a partner's, invalid,

@@ -1,7 +1,7 @@
 """Manages the assets that this node shares with partners.
 
-The functions start and stop shares, authorize a step's file upload, release approved results, and decide which shared
-files to retain. They run on the core.
+The functions start and stop shares, authorize a step's file upload, release approved versions, and decide which shared
+files to retain. They run on the worker thread.
 
 Spec: docs/spec/sharing.md.
 """
@@ -339,9 +339,9 @@ def _check_fetch_blockers(core: CoalitionCore, version: VersionRecord, member: s
 
 
 def _try_release(core: CoalitionCore, result: VersionRecord, member: str) -> list[CodedReason]:
-    """Record either that a member may fetch a result or that the result is waiting for release.
+    """Record either that a member may download a version that needs approval, or that the version is still waiting.
 
-    Return the causes for which the result is waiting.
+    Return the causes that block the download, or an empty list if there are none.
     """
     request = ReleaseRequest(result.id.hex(), member, copying=True, sealed=bool(result.body.seal))
     return authorize_copy(core, result.id, request, through_node=True).causes
@@ -350,7 +350,7 @@ def _try_release(core: CoalitionCore, result: VersionRecord, member: str) -> lis
 def release_and_plan_retention(
     core: CoalitionCore, files: SharedFileStore, asset: str, partitions: Iterable[str]
 ) -> list[RetainedFiles]:
-    """Release the approved results of the given partitions, and return the shared files to retain for each."""
+    """Release the approved versions of the given partitions, and return the shared files to retain for each."""
     retained_files: list[RetainedFiles] = []
     coalitions = list_sharing_coalitions(core, asset)
     if core.coalitions.unavailable:
@@ -386,7 +386,7 @@ def release_and_plan_retention(
 
 
 def _release_approved_results(core: CoalitionCore, files: SharedFileStore, head: Head) -> None:
-    """Release to each recipient its newest approved result.
+    """Release to each recipient the newest version of a partition that has been approved for it.
 
     For a new recipient, the newest version starts waiting for approval.
     """

@@ -1,7 +1,7 @@
 """Checks that a run may use a permit, counts its attempts, and records the start of its work.
 
 A start record is synced to disk in each coalition before the work begins. Every coalition validates the request before
-any of them writes a record. The Dagster bridge receives the IDs from the first coalition.
+any of them writes a record. The pipeline integration receives the IDs from the first coalition.
 
 Spec: docs/spec/execution.md section 11, and docs/spec/crossing.md section 4.
 """
@@ -196,7 +196,7 @@ def _check_permit(core: CoalitionCore, request: StartRequest, since: int | None)
 
     The permit must be in force, list the partition, and not have been used for it. The run must be the intent's own
     run, or a run that requested the same work. No other run may have started, except for runs that this one resumes. On
-    a retry (`since`), the permit may have lapsed, but no later record may count against it.
+    a retry (`since`), the permit may have lapsed, but there must be no later adverse record against it.
 
     A permit is in force if it has not expired, belongs to the current epoch, still has its quorum, and has not been
     followed by new owner rules or an adverse record such as a revocation.

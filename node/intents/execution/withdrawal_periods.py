@@ -115,7 +115,8 @@ class _ScanProgress:
         seen_rows: The rows of each coalition's store that have been read for each list version.
         recovered: The versions that `_track_recovered_versions` has already read.
         filtered: The filtered outputs that are not out of date yet.
-        period_starts: The index of the newest list version, with the result of `_find_period_start` for that index.
+        period_starts: Cached results of `_find_period_start`, each with the data subject index of the list version that
+            was newest when the result was computed.
         excludes: Whether each change to a list excludes anyone.
     """
 

@@ -162,7 +162,7 @@ class AuditModeCounter:
 def record_contact_columns(core: CoalitionCore, request: ContactColumns) -> ContactColumns:
     """Add the columns whose values look like personal data to an asset's audit mode observations.
 
-    The asset's next run starts again without these columns.
+    The asset's next run resets the stored list of such columns.
     """
     if not request.asset.isprintable():
         return request

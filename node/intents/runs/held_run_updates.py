@@ -2,7 +2,7 @@
 
 An intent belongs to one run, but other runs that request the same work wait for it too, and a run with a missing input
 has no intent at all. The node therefore tracks waiting work by run, until the run proceeds or its queue reports that it
-has ended.
+has ended. These functions run on the worker thread.
 """
 
 from __future__ import annotations
@@ -331,7 +331,7 @@ def poll_held_run_status(core: CoalitionCore, run: str) -> HeldRunStatus | None:
 def adjust_response_for_launch(
     core: CoalitionCore, response: StepResponse, *, has_device: bool
 ) -> StepResponse:
-    """Adjust a step's response before launch, so that the run isn't held for evidence that only the step can provide."""
+    """Adjust a step's response before launch, so the run isn't held for evidence that only the step can provide."""
 
     def can_step_satisfy(need: CodedReason) -> bool:
         if need.code == "fresh":
