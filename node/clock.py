@@ -17,7 +17,7 @@ class Clock(Protocol):
 
     @property
     def started(self) -> int:
-        """The Unix time in whole seconds at which this process started. The node ignores earlier vote requests."""
+        """When this process started, in Unix seconds. The node doesn't vote on requests from before that time."""
         ...
 
     def now(self) -> int:

@@ -37,7 +37,8 @@ class AuditModePatterns:
     The last pattern that matches an asset wins. A pattern that starts with `!` excludes assets from audit mode.
 
     Attributes:
-        requested: if `patterns` are the signed patterns, the patterns in `observed.json`. An asset must match both.
+        wish: the patterns requested in `observed.json`, set only if `patterns` holds the patterns that the node has
+            signed. An asset must then match both lists.
     """
 
     patterns: tuple[str, ...] = ()

@@ -50,7 +50,7 @@ def filter_active_coalitions(coalitions: Sequence[CoalitionMembership]) -> list[
 
 
 def select_coalition(coalitions: Sequence[CoalitionMembership], named: str = "") -> CoalitionMembership:
-    """Return the coalition with the given name or ID prefix, or the only candidate if `name_or_id` is empty.
+    """Return the coalition with the given name or ID prefix, or the only candidate if `named` is empty.
 
     Raises:
         `RequestRefusedError`: with the code `not_a_member` if no coalition matches, or `coalition_missing` if several
@@ -83,7 +83,7 @@ def select_coalition(coalitions: Sequence[CoalitionMembership], named: str = "")
 
 
 def get_coalition_label(entry: CoalitionMembership, coalitions: Sequence[CoalitionMembership]) -> str:
-    """Return the `--coalition` value for `entry`: its name, or an ID prefix if the name would not select it uniquely."""
+    """Return the `--coalition` value for `entry`: its name, or an ID prefix if the name doesn't select it."""
     same_name = filter_active_coalitions([other for other in coalitions if other.name == entry.name])
     return entry.name if same_name == [entry] else entry.coalition[:16]
 

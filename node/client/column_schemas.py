@@ -13,7 +13,7 @@ ANY_INPUT: Final = ""
 REPLACED: Final = ""
 """A placeholder class for a column whose values are replaced by an obligation that refers to the column by name."""
 SUPERSEDED: Final = "superseded"
-"""The only code in a `FailureRequest` when the work continues under a second intent."""
+"""The only code in a `FailureRequest` when a step abandons its intent and continues under a second one."""
 
 ContactKind: TypeAlias = Literal["e-mail addresses", "telephone numbers", "IBANs", "card numbers"]
 ShapeType: TypeAlias = Literal["text", "whole", "fraction", "time", "boolean", "nested", "other"]

@@ -162,7 +162,9 @@ class LocalNode:
         (self.home / _ACTIVE_DIGEST_FILE).touch()
 
     def resume(self) -> None:
-        """Ensure that the node is running, without loading changed rules, for queries and work already in progress.
+        """Ensure that the node is running with the rules that it last loaded, even if the rule files have changed.
+
+        Use this method for queries and for work that is already in progress.
 
         Raises:
             `ConfigError`: if the node fails to start.
@@ -186,7 +188,7 @@ class LocalNode:
             raise ConfigError(f"Cannot start the local node in {self.state_dir}: {exc}") from exc
 
     def _spawn(self, action: str, lock: int) -> None:
-        """Run `comity.node.local_node` in a subprocess, and wait until it reports that the node is ready or has failed."""
+        """Run `comity.node.local_node` in a subprocess, and wait until it reports success or an error."""
         if self.log_path.exists() and self.log_path.stat().st_size > LOG_BYTES_MAX:
             self.log_path.unlink()
         argv = (sys.executable, "-P", "-m", "comity.node.local_node", action, str(self.home), str(lock))

@@ -277,13 +277,13 @@ class NodeClient:
     # Methods for the bridge role
 
     def submit_step(self, form: StepRequest) -> StepResponse:
-        """Submit a step's intent, or reuse a matching one. Wait up to `request.wait_s` seconds for a decision."""
+        """Submit a step's intent, or reuse a matching one. Wait up to `form.wait_s` seconds for a decision."""
         from comity.node.client.step_schemas import StepResponse
 
         return self._post("/v1/steps", form, StepResponse, wait_s=form.wait_s)
 
     def get_step(self, intent: str, wait_s: float = 0.0) -> StepResponse:
-        """Get an intent's status, waiting up to `wait_s` seconds until the step can either proceed or stop."""
+        """Get an intent's status, waiting up to `wait_s` seconds until the step can proceed or has to stop."""
         from comity.node.client.step_schemas import StepResponse
 
         query = f"?wait_s={wait_s:g}" if wait_s else ""
@@ -326,7 +326,7 @@ class NodeClient:
         return self._post("/v1/reads", replace(form, knows_salts=True), ReadResponse)
 
     def submit_launch(self, form: LaunchRequest) -> LaunchResponse:
-        """Request decisions on a run's steps before launching it, waiting up to `request.wait_s` seconds."""
+        """Request decisions on a run's steps before launching it, waiting up to `form.wait_s` seconds."""
         from comity.node.client.launch_schemas import LaunchResponse
 
         return self._post("/v1/launches", form, LaunchResponse, wait_s=form.wait_s)
@@ -714,7 +714,10 @@ class NodeClient:
         bytes_max: int = RESPONSE_BYTES_MAX,
         first_sent_ago_s: float | None = None,
     ) -> tuple[bytes, http.client.HTTPMessage]:
-        """Send a request and return the response body and headers. If a local node has stopped, restart it and retry."""
+        """Send a request and return the response body and headers.
+
+        If the node is a local development node that has stopped, restart it and send the request again.
+        """
         try:
             return self._send_request(method, path, body, wait_s, bytes_max, first_sent_ago_s)
         except NodeNotRunningError:

@@ -14,8 +14,8 @@ from comity.node.client.responses import RequestFact
 from comity.protocol.exchange.sealing import SealedFileHeader
 
 PREVIEW_CLAIM: Final = "looked"
-"""The claim in the signed `observed` record with which a person requests a version's rows. The node stores the record
-only if it shows the rows.
+"""The claim in the signed observation record (outcome `observed`) with which a person requests a version's rows. The
+node stores the record only if it shows the rows.
 """
 
 

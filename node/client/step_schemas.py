@@ -310,7 +310,7 @@ class PermittedOutput:
 
     @property
     def has_allowlist(self) -> bool:
-        """Whether `columns` is an export's allowlist, which is case-insensitive and allows no columns if it is empty."""
+        """Whether `columns` is an export's allowlist, which is case-insensitive and allows nothing if empty."""
         return self.export is not None and self.export.has_allowlist
 
     def filter_allowed_columns(self, names: Iterable[str]) -> list[str]:

@@ -1,7 +1,7 @@
-"""Defines the JSON responses for lineage, asset uses, withheld rows, invalidated versions, and version reports.
+"""Defines the JSON responses for lineage, asset uses, withheld rows, and invalidated versions.
 
-It also defines the reports of `comity adopt` and `comity exec`, two commands that create versions. Those reports are
-written by `dagster_bridge/adoption.py` and `steps/exec/governed_process.py`.
+It also defines the reports that confirm or dispute a version, and the JSON output of `comity adopt` and `comity exec`,
+two commands that create versions. `dagster_bridge/adoption.py` and `steps/exec/governed_process.py` write that output.
 
 As in `node/client/responses.py`, these types describe JSON, and each field's docstring is published in the OpenAPI
 document.

@@ -350,7 +350,7 @@ class _EntryCompiler:
         self._result.add_rule(setting, self._entry, (), f"when {{ {tests} }}\n")
 
     def _exempt_columns_from_drop(self, setting: EntrySetting) -> None:
-        """Reclassify the columns that a setting transforms as `plain`, if their classes would get them dropped."""
+        """Assign the class `plain` to each column that a setting transforms, if the entry would otherwise drop it."""
         for name in map(escape_column_name, setting.columns if self._dropped else ()):
             listed = (
                 column.name

@@ -1,7 +1,8 @@
 """Handles `comity coalition propose`, `proposals`, and `withdraw` on the node, and summarizes proposed epochs.
 
 A member can withdraw its own proposal or decline another member's proposal. As with every epoch, people sign the draft
-in a file. The nodes then forward the draft with the signatures that it has so far. All functions run on the core.
+in a file. The nodes then forward the draft with the signatures that it has so far. All functions run on the node's
+worker thread.
 """
 
 from __future__ import annotations

@@ -134,7 +134,7 @@ def _summarize_members(
 
 
 def summarize_epoch(file: CoalitionFile, epoch: SignedRecord) -> JsonObject:
-    """Summarize one epoch as JSON: its members, quorum, engines, taxonomy, and policies."""
+    """Summarize one epoch as JSON: members, quorum, engines, taxonomy, and each policy's rules and classes."""
     body = decode_epoch(epoch)
     count = len(body.members)
     return {
@@ -166,7 +166,10 @@ def list_missing_policy_records(file: CoalitionFile, epoch: SignedRecord) -> lis
 
 
 def _find_record_by_body_digest(file: CoalitionFile, kind: str, digest: bytes) -> SignedRecord | None:
-    """Return the record of the given kind whose body has `digest`, or `None`. If several match, the smallest ID wins."""
+    """Return the record of the given kind whose body has `digest`, or `None`.
+
+    The records are sorted by ID, so if several match, the one with the smallest ID is returned.
+    """
     return next((r for r in file.get_records_by_kind(kind) if r.header.body.digest == digest), None)
 
 
@@ -386,7 +389,7 @@ def _diff_entries(
 ) -> list[JsonObject]:
     """List the entries that were added, removed, or changed between `old` and `new`, matching them by `key_field`.
 
-    If `compared_field` is set, only that field of each entry is compared.
+    If `text` is set, it is the name of the only field that is compared in each entry.
     """
     old_by_key, new_by_key = (
         {entry[key_field]: entry for entry in old},

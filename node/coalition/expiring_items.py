@@ -148,7 +148,7 @@ def find_expiring_items(
 ) -> list[ExpiringItem]:
     """Return an expiring item for each of `records` that has not been renewed or replaced by another of them.
 
-    `assets_by_subject` maps the subject digests in record headers to asset IDs.
+    `names` maps the subject digests in record headers to asset IDs.
     """
     groups = defaultdict[object, list[AnyRecord]](list)
     for record in {record.id: record for record in records if compute_expiry_time(core, record)}.values():
@@ -297,7 +297,10 @@ def _find_superseded_credentials(core: CoalitionCore, records: Iterable[AnyRecor
 def _is_superseded_by_later_review(
     core: CoalitionCore, last: AnyRecord, others: Sequence[AnyRecord], assets_by_subject: dict[bytes, str]
 ) -> bool:
-    """Check whether longer-lasting statements by the same signer cover all code in `last` that is still in use."""
+    """Check whether the code review or authorship statement `last` no longer needs to be renewed.
+
+    This is the case if longer-lasting statements by the same signer cover all of its code that is still in use.
+    """
     in_use, expiry, header = (
         assets_by_subject.keys() & last.header.subject,
         compute_expiry_time(core, last),
@@ -320,8 +323,8 @@ def _was_deliberately_revoked(
     """Check whether revocations show that the record `last` should not be renewed.
 
     This is the case if a newer record in its group was revoked, or if another record of the same holder was revoked, in
-    any coalition, after `last` expired. Expired records are not revoked, so renewing `last` would bypass that
-    revocation.
+    any coalition, after `last` expired. No one bothers to revoke an expired record, so renewing `last` would
+    bypass that revocation.
     """
     if has_body_type(last, Offer):
         return False
@@ -513,9 +516,10 @@ def _list_own_release_approvals(core: CoalitionCore) -> list[VerifiedRecord[Obse
 
 
 def iter_expiring_consents(core: CoalitionCore, member: str) -> Iterator[ExpiringItem]:
-    """Yield an expiring item for each advance consent in a member's latest owner policy, except short-lived ones.
+    """Yield an expiring item for each standing consent in a member's latest owner policy, except short-lived ones.
 
-    A consent's start time is that of the first owner policy that contained it with the same expiry.
+    A standing consent is one that the owner gave in advance. Its start time is that of the first owner policy that
+    contained it with the same expiry.
     """
     policies = _list_owner_policies(core, member)
     if (

@@ -304,7 +304,7 @@ def _build_release(entry: ReleaseEntry) -> Release:
 def _detect_critical_fields(
     parsed_file: PolicyFile, assets: Iterable[AssetRule], shared: Sequence[ColumnClass]
 ) -> dict[str, object]:
-    """Map each policy field that older Comity releases don't support to a value that is truthy if the policy uses it."""
+    """Map each policy field that older releases don't support to a value that is truthy if the policy uses it."""
     return {
         "closed": parsed_file.closed or any(entry.export for entry in assets),
         "column_classes": shared,

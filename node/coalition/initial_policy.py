@@ -151,8 +151,8 @@ class AssetProposal:
     def is_outgoing(self) -> bool:
         """Whether the proposed policy gives the asset the data class `outgoing`.
 
-        An open policy refuses an `outgoing` asset that has no table, so in that case a personal column must also have
-        been detected.
+        This is true for likely exports, with one exception. An open policy refuses an `outgoing` asset that returns no
+        table, so such an asset gets the class only if a personal column was detected.
         """
         if self.is_closed:
             return bool(self.export_reason)
@@ -166,7 +166,7 @@ class AssetProposal:
     def list_entry_personal_columns(self, listed_keys: frozenset[bytes]) -> list[str]:
         """Return the personal columns that the asset's own policy entry must list.
 
-        `listed_keys` are the keys of the column names that are already classified for the asset's data class.
+        `listed_keys` are the hashes of the column names that are already classified for the asset's data class.
         """
         if self.is_closed:
             return []
@@ -178,7 +178,10 @@ class AssetProposal:
         )
 
     def describe_next_run(self) -> str:
-        """Describe how the proposed policy will affect an export's next run. Return an empty string for other assets."""
+        """Describe how the proposed policy will affect an export's next run.
+
+        Return an empty string for an asset that is not an export.
+        """
         asset, columns = self.table.asset, ", ".join(self.exposed_columns)
         if not self.export_reason:
             return ""

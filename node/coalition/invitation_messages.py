@@ -79,7 +79,7 @@ class InviteeRequest(msgspec.Struct, frozen=True):
 
 
 class InvitationOffer(msgspec.Struct, frozen=True):
-    """The coalition file that the inviter offers to the invitee, with the inviter's signature on the draft zeroed out."""
+    """The coalition file that is offered to an invitee, with the inviter's signature on the draft zeroed out."""
 
     inviter: SignedCard
     file: str
@@ -110,7 +110,7 @@ class InviterResponse(msgspec.Struct, frozen=True):
 
 
 class Invitation(msgspec.Struct, frozen=True):
-    """The state that the inviter's node stores for an invitation. `via` is the relay, which is a peer in `coalition`."""
+    """The state that the inviter's node stores for an invitation. `via` is the relay, a peer in `coalition`."""
 
     until: int
     coalition: str
@@ -150,9 +150,9 @@ _FILE_NAMES: Final[dict[type, str]] = {
 class InvitationFolder:
     """The folder that stores one invitation's state, named after the invitee's public transport key.
 
-    Each message type is stored in a file named after its class in lowercase, so renaming a class changes the file name.
-    The node writes `Invitation`. The inviter's command writes `Founders` and `Offer`, and holds the lock while it runs.
-    The invitee's command writes `Signed` in its own node directory.
+    Each message type has its own file (see `_FILE_NAMES`). The node writes `Invitation`. The inviter's command writes
+    `Founders` and `InvitationOffer`, and holds the lock while it runs. The invitee's command writes `SignedDraftNote`
+    in its own node directory.
     """
 
     path: Path

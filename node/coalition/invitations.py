@@ -177,7 +177,7 @@ class InvitationServer:
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Respond to the invitee until the code expires, or for longer if the invitee has signed and is still waiting."""
+        """Respond to the invitee until the code expires, or for longer if the invitee has signed and is waiting."""
         inviting_coalition = self.coalitions.get(invitation.coalition)
         via, inviting_coalition = (
             invitation.via if inviting_coalition else None,

@@ -95,13 +95,13 @@ def check_policy_names(
 
 
 def find_misspelled_patterns(files: Sequence[Path], assets: Iterable[str]) -> list[FileWarning]:
-    """Return a warning for each policy pattern that matches no known asset but is one misspelled segment from one.
+    """Return a warning for each policy pattern that would match a known asset but for one misspelled path segment.
 
     Args:
         files: all policy files of an epoch.
         assets: the fully qualified IDs of known assets. An asset that a policy already lists is never suggested.
     """
-    # For each path and path prefix, index the segments seen at each position by the surrounding segments.
+    # Index each segment of every known path and path prefix by the segments before and after it.
     known: defaultdict[tuple[object, ...], set[str]] = defaultdict(set)
     for parts in {AssetName.from_id(asset).parts for asset in assets}:
         for end in range(1, len(parts) + 1):

@@ -223,7 +223,8 @@ def _find_group_size_problems(
 
     A table is reported if it has a column that looks like a count (judging by its name and dbt type) and that no rule
     compares with a minimum. A table is also reported if a rule counts its rows although one of its columns seems to
-    identify people. Columns that the policy lists are skipped, because `policy lint` already warns about them.
+    identify people, but only if the entry classifies no columns. `comity policy lint` already warns about the columns
+    that the policy lists, so those are skipped.
     """
     known = get_min_count_columns(obligations) | {listed.name for listed in rule.columns}
     for table in tables:

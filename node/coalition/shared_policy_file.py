@@ -104,7 +104,8 @@ def _apply_column_lists(source: PolicySource, policy: Policy) -> str:
     for entry in policy.assets:
         settings = _build_export_settings(entry.export) if entry.export else {}
         if settings:
-            # The pattern is passed as an asset ID. `*` is not a member's name, but only a `*` in a pattern matches it.
+            # Passing the pattern as an asset ID is safe. No member is called `*`, so only an entry that also has `*` in
+            # that position matches it.
             editor.add_column_decisions(entry.pattern, settings)
     return editor.document.text
 

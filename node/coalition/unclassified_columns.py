@@ -38,7 +38,10 @@ def _matches_keys(name: str, keys: set[bytes]) -> bool:
 
 
 def index_classified_columns(rules: Iterable[AssetRule]) -> dict[bytes, str]:
-    """Map the key of each column that a policy entry classifies to a description such as "personal in */patients"."""
+    """Map each column that a policy entry classifies to a description such as "personal in */patients".
+
+    The dictionary's keys are the hashes of the column names (see `compute_column_key`).
+    """
     return {
         compute_column_key(column.name): f"{column.column_class} in {rule.pattern}"
         for rule in reversed(list(rules))

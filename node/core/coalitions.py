@@ -75,7 +75,7 @@ class BaseCore(ABC):
         self.was_disk_reverted = False
         """Whether any store in the node directory indicated a reverted disk at startup.
 
-        That store's coalition may be opened later, or may be unavailable.
+        This covers stores that have no core, because their coalition is opened later or is unavailable.
         """
         self.key_renewal_command = "comity key renew"
         """The command that gives the node a new key, exactly as the operator should type it."""
@@ -200,7 +200,7 @@ class CoreRegistry(Generic[C]):
 
     @property
     def first(self) -> C:
-        """The first coalition's core, whose store also contains data that belongs to no coalition, such as held runs."""
+        """The first coalition's core, whose store also holds data that belongs to no coalition, such as held runs."""
         return self._cores[0]
 
     @property
@@ -233,7 +233,7 @@ class CoreRegistry(Generic[C]):
         return [core if other.coalition == core.coalition else other for other in self._cores]
 
     def list_active_cores(self) -> list[C]:
-        """List the cores of the coalitions that the organization is still a member of, or all cores if there are none."""
+        """List the cores of the coalitions that the organization still belongs to, or all cores if there are none."""
         if not self.has_multiple:
             return self._cores
         return [core for core in self._cores if self.get_membership_status(core) == "member"] or self._cores
@@ -273,7 +273,10 @@ class CoreRegistry(Generic[C]):
         return CoalitionMembership(core.name, core.coalition.hex(), self.get_membership_status(core))
 
     def find_core_with_record(self, record: bytes, default: C) -> C:
-        """Return the core whose store contains the record with the given ID, preferring and falling back to `default`."""
+        """Return the core whose store contains the record with the given ID.
+
+        `default` is checked first, and is also returned if no store contains the record.
+        """
         if not self.has_multiple or default.store.find_existing_ids([record]):
             return default
         return next(

@@ -79,7 +79,7 @@ def find_stored_file_lists(core: BaseCore, asset: str, source: bytes) -> FileLis
 def read_file_digests(
     core: BaseCore, lists: FileListsByDigest, without: Iterable[str] = ()
 ) -> dict[str, str]:
-    """Return the digests of the source files in `lists`, keyed by path, skipping the lists in `excluded_lists`."""
+    """Return the digests of the source files in `lists` by path, skipping lists whose digest is in `without`."""
     files: dict[str, str] = {}
     for digest in lists.keys() - set(without):
         stored = core.store.find(FileListRow, digest) if lists[digest] is None else None

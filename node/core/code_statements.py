@@ -37,8 +37,8 @@ def index_code_statement(core: BaseCore, record: AnyRecord) -> None:
 def _build_statement_index_key(assets: str) -> bytes:
     """Build the store key under which the code statements for an asset pattern are indexed.
 
-    The key is longer than any subject in a record header, so that a report doesn't mistake it for tampering with the
-    store.
+    The key is longer than any subject in a record header, so that an audit report doesn't mistake it for tampering
+    with the store.
     """
     return b"code" + sha256(f"statements about code {assets}".encode())
 
@@ -80,7 +80,10 @@ def send_code_statements(core: BaseCore, records: Iterable[AnyRecord], members: 
 def send_missing_code_statements(
     core: BaseCore, vote: SignedRecord, attached: Iterable[SignedRecord]
 ) -> None:
-    """If this node's vote requires a code review, send the requester any statements that its vote request lacked."""
+    """Send the requester the code reviews that it did not attach, if this node's vote says that a review is needed.
+
+    Authorship statements about the same code are sent too.
+    """
     if CODE_REVIEW.encode() in (vote.body_bytes or b""):
         attached_ids = {record.id for record in attached}
         for intent in core.record_set.get_all(vote.header.subject, Intent):

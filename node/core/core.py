@@ -123,7 +123,7 @@ _GOVERNANCE_CHANGE_KINDS: Final = list_kinds_with_trait("followed")
 EVICT_AFTER_S: Final = 60.0
 """Decision records are evicted from memory after this many seconds without use, and reloaded when needed."""
 REFUSALS_MAX: Final = 256
-"""The number of the Dagster bridge's most recent refusals that are retained for `comity why`."""
+"""How many of the latest refusals that pipeline integrations issued without a vote are retained for `comity why`."""
 
 
 class RecentChallenges:
@@ -202,7 +202,7 @@ class CoalitionCore(BaseCore):
         """The node directory, which contains the workers' tokens and the list of items that the operator lets expire.
         """
         self.refusals: deque[tuple[int, RefusalRequest]] = deque(maxlen=REFUSALS_MAX)
-        """The refusals that the Dagster bridge itself has issued since this node started, each with its time."""
+        """The refusals that pipeline integrations issued without a vote since this node started, with their times."""
         self.node_versions: dict[str, str] = {}
         """The Comity version that each peer node reports. The string is empty for a release that doesn't report it."""
         self.challenges = RecentChallenges()
@@ -266,7 +266,7 @@ class CoalitionCore(BaseCore):
 
     @property
     def pending_approvals(self) -> PendingApprovals:
-        """The partners' intents that may be waiting for approval from people in this organization, loaded on first use."""
+        """The partners' intents that may be awaiting approval by someone in this organization, loaded on first use."""
         if self._pending_approvals is None:
             self._pending_approvals = PendingApprovals(self)
         return self._pending_approvals
@@ -646,7 +646,10 @@ class CoalitionCore(BaseCore):
         return usable
 
     def _send_decision(self, intent: bytes) -> None:
-        """Send an intent's refusal to all members, or its permit to the members whose people approved or declined it."""
+        """Send the decision on an intent to other members.
+
+        A refusal goes to all members. A permit goes only to members whose approvers approved or declined the intent.
+        """
         tracked = self.requester.get_tracked_intent(intent)
         decision = (tracked.permit or tracked.refusal) if tracked is not None else None
         if decision is None:
