@@ -79,7 +79,7 @@ _log = logging.getLogger(__name__)
 
 
 class _SecuredConnection:
-    """An encrypted connection that awaits `throttle` for each message and raises `TransportError` once closed."""
+    """An encrypted connection that awaits `turn` once per message and raises `TransportError` once closed."""
 
     def __init__(
         self, conn: ISecureConn, turn: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint

@@ -164,7 +164,10 @@ class FileRelayConsents:
 
 
 async def wait_for_reset(pipe: MuxedByteStream) -> None:
-    """Wait for the peer to close a stream before resetting it, since an early reset discards the peer's unread bytes."""
+    """Wait for the peer to close a stream, and then reset the stream.
+
+    An earlier reset would discard the bytes that the peer has not read yet.
+    """
     with trio.move_on_after(HANDSHAKE_TIMEOUT_S), suppress(TransportError):
         await pipe.read()
     await pipe.reset_stream()
@@ -317,7 +320,7 @@ class CircuitManager:
     """The manager of a host's relayed connections (circuits), whether the host is their relay or an endpoint.
 
     Args:
-        share_coalition: Returns whether two peers are both active in one of this node's coalitions.
+        together: Returns whether two peers are both active in one of this node's coalitions.
     """
 
     def __init__(

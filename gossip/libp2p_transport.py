@@ -292,7 +292,7 @@ class Libp2pTransport:
         seed: The 32-byte seed of the Ed25519 transport key, never of a key that signs records. `with_coalition` passes
             another transport's host instead.
         listen: The addresses to listen on, such as `/ip4/0.0.0.0/tcp/4001`. Port 0 picks a free port. May be empty.
-        handler: Handles incoming requests, with at most `limits.in_flight` concurrent requests from each peer.
+        handler: Handles incoming requests, with at most `bounds.in_flight` concurrent requests from each peer.
         rng: Randomizes the timing of reconnection attempts and the order in which equally suitable relays are tried.
         gossip: The gossip settings, or `None` to disable gossip.
         coalition: The coalition ID. If it is `None`, streams have no coalition ID.
@@ -376,7 +376,7 @@ class Libp2pTransport:
         return self._presence.get_connected_peers()
 
     def get_peer_name(self, peer_id: PeerId) -> PeerName | None:
-        """Return the name of the peer with this libp2p ID, whether or not it is connected, or `None` if it is unknown."""
+        """Return the name of the peer (connected or not) with this libp2p ID, or `None` if the ID is unknown."""
         peer_state = self._by_id.get(peer_id)
         return None if peer_state is None else peer_state.peer.name
 

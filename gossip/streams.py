@@ -243,7 +243,7 @@ class ResponseStream:
     """The server side of a stream, which reads a peer's requests and writes the responses.
 
     Args:
-        wait_when_busy: If true, a request beyond `limits.in_flight` pauses reading until a response has been written,
+        waits: If true, a request beyond `bounds.in_flight` pauses reading until a response has been written,
             instead of being refused.
     """
 

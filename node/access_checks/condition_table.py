@@ -5,7 +5,7 @@ A condition applies to every use, unless its row exempts the use and gives a rea
 | Use | What the node does |
 |---|---|
 | `read` | Accepts the contents of an input |
-| `check` | Accepts one of its own versions or provides its key without a permit, for an asset check or a comparison |
+| `check` | Accepts its own version or provides the key without a permit, for an asset check or a `look` comparison |
 | `copy` | Lets a store copy a version for a partner, or sends a pooled query response to its requester |
 | `own_key` | Gives one of its own steps the key to a sealed version |
 | `partner_key` | Gives a partner's step the key to a sealed version |
@@ -85,14 +85,17 @@ CONDITION_TABLE: Final = (
     ConditionRow(receiver_conditions.check_share_confirmed_after_restore, Remedy.OPERATOR, _NO_SHARE),
 
     # The permit
-    ConditionRow(permit_conditions.check_permit_not_expired, Remedy.NEW_DECISION, {**_WORK_STARTED, "values": "The next row applies instead."}),
+    ConditionRow(permit_conditions.check_permit_not_expired, Remedy.NEW_DECISION, {
+        **_WORK_STARTED, "values": "The next row applies instead.",
+    }),
     ConditionRow(permit_conditions.check_work_may_continue, Remedy.NEW_DECISION, {
         **_exempt_uses("The row before is stricter.", *_list_uses_except("values")), **_WORK_STARTED,
     }),
     ConditionRow(permit_conditions.check_permit_epoch_is_current, Remedy.NEW_DECISION, _WORK_STARTED),
     ConditionRow(permit_conditions.check_owner_policies_unchanged, Remedy.NEW_DECISION, _WORK_STARTED),
     ConditionRow(permit_conditions.check_permit_certificate, Remedy.NEW_DECISION, {
-        **_exempt_uses("This node has tallied the votes itself.", *_list_uses_except("partner_key", "fetch")), **_NO_PERMIT,
+        **_exempt_uses("This node has tallied the votes itself.", *_list_uses_except("partner_key", "fetch")),
+        **_NO_PERMIT,
     }),
     ConditionRow(permit_conditions.check_no_adverse_records, Remedy.NEW_DECISION, _NO_PERMIT),
     ConditionRow(permit_conditions.check_permit_still_has_quorum, Remedy.NEW_DECISION, _WORK_STARTED),
@@ -100,14 +103,17 @@ CONDITION_TABLE: Final = (
         **_exempt_uses("Only a start lets an export be written.", *_list_uses_except("start")), **_NO_PERMIT,
     }),
     ConditionRow(permit_conditions.check_permit_filter_lists_current, Remedy.OPERATOR, {
-        **_exempt_uses("It gives no list, and no rows that a list filters.", *_list_uses_except("values", "extract")), **_NO_PERMIT,
+        **_exempt_uses("It gives no list, and no rows that a list filters.", *_list_uses_except("values", "extract")),
+        **_NO_PERMIT,
     }),
 
     # The version, in each of its coalitions
     ConditionRow(version_conditions.check_lineage_is_valid, Remedy.NEW_VERSION, _NO_VERSION),
     ConditionRow(version_conditions.check_not_out_of_date, Remedy.NEW_VERSION, _NO_VERSION),
     ConditionRow(version_conditions.check_not_invalidated, Remedy.NEW_VERSION, _NO_VERSION),
-    ConditionRow(version_conditions.check_no_failed_asset_checks, Remedy.NEW_VERSION, {**_NO_VERSION, "check": "A failed check may run again."}),
+    ConditionRow(version_conditions.check_no_failed_asset_checks, Remedy.NEW_VERSION, {
+        **_NO_VERSION, "check": "A failed check may run again.",
+    }),
     ConditionRow(version_conditions.check_current_rules_not_stricter, Remedy.NEW_VERSION, {
         **_NO_VERSION,
         **_exempt_uses("The step's own decision has applied today's rules.", "read", "own_key", "extract"),
@@ -138,7 +144,9 @@ CONDITION_TABLE: Final = (
         **_NO_RESULT,
         **_exempt_uses("Partners keep reading the last copy. The next row applies instead.", "partner_key", "fetch"),
     }),
-    ConditionRow(receiver_conditions.check_result_was_copied, Remedy.AGREEMENT, {**_NO_RECEIVER, "copy": "This is that copy."}),
+    ConditionRow(receiver_conditions.check_result_was_copied, Remedy.AGREEMENT, {
+        **_NO_RECEIVER, "copy": "This is that copy.",
+    }),
     ConditionRow(receiver_conditions.check_result_is_approved, Remedy.AGREEMENT, {
         **_NO_RECEIVER,
         **_exempt_uses("Such an approval ends within days. The row before applies instead.", "partner_key", "fetch"),

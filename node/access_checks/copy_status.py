@@ -83,7 +83,7 @@ def list_copy_blockers(
 
 @dataclass(frozen=True, slots=True)
 class CopyStatus:
-    """The approval status of copying one asset version to one member, or to all members (`ALL_MEMBERS`).
+    """The approval status of copying one asset version to one member, or to all members (`EVERYBODY`).
 
     Attributes:
         missing_approvals: the approvals and consents that the copy still needs in the queried coalition.

@@ -150,7 +150,10 @@ def check_no_export_under_restored_rules(request: AccessRequest[AccessKind]) -> 
 
 
 def check_permit_filter_lists_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition if a permit's row filter list predates an unconfirmed restore or audit mode."""
+    """Yield an unmet condition for each permit that requires a row filter list that may be stale.
+
+    A filter list may be stale if it predates an unconfirmed restore or a period of audit mode.
+    """
     for core, intent, permit in request.permits:
         obligations = (obligation for claim in permit.body.claims for obligation in claim.obligations)
         try:

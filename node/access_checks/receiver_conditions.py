@@ -175,7 +175,7 @@ def _check_recipient_lists(
 
 
 def check_cross_coalition_consent(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition for each owner that withdrew consent to moving its data into the receiver's coalition."""
+    """Yield an unmet condition for each owner that no longer allows its data into the receiver's coalition."""
     for version in request.versions:
         for core, counterpart in list_shareable_records(*version, request.receiver):
             for owner in find_owners_without_consent(core, counterpart, request.receiver):

@@ -101,7 +101,7 @@ class AccessRequest(Generic[U_co]):
 
     Attributes:
         core: the coalition in which the use is requested.
-        receiver: the partner that receives the data, or `ALL_MEMBERS`.
+        receiver: the partner that receives the data, or `EVERYBODY` for all members.
         is_unencrypted: whether the file that would be copied is not sealed.
     """
 
@@ -124,7 +124,7 @@ class AccessRequest(Generic[U_co]):
 
     @cached_property
     def findings(self) -> list[tuple[CoalitionVersion, Finding]]:
-        """The problems reported against the requested versions, such as invalidations, each with the affected record."""
+        """The problems, such as invalidations, reported against the requested versions, each with its record."""
         return [(record, finding) for record in self.records for finding in list_adverse_findings(*record)]
 
     @cached_property

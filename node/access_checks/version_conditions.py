@@ -36,7 +36,7 @@ def check_node_may_sign(request: AccessRequest[AccessKind]) -> Iterator[UnmetCon
 
 
 def check_coalitions_available(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition if a coalition that may have a record of a requested version is damaged or unavailable."""
+    """Yield an unmet condition if a coalition that may have recorded a requested version is damaged or unavailable."""
     try:
         request.core.coalitions.require_coalitions_available(
             version.body.asset for _, version in request.versions
@@ -122,7 +122,10 @@ def _explain_required_decision(other: CoalitionCore, core: CoalitionCore, versio
 
 
 def check_applied_filter_lists_current(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
-    """Yield an unmet condition if a version was filtered by a list that predates an unconfirmed restore or audit mode."""
+    """Yield an unmet condition for each version whose rows were filtered with a list that may be stale.
+
+    A filter list may be stale if it predates an unconfirmed restore or a period of audit mode.
+    """
     for core, version in request.versions:
         try:
             require_current_lists_for_copy(

@@ -17,8 +17,8 @@ THREAD_TIME_SHARE: Final = 0.1
 after it has used up `BURST_S`.
 """
 BURST_S: Final = 5.0
-"""The worker thread time that an agent's uncounted calls can use before they are throttled. It is enough to list 200
-tables.
+"""The worker thread time that an agent can use, for calls that don't count toward its request limit, before those calls
+are throttled. It is enough to list 200 tables.
 """
 
 
@@ -35,8 +35,8 @@ class AgentCallQueue:
     async def acquire_worker_thread(self, agent: str, *, is_counted: bool) -> AsyncGenerator[None]:
         """Wait for this agent's turn to use the worker thread, and keep the turn for the duration of the block.
 
-        Because agents queue here, a vote waits for at most one agent call. Unless `is_counted` is true, the agent's
-        share of the thread's time is also throttled.
+        Because agents queue here, a vote waits for at most one agent call. Unless `is_counted` is true (the call counts
+        toward the agent's request limit), the agent's share of the thread's time is also throttled.
         """
         if is_counted:
             async with self._thread_lock:

@@ -203,7 +203,7 @@ class PermittedCall:
     def _find_reusable_decision(
         self, earlier: AgentRequest, tables: list[QueryTable], context: StepMeasurement | None
     ) -> tuple[PermittedStep, list[QueryTable]] | None:
-        """Return an earlier request's decision and tables if a new request for them would be identical, or else `None`."""
+        """Return an earlier request's decision and tables, or `None` if a new request for those tables would differ."""
         tables_by_asset, intent = {table.asset: table for table in tables}, earlier.intents[0]
         # After a restore, the node refuses to continue intents from before the restore.
         with suppress(RequestRefusedError):
@@ -262,7 +262,7 @@ def _find_latest_filter_lists(core: CoalitionCore, step: StepRequest, realm: str
 
 
 def _refresh_step_response(core: CoalitionCore, intent: bytes) -> StepResponse:
-    """Return an intent's current status, and request a new vote if its permit has expired or would not be granted now."""
+    """Return an intent's status, and request a new vote if its permit has expired or would not be granted now."""
     response, is_stale = decisions.resolve_step_decision(core, intent), False
     if response.outcome not in PERMITTED_OUTCOMES:
         return response

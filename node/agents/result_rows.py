@@ -71,8 +71,8 @@ REQUEST_AGE_S_MAX: Final = 60
 the node's time.
 """
 OBSERVATIONS_MAX: Final = 200
-"""The number of this organization's observation records on one version at which further previews are refused. Many more
-records could push an approval out of a query's results.
+"""Once this organization has this many observation records on a version, requests to view its rows are refused. Each
+view adds a record, and too many records could push an approval out of the results of a record query.
 """
 SETUP_HINT: Final = (
     'the operator must add a `[results]` section with `data = ["DATA DIRECTORY"]` to node.toml and'

@@ -74,9 +74,9 @@ class _Runner:
         _delete_extract_folders(folder.parent, folder.name)
 
     def run_job(self, job: Job) -> JobResult:
-        """Send a job to the runner process and block until its result arrives. Call this in a Trio worker thread.
+        """Send a job to the runner process and block until its result arrives.
 
-        If the calling task is canceled, the process is told to abandon the job.
+        Call this through `trio.to_thread`. If the calling task is canceled, the process is told to abandon the job.
         """
         stops_at: float | None = None
 
@@ -213,7 +213,7 @@ class RunnerManager:
         # The user's project reads its settings from environment variables, and must connect to this node.
         environment = {name: value for name, value in os.environ.items() if name not in WORKER_VARIABLES}
         if is_pool:
-            # Additional threads would spin on the CPU cores that the node needs for voting.
+            # Additional OpenBLAS threads would spin on the CPU cores that the node needs for voting.
             environment.setdefault("OPENBLAS_NUM_THREADS", "1")
         program = POOL_RUNNER_MODULE if is_pool else QUERY_RUNNER_MODULE
         command = [python, "-P", "-m", program, msgspec.json.encode(settings).decode()]

@@ -66,8 +66,7 @@ class Caller:
 class AccessControlMiddleware:
     """ASGI middleware that passes each authenticated request to the application with its role, or sends an error.
 
-    `tokens` maps each role to its token. `count_request` is called with the caller's name and the HTTP status of every
-    request.
+    `tokens` maps each role to its token. `count` is called with the caller's name and HTTP status of every request.
     """
 
     def __init__(
@@ -173,7 +172,7 @@ def _extract_bearer_token(scope: Scope) -> bytes:
 
 
 class BodyReplayReceiver:
-    """An ASGI `receive` callable that returns an already read request body, then later messages such as a disconnect."""
+    """An ASGI `receive` callable that replays a buffered request body, then later messages such as a disconnect."""
 
     def __init__(self, body: bytes, receive: Receive) -> None:
         self._body: bytes | None = body

@@ -159,7 +159,10 @@ class _ToolCall(PermittedCall):
             raise
 
     async def run_and_save_outcome(self, tool: Callable[[], Any]) -> ToolResponse:
-        """Run a tool and store the request's outcome, checking before and after that the agent's credential is active."""
+        """Run a tool and store the request's outcome.
+
+        The agent's credential must be active before the tool runs, and also afterward unless a version was recorded.
+        """
         request = self.request
         request.detail = ""
         try:
@@ -277,7 +280,7 @@ class _ToolCall(PermittedCall):
         return [entry for entry in agent_tables if entry.outcome != "refuse"], list(filter(None, described))
 
     async def _read_column_types(self, tables: list[TableToDescribe]) -> dict[str, dict[str, str]]:
-        """Return the column types of each table by asset, or an empty dict if the runner is busy or cannot read them."""
+        """Return the column types by asset, or an empty dict if the query runner is busy or cannot read them."""
         if tables and not self.at.dependencies.runners.is_busy(self.request.credential):
             with suppress(RequestRefusedError):
                 return (await self._run_job(DescribeJob(tables))).types
@@ -452,7 +455,10 @@ class _ToolCall(PermittedCall):
     async def _parse_and_find_tables(
         self, sql: str
     ) -> tuple[JobResult, list[tuple[list[str], str]], list[QueryTable]]:
-        """Parse a SQL statement, and return the parse result, the asset for each table name, and the latest versions."""
+        """Parse a SQL statement and look up the tables that it refers to.
+
+        Return the parse result, the asset for each table name, and each asset's latest versions.
+        """
         agent = self.agent
         parsed = await self._run_job(ParseJob(sql))
         if len(parsed.names) > TABLES_MAX:

@@ -91,7 +91,7 @@ def create_app(context: RequestContext) -> AccessControlMiddleware:
 
 
 def create_worker_app(context: RequestContext) -> WorkerAccessMiddleware:
-    """Create the ASGI application for workers, which has only the `bridge` and `agent` routes and no OpenAPI document."""
+    """Create the ASGI application for workers, with only the `bridge` and `agent` routes and no OpenAPI document."""
     app = build_starlette_app(operation for operation in _OPERATIONS if operation.tag in ("bridge", "agent"))
     app.state.desk = context
     return WorkerAccessMiddleware(

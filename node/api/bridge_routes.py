@@ -1,4 +1,7 @@
-"""The API routes for steps and stores: intents, audit mode, reads, starts, results, checks, copies, and partner assets."""
+"""The API routes that pipeline steps and stores call.
+
+They cover intents, audit mode, reads, starts, results, checks, copies, and partner assets.
+"""
 
 from __future__ import annotations
 

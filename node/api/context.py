@@ -222,7 +222,7 @@ async def run_generator_incrementally(service: CoalitionService, generator: Iter
 
 
 async def fetch_lineage(service: CoalitionService, name: str, partition: str | None = None) -> bytes:
-    """Resolve `name` to a record, fetch its missing ancestors from the connected members, and return the record's ID."""
+    """Resolve `name` to a record, fetch its missing ancestors from connected members, and return the record's ID."""
     core = service.core
     target = await service.call(record_lookup.resolve_record_id, core, name, partition)
     generator = ancestry.prefetch_dependencies(core, target)

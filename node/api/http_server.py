@@ -231,7 +231,10 @@ class _OpenConnections:
     async def serve_connection(
         self, app: ASGIWrapper, config: ServerConfig, context: WorkerContext, stream: trio.SocketStream
     ) -> None:
-        """Wait for a free slot and serve a connection until it closes. If too many are waiting, close it immediately."""
+        """Wait for a free slot, and serve a connection until it closes.
+
+        If too many connections are already waiting, close the new connection immediately.
+        """
         if self._waiting_count >= WAITING_CONNECTIONS_MAX:
             return
         self._waiting_count += 1

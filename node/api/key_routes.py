@@ -1,4 +1,4 @@
-"""The API routes that fetch the keys for sealed inputs from their writers, and report which versions are sealed.
+"""The API routes that fetch the keys for sealed inputs from their writers, and report which versions must be sealed.
 
 Keys pass through the reader's node only in wrapped (encrypted) form.
 """

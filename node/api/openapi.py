@@ -32,10 +32,13 @@ CONVENTIONS: Final = f"""\
 - IDs and digests are lowercase hexadecimal, and records are base64-encoded.
 - Request bodies are limited to {BODY_BYTES_MAX:,} bytes.
 - Errors have a stable `code` and a human-readable `message`.
-- If the node is in more than one coalition, set the `{COALITION_HEADER}` header to a coalition's ID or percent-encoded name.
+- If the node is in more than one coalition, set the `{COALITION_HEADER}` header to a coalition's ID or \
+percent-encoded name.
   Requests from steps do not need this header. Ambiguous requests fail with `coalition_missing`.
-- Lists are paginated. If there are more entries, pass the value of the `{NEXT_PAGE_HEADER}` header as `before` to get the next
-  page. `{REMAINING_COUNT_HEADER}` contains the number of remaining entries if the node counted them; 10001 means more than 10,000.
+- Lists are paginated. If there are more entries, pass the value of the `{NEXT_PAGE_HEADER}` header as `before` \
+to get the next
+  page. `{REMAINING_COUNT_HEADER}` contains the number of remaining entries if the node counted them; \
+10001 means more than 10,000.
 """
 """The description of the API as a whole, in Markdown."""
 ROLE_DESCRIPTIONS: Final[Mapping[str, str]] = {

@@ -34,8 +34,8 @@ PAGE_TIMEOUT_S: Final = 3.0
 PAGES_MAX: Final = 64
 """The maximum number of pages to read from one node."""
 ASSETS_MAX: Final = PARTNER_SLOTS_MAX
-"""The maximum number of shared assets that are tracked for one node at a time. No more than this many of its versions
-are listed.
+"""The maximum number of shared assets that are tracked for one node at a time. The same limit applies to the
+number of versions that are listed for that node.
 """
 REFRESH_TIMEOUT_S: Final = 20.0
 """The total time that partners have to respond, which is less than the client's timeout. The next listing continues any

@@ -34,7 +34,9 @@ from comity.protocol.exchange.frames import (
 from comity.protocol.serialization.identifiers import get_member_id
 
 POLL_INTERVAL_S: Final = 3.0
-"""The same interval as for governance records. An unchanged listing costs only one short request and response."""
+"""How often to poll partners for share terms, which is the same interval as for governance records. An unchanged
+listing costs only one short request and response.
+"""
 PAGE_TIMEOUT_S: Final = 10.0
 PAGES_MAX: Final = 16
 """The maximum number of pages to read from one node, which is enough for 16,000 shares."""
@@ -82,7 +84,7 @@ class ShareTermsFetcher:
         return True
 
     async def poll(self, list_services: Callable[[], Mapping[NodeDirectory, CoalitionService]]) -> None:
-        """Keep refreshing the share terms of all connected nodes until canceled. A slow node does not delay the others."""
+        """Poll the share terms of all connected nodes until canceled. A slow node does not delay the others."""
         async with trio.open_nursery() as nursery:
             while True:
                 for home, service in list_services().items():

@@ -86,7 +86,7 @@ class ShareService:
     async def reconcile_partitions(
         self, service: CoalitionService, asset: str, partitions: Collection[str]
     ) -> None:
-        """Release the approved results in the given partitions, and delete the shared files that are no longer needed."""
+        """Release the approved results in the given partitions, and delete shared files that are no longer needed."""
         ordered = sorted(partitions)
         for first in range(0, len(ordered), PARTITION_BATCH_SIZE):
             batch = ordered[first : first + PARTITION_BATCH_SIZE]

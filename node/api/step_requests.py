@@ -182,7 +182,7 @@ async def _await_witnesses_after_start(service: CoalitionService) -> None:
         lambda: [service.get_service_for_core(core) for core in partner_cores if core.log.list_cosignatures()]
     )
     with trio.move_on_after(remaining_s):
-        # The node queries a witness before it reads that partner's records.
+        # The node queries a partner as a witness before syncing its records, so a sync implies that query was made.
         while not service.core.is_disk_reverted and not all(  # noqa: ASYNC110
             coalition_service.last_synced_at for coalition_service in witnessed
         ):

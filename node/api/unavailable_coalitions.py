@@ -1,7 +1,8 @@
-"""Handles requests while a coalition is unavailable: refuses work that it must record, but still lists its assets.
+"""Handles API requests while a coalition is unavailable.
 
-The assets that stay listed are those of the coalition's partners. New steps are blocked separately, in
-`comity.node.core.coalitions`. Call these functions on the worker thread.
+Work that the coalition must record is refused, but its partners' assets are still listed. New steps are blocked
+separately, by `require_coalitions_available` in `comity.node.core.coalitions`. Call these functions on the worker
+thread.
 """
 
 from __future__ import annotations

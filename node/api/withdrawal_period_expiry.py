@@ -26,7 +26,7 @@ async def expire_withdrawal_periods(
 ) -> None:
     """Mark versions as out of date if their withdrawal period has expired, in all of the node's coalitions.
 
-    Stop after `timeout_s` seconds, even if the work is not finished.
+    Stop once `seconds` have elapsed, even if the work is not finished.
     """
     with trio.move_on_after(seconds):
         await service.run_and_log_errors(

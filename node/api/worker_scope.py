@@ -4,7 +4,7 @@ A worker can materialize only the assets that its token covers. The same scope a
 reading inputs under its own intents, and starting, recording, discarding, checking, and publishing versions. Steps that
 no policy covers are unrestricted.
 
-Call these functions on the worker thread.
+Call these functions on the node's worker thread, which runs the cores and is unrelated to the remote workers above.
 """
 
 from __future__ import annotations

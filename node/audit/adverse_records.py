@@ -66,7 +66,7 @@ class AdverseFinding:
     """A finding that `record`, such as a revocation or an invalidation, counts against the record `target`.
 
     Attributes:
-        event: A one-word label, such as `revoked` or `marked`.
+        what: A one-word label, such as `revoked` or `marked`.
         proof: The IDs of the records from which a third party can derive the same finding.
     """
 
@@ -156,7 +156,7 @@ class _LazyVerifiedRecords(dict[bytes, Any]):
 class AdverseRecordFinder:
     """Finds the valid revocations, invalidations, and other adverse records that count against given records.
 
-    `lookup_related_records` returns every record that refers to a given record ID, regardless of who wrote it.
+    `against` is a function that returns every record that refers to a given record ID, regardless of who wrote it.
     """
 
     def __init__(self, past: GovernanceHistory, against: RelatedRecordLookup) -> None:
@@ -258,7 +258,8 @@ class AdverseRecordFinder:
             if adverse is None or target is None:
                 continue
             kind = objection.header.kind
-            # Nodes store misbehavior proofs for any other rule without checking them, whatever their headers refer to.
+            # Accept misbehavior proofs only for `CONTRADICTION_RULES`. Nodes store proofs for other rules without
+            # checking them, whatever their headers refer to.
             if (
                 kind == "misbehaviour" and objection.body.rule in CONTRADICTION_RULES
             ) or is_effective_revocation(adverse, target, self._verified_authorities, None):

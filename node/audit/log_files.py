@@ -35,7 +35,7 @@ HexDigest: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
 
 
 class Subtree(NamedTuple):
-    """The Merkle root of a range of log entries, which a short audit report includes instead of their record IDs."""
+    """The Merkle root of a range of log entries, which a short (`--after`) report has instead of their record IDs."""
 
     first: Natural
     leaves: Natural
@@ -43,7 +43,7 @@ class Subtree(NamedTuple):
 
 
 class EarlierReportRef(msgspec.Struct, frozen=True):
-    """A reference to the audit report that a short report continues: its statement's digest and its creation time."""
+    """The statement digest and creation time of the earlier audit report that a short (`--after`) report continues."""
 
     statement: HexDigest
     made: Timestamp
@@ -53,6 +53,7 @@ class LogManifest(msgspec.Struct, kw_only=True):
     """The section of an audit report's statement that describes the files in its `log` folder.
 
     A *position* is a zero-based index into the entries (Merkle leaves) of all the node's logs, taken together.
+    A *short report* is generated with `--after`, and replaces most older record IDs with Merkle roots.
 
     Attributes:
         logs: the number of entries in each log, by origin (the log's name), oldest first. The names of the first log's
@@ -123,7 +124,7 @@ class LogManifest(msgspec.Struct, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class LogTimestamp:
-    """A signed time at which all log entries before `position` existed.
+    """A signed time at which all log entries before the position `place` existed.
 
     `witness` is the key that cosigned the checkpoint, or `None` if the time is only the node's own claim.
     """

@@ -121,7 +121,7 @@ class LogVerdict(msgspec.Struct, kw_only=True):
         self.doubts.append(HeadlineCaveat(text, parts))
 
     def iter_observations(self, claim: str) -> Iterator[StoredRecord]:
-        """Iterate over the timeline's observation records that have the given `claim`, regardless of who signed them."""
+        """Iterate over the timeline's observation records with the given `claim`, regardless of who signed them."""
         return (r for r in self.records.values() if r.header.kind == "observation" and r.body.claim == claim)
 
     def list_all_doubts(self) -> list[HeadlineCaveat]:
@@ -158,7 +158,7 @@ class LogVerdict(msgspec.Struct, kw_only=True):
         return not self.coverage.missing_count and not self.list_all_doubts()
 
     def format_legacy_headline(self) -> str:
-        """Return the summary text that older report formats used as their headline, and that `--json` still includes."""
+        """Return the headline text of older report formats, which `--json` output still includes."""
         if self.coverage.missing_count:
             return self.words("summary.findings", count=self.coverage.missing_count)
         if not self.is_enforcement_proved:

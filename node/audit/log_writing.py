@@ -212,7 +212,7 @@ class LogWriter:
     def _iter_subtree_roots(
         self, scan: PeriodScan, manifest: LogManifest, origin: str, roots_at: set[int]
     ) -> Iterator[Subtree]:
-        """Yield the Merkle subtrees that replace record IDs in a short audit report.
+        """Yield the Merkle subtrees that replace record IDs in a short (`--after`) audit report.
 
         The subtrees cover the log entries that are neither in the header range nor in the timeline.
         """
