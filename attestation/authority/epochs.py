@@ -33,8 +33,8 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.verified import VerifiedRecord
 
 BALLOT_KEYS: Final = "ballot_keys"
-"""The name of the epoch field that must be marked critical, because an older node that ignored it would wait for a
-unanimous successor.
+"""The name of the epoch field that enables ballots. It must be marked critical, which means that every reader has to
+support it, because an older node that ignored it would wait for a next epoch that all members have signed.
 """
 
 

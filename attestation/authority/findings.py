@@ -59,7 +59,7 @@ def defer(code: str, *needs: Need, **parameters: Parameter) -> Finding:
 
 @dataclass(slots=True)
 class FindingCollector:
-    """A collector for the reasons to refuse or defer one partition group of an intent."""
+    """A collector for the reasons to refuse or defer one group of an intent's outputs."""
 
     findings: list[Finding] = field(default_factory=list[Finding])
 
@@ -70,7 +70,7 @@ class FindingCollector:
         self.findings.extend(findings)
 
     def to_outcome(self, full: Extent) -> Outcome:
-        """Combine all findings into one outcome that has the least permissive kind, or *execute* if there are none."""
+        """Combine the findings into one outcome: refuse or defer if any finding does, and otherwise execute."""
         mode = min((f.mode for f in self.findings), key=lambda m: m.rank, default=OutcomeKind.EXECUTE)
         needs = merge_reasons(*(finding.needs for finding in self.findings))
         causes = merge_reasons(tuple(finding.cause for finding in self.findings))

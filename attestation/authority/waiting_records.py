@@ -14,12 +14,12 @@ from comity.protocol.serialization.envelope import Signature, SignedRecord
 
 WAITING_RECORDS_MAX: Final = 512
 """The maximum number of waiting records per source. Beyond this limit, the oldest record is dropped, and is pulled
-again later with its authority.
+again later with its certificate or credential.
 """
 WAITING_BYTES_MAX: Final = 4 * 1_048_576
 """The maximum total size of one source's waiting records, which equals one response from a peer."""
 SOURCES_MAX: Final = 256
-"""The maximum number of sources that have waiting records. It is more than enough for every member to have a node."""
+"""The maximum number of sources that have waiting records. This exceeds the number of members, at one node each."""
 
 _CopyKey: TypeAlias = tuple[bytes, tuple[Signature, ...], bool]
 """A record's ID, its signatures, and whether its body is absent. Copies with the same ID can differ in the last two,
@@ -53,7 +53,7 @@ class WaitingRecords:
             del self._bytes[evicted]
 
     def pop_for_authority(self, authority: bytes) -> list[tuple[SignedRecord, str]]:
-        """Remove and return the records that were waiting for the given certificate or credential, with their sources."""
+        """Remove and return the records that were waiting for a certificate or credential, with their sources."""
         released: list[tuple[SignedRecord, str]] = []
         for source, queue in self._sources.items():
             for copy_key in [c for c, (_, authority_id) in queue.items() if authority_id == authority]:

@@ -445,7 +445,10 @@ def _list_supporting_ids(record: AnyRecord, records: _Records) -> tuple[bytes, .
 
 
 def _list_permit_inputs(permit: Permit, records: _Records) -> tuple[bytes, ...]:
-    """Return the input IDs of the partition groups that a permit allows, if its vote request depended on them."""
+    """Return the input IDs of the outputs that a permit allows.
+
+    Unless the vote request sets `lineage`, only the inputs that it lists in `relied` are returned.
+    """
     intent, vote_request = records[permit.intent].body, records[permit.ask].body
     if not isinstance(intent, Intent) or not isinstance(vote_request, VoteRequest):
         return ()
@@ -617,10 +620,10 @@ def build_vote_context(
 def read_bundle_without_roots(
     data: bytes, edition: Edition = Edition.FOURTH
 ) -> tuple[_Records, dict[bytes, Governance]]:
-    """Read a bundle that is already trusted, and return its records and each epoch's compiled governance.
+    """Read a bundle that is already trusted, and return its records and each epoch's compiled policies.
 
-    The governance is compiled under the rules of `edition`. This function doesn't compare roots, check permits against
-    their votes, or re-evaluate votes.
+    The policies are compiled under the rules of the protocol edition `edition`. This function doesn't compare roots,
+    check permits against their votes, or re-evaluate votes.
 
     Raises:
         `DecodeError`, `VerificationError`: if an epoch or record is malformed, missing, unneeded, or fails

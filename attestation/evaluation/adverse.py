@@ -63,7 +63,7 @@ _LAPSING_KINDS: Final = list_kinds_with_trait("lapses")
 _REVOCABLE_KINDS: Final = list_kinds_with_trait("revocable")
 
 ANCESTOR_FAILED: Final = "ancestor_failed"
-"""The claim of a report that taints a version because one of its inputs was later invalidated."""
+"""The `claim` value of a report that taints a version because one of its inputs was later invalidated."""
 OUT_OF_DATE: Final = "out_of_date"
 """The code for a version that is affected by a withdrawal of consent. It is used as the check in the version's failed
 verification, as the `cause` in a taint report, and as the code of the resulting finding.
@@ -102,7 +102,7 @@ NO_ADVERSE_EFFECTS = AdverseEffects()
 
 
 def is_out_of_date(adverse: AdverseEffects, version: bytes) -> bool:
-    """Check whether a version, or one of its ancestors, was built with a filter list that has since excluded someone."""
+    """Check whether a version or one of its ancestors was built with a filter list that later excluded someone."""
     return any(finding.cause.code == OUT_OF_DATE for finding in adverse.findings_by_id.get(version, ()))
 
 
@@ -288,9 +288,10 @@ def _find_withdrawn_reports(
 
 
 def _get_governance_sequence_key(record: AnyRecord) -> object | None:
-    """Return the unique kind, author, name, and number of a governance record, or `None` for any other record.
+    """Return the key that must be unique to a named governance record, or `None` for any other record.
 
-    Other records are excluded so that votes that share a name aren't treated as conflicting.
+    The key consists of the record's kind, member, signing key, name, and number. Other records are excluded so that
+    votes that share a name aren't treated as conflicting.
     """
     return get_sequence_key(record) if record.record.kind.log == "governance" else None
 
@@ -298,8 +299,8 @@ def _get_governance_sequence_key(record: AnyRecord) -> object | None:
 class _ConflictIndex:
     """An index of a vote request's dependency records, for finding records that conflict with or supersede them.
 
-    Records are indexed by sequence number, by version slot, and by owner policy name. Each key can have only one valid
-    record.
+    Records are indexed by sequence number, by version slot (writer, asset, partition, and generation), and by owner
+    policy name. Each key can have only one valid record.
     """
 
     def __init__(self, relied: Iterable[AnyRecord]) -> None:
@@ -315,8 +316,8 @@ class _ConflictIndex:
     def void_conflicting_records(self, record: AnyRecord, effects: _EffectCollector) -> bool:
         """Void the dependency records that conflict with `record`, and return whether there were any.
 
-        If two records have the same sequence number or version slot, both are voided. An owner policy with a higher
-        number voids and replaces the policy with the lower number.
+        If two records have the same sequence number, or claim the same generation of an asset partition, both are
+        voided. An owner policy with a higher number voids and replaces the policy with the lower number.
         """
         had_effect = False
         for key, code in (
@@ -346,10 +347,11 @@ def _apply_to_subjects(
     effects: _EffectCollector,
     t: int | None,
 ) -> bool:
-    """Apply an adverse record to each subject that its author is entitled to affect, and return whether any changed.
+    """Apply an adverse record, such as a revocation, to its subjects, and return whether it had an effect.
 
-    A revocation or suspension voids its subject. A failure report voids an observation, taints a version whose input
-    was invalidated, and refuses any other subject.
+    The subjects are the records that it is about. Only those that its author is entitled to affect are changed. A
+    revocation or suspension voids its subject. A failure report voids an observation, taints a version whose input was
+    invalidated, and refuses any other subject.
 
     A subject can be revoked, or suspended until after `t`, by its organization, its signing key, or a key above that
     key in the chain. A failure can be reported by the subject's member, a version's owners, or the policy's observers.
@@ -398,7 +400,7 @@ def _apply_to_subjects(
 
 
 def _get_failed_check_parameter(report: AnyRecord) -> dict[str, Parameter]:
-    """Return a `check` parameter with the first check that a failure report names, or an empty dict if it names none."""
+    """Return `{"check": name}` for the first check that a failure report lists, or `{}` if it lists none."""
     name: object = None
     if isinstance(report.body, Verification) and report.body.checks:
         name = report.body.checks[0].code
@@ -408,7 +410,10 @@ def _get_failed_check_parameter(report: AnyRecord) -> dict[str, Parameter]:
 
 
 def is_taint_report(report: AnyRecord, target: AnyRecord) -> bool:
-    """Check whether a report only taints a version because one of the version's inputs was later invalidated."""
+    """Check whether `report` says that an input of the version `target` was later invalidated.
+
+    Such a report taints the version, but doesn't invalidate it.
+    """
     is_ancestor_failure = isinstance(report.body, Observation) and report.body.claim == ANCESTOR_FAILED
     return is_ancestor_failure and isinstance(target.body, MaterializationRecord)
 

@@ -28,7 +28,9 @@ from comity.protocol.bodies.outcome import Cause, OutcomeKind
 from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
 DECLINED: Final = "approval_declined"
-"""The claim with which a person declines to approve an intent. It counts neither for nor against the intent."""
+"""The `claim` value with which a person declines to approve an intent. Declining counts neither for nor against the
+intent.
+"""
 OWN_INTENT: Final = "own_intent"
 """The reason code for an approval that is invalid because the approver's and the requester's credential chains share a
 subject or a key.

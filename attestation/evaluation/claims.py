@@ -1,9 +1,9 @@
 """Interprets a permit: which of its claims allows an output, and what that claim withholds from the output.
 
-This is the only code that interprets claims. Evaluation and offline verification use it for each input, and the node
-uses it before recording work. `comity why`, `comity lineage`, `comity audit`, and the output formats also use it. It
-verifies nothing: `attestation/evaluation/lineage.py` checks that a version, its start record, its permit, and its
-intent belong together.
+A claim is the part of a permit that states what one group of outputs may write. This is the only code that interprets
+claims. Evaluation and offline verification use it for each input, and the node uses it before recording work.
+`comity why`, `comity lineage`, `comity audit`, and the output formats also use it. It verifies nothing:
+`attestation/evaluation/lineage.py` checks that a version, its start record, its permit, and its intent belong together.
 
 An intent can have several permits, and an asset can appear in several of an intent's partition groups. A lookup
 therefore starts with the permit that the version references, and searches it for the version's own partition.
@@ -165,9 +165,9 @@ def list_permitted_groups(intent: Intent, claims: Iterable[Claim]) -> list[Permi
 def iter_permitted_partitions(
     intent: Intent, permit: Permit, asset: str, partition: str
 ) -> Iterator[PermittedPartition]:
-    """Yield the intent's entries for one partition of an asset that the permit allows.
+    """Yield the intent's outputs that match `asset` and `partition` and that the permit allows.
 
-    An intent that a node drafted has at most one such entry. The search stops at a claim that refers to a partition
+    An intent that a node drafted has at most one such output. The search stops at a claim that refers to a partition
     group or partition that the intent doesn't have.
     """
     for claim in permit.claims:

@@ -1,7 +1,7 @@
 """Defines the inputs and results of evaluating a vote request.
 
 An `EvaluationContext` contains the vote request, its records, and the policies in force, and evaluation uses nothing
-else. Two peers with the same context therefore produce a byte-identical `Evaluation` (law 3).
+else. Two peers with the same context therefore produce a byte-identical `Evaluation`.
 """
 
 from __future__ import annotations
@@ -255,7 +255,7 @@ class Evaluation:
 class EvaluationFault:
     """The reason why this node could not evaluate a vote request.
 
-    The voter abstains, and an abstention never counts as support (law 4).
+    The voter abstains, and an abstention never counts as support.
     """
 
     code: str

@@ -614,10 +614,10 @@ def _refuse_if_too_many_obligations(trace: GroupTrace) -> GroupTrace:
 
 
 def _compact_outcome(trace: GroupTrace) -> GroupTrace:
-    """Clear the extent and obligations of a deferral or refusal, and the needs of a refusal, which are unused.
+    """Clear the fields that have no meaning in a deferral or a refusal.
 
-    This must be the last step, because combining a deferral with another outcome uses the extents (the permitted
-    partitions and columns) of both.
+    These are the extent (the permitted partitions and columns), the obligations, and, in a refusal, the needs. This
+    must be the last step, because combining a deferral with another outcome uses the extents of both.
     """
     outcome = trace.judgement.outcome
     if outcome.mode.rank >= OutcomeKind.RESTRICT.rank:
@@ -674,7 +674,7 @@ def _check_group_inputs(
 
     An input is unusable if an adverse record disqualifies it, if records are missing, if it wasn't committed, or if it
     didn't comply with a valid permit. An input is returned together with a refusal if it failed a check, or if its
-    content has no digest and this member may not read such content.
+    content has no digest and the intent's member may not read such content.
     """
     inputs_by_partition = [output.inputs for output in group.items if output.inputs]
     input_ids = set(group.inputs).union(*inputs_by_partition)
@@ -723,7 +723,7 @@ def _check_input(facts: _RequestFacts, version_id: bytes) -> _InputCheckResult:
 def _check_unbound_content(
     context: EvaluationContext, version: VerifiedRecord[MaterializationRecord]
 ) -> Iterator[Finding]:
-    """Refuse an input whose content isn't bound by a digest, unless a policy lets this member read it.
+    """Refuse an input whose content has no digest, unless the policies let the intent's member read it.
 
     The strictest rule for the asset applies. If there is no rule, only the writer may read the version.
     """
@@ -745,8 +745,8 @@ def _compute_weight(
     """Return the intent's weight, a score of how well it is supported, and the contributions to that score.
 
     The contributions are the highest-weighted authority class, a credential that continues an earlier credential, the
-    tier, and each other member that reported a passed check on the intent or an input. They combine as 1 -
-    (1-a)(1-b)..., in parts per million.
+    tier, and each other member that reported a passed check on the intent or an input. They are in parts per million,
+    and combine as 1 - (1-a)(1-b)...
     """
     if facts.chain is None:
         return 0, ()
@@ -758,7 +758,7 @@ def _compute_weight(
         if record.member != context.intent.member
         and _is_in_force(record, context.governance.epoch, context.vote_request.body.t)
     }
-    # A policy that sets no weight defers to the other policies. The lowest configured weight applies.
+    # A policy that sets no weight is ignored. The lowest configured weight applies.
     weights = (bundle.policy.observation_weight for bundle in context.governance.policies)
     configured_weights = [weight for weight in weights if weight]
     return compute_intent_weight(

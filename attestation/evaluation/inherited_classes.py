@@ -48,7 +48,8 @@ from comity.protocol.serialization.verified import AnyRecord
 ALL_COLUMNS_KEY: Final = b""
 """A sentinel key meaning that every column has the class. No column name hashes to this key."""
 INLINE_LISTING_KEYS_MAX: Final = 32
-"""A listing's digest replaces its keys only above this count. Fewer keys take no more space than the digest and origin.
+"""The number of column keys above which a governance state may refer to a policy's column list by its digest. Fewer
+keys take no more space than the digest and the origin asset.
 """
 CACHED_LISTINGS_MAX: Final = 1_024
 """The number of policy entries whose column keys are cached, which is as many as one policy can have."""
@@ -56,7 +57,7 @@ CACHED_LISTINGS_MAX: Final = 1_024
 Label: TypeAlias = tuple[str, str]
 """A column class and the asset in which it was assigned. The asset is empty if it didn't fit in a governance state."""
 ColumnsByLabel: TypeAlias = defaultdict[Label, set[bytes]]
-"""A mapping from each label to the keys of the columns that have it."""
+"""A mapping from each (class, origin asset) label to the keys (name hashes) of the columns that have that label."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -367,7 +368,7 @@ def _match_column_patterns(
     names: Collection[str],
     asset: str = "",
 ) -> dict[Label, set[bytes]]:
-    """Return, for each label, the keys of the columns in `names` that match the label's name patterns.
+    """Return, for each (class, origin asset) label, the keys of the columns in `names` that match its patterns.
 
     Args:
         asset: if given, a column is omitted if every policy with patterns for this asset lists the column explicitly or
@@ -591,7 +592,7 @@ def _sort_labels_by_size(keys_by_label: Mapping[Label, set[bytes]]) -> list[Labe
 def _merge_labels_by_class(
     keys_by_label: Mapping[Label, set[bytes]], listing_digests: Mapping[Label, bytes]
 ) -> dict[Label, set[bytes]]:
-    """Merge the labels of each class into one label, except for the labels in `listing_digests`.
+    """Merge the (class, origin asset) labels that share a class, except for the labels in `listing_digests`.
 
     A merged label keeps its origin asset only if the class has a single origin.
     """

@@ -94,9 +94,10 @@ class PermitCheckCache:
         records: Mapping[bytes, AnyRecord],
         epoch: EpochState,
     ) -> Finding | None:
-        """Return the reason why the votes don't justify `permit`, or `None`, caching the result of `find_permit_problem`.
+        """Return the reason why the votes don't justify `permit`, or `None` if they do.
 
-        The epoch isn't part of the cache key, because the permit specifies its epoch.
+        This caches the result of `find_permit_problem`. The epoch isn't part of the cache key, because the permit
+        specifies its epoch.
         """
         if records is not self.records:
             raise LocalProtocolError("the certificate cache was built for a different set of records")
@@ -235,7 +236,7 @@ def _is_parent_version(
     intent: Intent,
     group: PartitionGroup,
 ) -> bool:
-    """Check whether `version` is a committed output that `child` is derived from under the same permit."""
+    """Check whether `version` is a committed version of a parent asset of `child`, written under the same permit."""
     if not has_body_type(version, MaterializationRecord) or version.header.outcome != "promoted":
         return False
     parents = {intent.classes[i].asset for i in group.parents if i < len(intent.classes)}
@@ -273,7 +274,10 @@ def _find_content_problem(
 
 
 def lacks_output_signature(body: MaterializationRecord, claim: Claim) -> bool:
-    """Check whether the permit specifies an attested context key that hasn't signed the version's content."""
+    """Check whether the permit requires a signature on the version's content that is missing or invalid.
+
+    A signature is required if the permit specifies a context key, which is the attested key of the step's process.
+    """
     if not claim.state.context_key:
         return False
     content, key = body.content, PublicKey(suite=ED25519, value=claim.state.context_key)

@@ -33,7 +33,7 @@ def find_trust_downgrades(
     inputs: Iterable[SourceVersion],
     transitions: tuple[VerifiedRecord[Transition], ...],
 ) -> list[Finding]:
-    """Return deferrals for inputs with a higher trust tier than the output, unless their owners allow the downgrade."""
+    """Return deferrals for inputs with a higher trust tier than the output, unless all their owners allow that."""
     findings: list[Finding] = []
     consenting_owners = {r.member for r in transitions if r.body.type == "trust" and r.body.tier_to <= tier}
     for version in inputs:
@@ -83,7 +83,7 @@ def was_member(epochs: Iterable[EpochState], organization: str) -> bool:
 def find_latest_owner_policies(
     dependency_records: DependencyRecords, epoch: EpochState
 ) -> dict[str, VerifiedRecord[OwnerPolicy]]:
-    """Return each member's newest validly signed owner policy in `dependency_records`."""
+    """Return each member's newest owner policy in `dependency_records` that a current organization key signed."""
     newest: dict[str, VerifiedRecord[OwnerPolicy]] = {}
     for record in filter_by_body_type(OwnerPolicy, map(dependency_records.get, sorted(dependency_records))):
         if record.header.key not in epoch.get_organization_key_ids(record.member):

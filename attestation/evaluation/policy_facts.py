@@ -2,7 +2,7 @@
 
 Each policy bundle in the epoch classifies the asset and its columns with its own classification table. An owner's rules
 see the same facts as the first bundle that classifies the asset. The outcomes are combined by their meet, which allows
-only what all of them allow (law 6).
+only what all of them allow.
 
 Spec: docs/spec/judgement.md step 8.
 """

@@ -60,7 +60,7 @@ class RefusalTally:
 
 @dataclass(frozen=True, slots=True)
 class UndecidedTally:
-    """A tally that is neither a permit nor a refusal, with the causes so far and the needs that would help."""
+    """A tally that is neither a permit nor a refusal, with the causes so far and the unmet requirements (needs)."""
 
     votes: tuple[VoteRecord, ...]
     causes: tuple[Cause, ...]
@@ -209,7 +209,7 @@ def find_pending_needs(
     epoch: EpochState,
     double_voters: frozenset[str] = frozenset(),
 ) -> UndecidedTally | None:
-    """Return the causes and needs to wait for when outputs must be written together but a permit omits some.
+    """Return an undecided tally if a permit omits some outputs of a step that must write all of them together.
 
     Return `None` if the permit covers all output groups, or if one of its votes refuses an omitted group.
     """
@@ -411,7 +411,7 @@ def _rank_permit(permitted: PermitTally) -> _PermitRank:
 def _collect_causes_and_needs(
     votes: tuple[VoteRecord, ...], epoch: EpochState, double_voters: frozenset[str]
 ) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
-    """Return the causes of an undecided vote request, and the needs that would help to decide it.
+    """Return the reasons why a vote request is undecided, and the requirements (needs) that would help decide it.
 
     They come from the content of the votes and from which members have voted. Members that voted twice
     (`double_voters`) are reported only if the other voters don't form a quorum.

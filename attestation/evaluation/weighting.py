@@ -1,8 +1,9 @@
 """Computes an intent's weight: a score of how well it is supported, which `weight_min` and rules compare.
 
-Weights are in parts per million. Independent contributions combine as a noisy-or, w = 1 - (1-a)(1-b)..., rounded down
-at each step over a sorted list so that every peer computes the same integer. An intent starts with the weight of its
-authority class. Credential continuity, attestation evidence, and passed checks from other members add to it.
+Weights are in parts per million. Independent contributions combine as a noisy-or, w = 1 - (1-a)(1-b)..., where the
+product is rounded down at each step over a sorted list so that every peer computes the same integer. An intent starts
+with the weight of its authority class. Credential continuity, attestation evidence, and passed checks from other
+members add to it.
 
 Spec: docs/spec/weighting.md.
 """
@@ -39,7 +40,10 @@ class WeightContribution(CanonicalStruct, frozen=True, order=True):
 
 
 def combine_weights(weights: list[int]) -> int:
-    """Combine `weights` as 1 - prod(1 - w) in parts per million, in ascending order and rounding at each step."""
+    """Combine `weights`, in parts per million, as 1 - prod(1 - w).
+
+    The weights are multiplied in ascending order, and the product is rounded down at each step.
+    """
     doubt = FULL_WEIGHT
     for weight in sorted(weights):
         doubt = doubt * (FULL_WEIGHT - weight) // FULL_WEIGHT

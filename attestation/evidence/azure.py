@@ -19,7 +19,9 @@ from comity.attestation.evidence.verdict import EvidenceVerdict, InvalidEvidence
 from comity.protocol.decision_inputs.evidence import HardwareEvidence
 
 _BRACKETS_MAX: Final = 64
-"""A limit on JSON nesting, so that results never depend on the available stack size."""
+"""The maximum number of opening brackets in the JSON. This bounds its nesting depth, so that results never depend on
+the available stack size.
+"""
 
 
 class _Quote(msgspec.Struct, frozen=True):

@@ -53,7 +53,7 @@ class CertificateChain:
         return self.certificates[-1]
 
     def report_root(self, verdict: EvidenceVerdict, vendor: str, pinned: Container[bytes]) -> None:
-        """Add a line to `verdict` that identifies the chain's root, and says whether it is the vendor's or was added."""
+        """Record the chain's root in `verdict`, and whether that root is the vendor's own or was added manually."""
         root_description = (
             f"{vendor}'s root certificate"
             if self.root.key_digest in pinned
@@ -88,7 +88,11 @@ class ChainSearch:
             )
 
     def find_chain(self, leaf: Certificate) -> CertificateChain:
-        """Return the first valid, unrevoked chain from `leaf` to a root, or raise `InvalidEvidenceError` with the reason."""
+        """Return the first valid, unrevoked chain from `leaf` to a trusted root.
+
+        Raises:
+            `InvalidEvidenceError`: if there is no such chain. The message gives the reason.
+        """
         self.count_search_step()
         problems: list[str] = []
         failures: list[InvalidEvidenceError] = []

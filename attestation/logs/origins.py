@@ -25,10 +25,10 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.identifiers import get_member_id
 
 _MEMBER_CHARS: Final = 170
-"""The maximum length of a member's name in an origin, so that the origin fits in a record parameter."""
+"""The maximum length of a member's name in a log's name (origin), so that the origin fits in a record parameter."""
 _ID_HEX_DIGITS: Final = 32
-"""The number of hex digits of an ID in an origin. With 16, a founder could draft two coalitions in which one key has
-the same origin.
+"""The number of hex digits of each ID in a log's name (origin). With only 16, a coalition's creator could draft two
+coalitions in which one key has the same log name.
 """
 _ORIGIN: Final = re.compile(
     rf"([^/]+)/log/([0-9a-f]{{{_ID_HEX_DIGITS}}})/([0-9a-f]{{{_ID_HEX_DIGITS}}})(?:/[0-9]{{1,12}})?"

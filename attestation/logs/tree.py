@@ -24,7 +24,10 @@ def hash_children(left: bytes, right: bytes) -> bytes:
 
 
 def compute_left_subtree_size(size: int) -> int:
-    """Return the number of leaves in the left subtree: the largest power of two below `size` (at least 2)."""
+    """Return the number of leaves in the left subtree, which is the largest power of two below `size`.
+
+    `size` must be at least 2.
+    """
     return 1 << (size - 1).bit_length() - 1
 
 

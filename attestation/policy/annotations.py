@@ -20,7 +20,7 @@ from comity.protocol.limits import INT_MAX, INT_MIN, NAME_BYTES_MAX
 from comity.protocol.serialization.name_escaping import escape_column_for_rule
 
 Terms: TypeAlias = tuple[tuple[str, dict[str, Parameter]], ...]
-"""The needs or obligations in an annotation, each as a code and its parameters, sorted by name."""
+"""The needs or obligations in an annotation, as (code, parameters) pairs. The parameters are sorted by name."""
 
 ANNOTATIONS: Final = ("id", "mode", "reason", "needs", "obliges")
 MODES: Final = ("refuse", "defer", "restrict")
@@ -34,7 +34,9 @@ _TERM = re.compile(r"[ ]*(?P<code>[a-z][a-z0-9_]{0,63})[ ]*(?:\((?P<parameters>[
 _PARAMETER = re.compile(r"[ ]*(?P<name>[a-z][a-z0-9_]{0,63})[ ]*=[ ]*(?P<value>[!-<>-~]+)[ ]*")
 _INTEGER = re.compile(r"0|-?[1-9][0-9]*")
 _INTEGER_CHARS_MAX: Final = len(str(INT_MIN))
-"""A longer integer can't fit in 64 bits, and converting a very long string to a number is slow."""
+"""The maximum length of an integer literal. A longer integer can't fit in 64 bits, and converting a very long string to
+a number is slow.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +64,10 @@ class AnnotationParser:
     problems: list[LocatedProblem] = field(default_factory=list[LocatedProblem])
 
     def parse_id(self, used_ids: set[str]) -> str:
-        """Return the rule's `@id` and add it to `used_ids`, recording a problem if it is missing, invalid, or in use."""
+        """Return the rule's `@id` and add it to `used_ids`.
+
+        Record a problem if the ID is missing, invalid, or already used by another rule.
+        """
         value = self.values.get("id")
         if value is None:
             self._add_problem("id", "annotation_missing", "every rule needs an `@id`")

@@ -40,7 +40,7 @@ MIN_COUNT: Final = "min_count"
 MIN_GROUP_ROWS: Final = "min_group_rows"
 COUNT_OBLIGATIONS: Final = (MIN_COUNT, MIN_GROUP_ROWS)
 """The obligations about groups and counts. The other obligations that this version supports are in
-`value_obligations.py`.
+`protocol/decision_inputs/value_obligations.py`.
 """
 
 _WORD_PATTERN: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_A-Za-z]+")
@@ -130,7 +130,7 @@ def get_min_count_columns(obligations: Iterable[Obligation]) -> frozenset[str]:
 
 
 def _get_obligation_column(obligation: Obligation, parameter: str = "column") -> str:
-    """Return the column in an obligation's `parameter`, spelled as in the classification rather than escaped."""
+    """Return the column in an obligation's `parameter`, converted from a rule's escaping to a policy entry's."""
     return escape_column_name(unescape_column_name(str(obligation.parameters.get(parameter, ""))))
 
 

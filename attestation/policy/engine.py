@@ -1,9 +1,9 @@
 """Evaluates one policy's Cedar rules for a group of outputs, producing an outcome with its obligations and causes.
 
 The Cedar engine reports which rules match. This module computes the outcome, including any withheld columns, as the
-meet (intersection) of what each rule allows (law 6). Nothing is allowed without a matching `permit`. An engine error is
-never an outcome. It is a fault, which makes the voter abstain (law 4). No clock is used, so the same rules and facts
-give a byte-identical outcome in every process.
+meet (intersection) of what each rule allows. Nothing is allowed without a matching `permit`. An engine error is never
+an outcome. It is a fault, which makes the voter abstain. No clock is used, so the same rules and facts give a
+byte-identical outcome in every process.
 
 Spec: docs/spec/policy.md sections 3 and 6.
 """
@@ -400,7 +400,7 @@ def build_entities_json(
     Columns are identified by their group's position. Only the attributes in `attributes` are included.
 
     Args:
-        types_with_ids: the entity types that get their real IDs. The others get an empty ID.
+        named: the entity types that get their real IDs. The others get an empty ID.
     """
     asset = _build_entity_uid("Asset", request.asset if "Asset" in named else "")
     entities: list[dict[str, Any]] = []
@@ -484,7 +484,7 @@ def _truncate_name_list(names: list[str], chars_max: int) -> list[str]:
 
 
 class _RuleEvaluator:
-    """A single evaluation of Cedar rules against one request. It must run on the thread with the large stack."""
+    """A single evaluation of Cedar rules against one request. It must run on a thread with a large stack."""
 
     def __init__(self, rules: CompiledRules, request: PolicyRequest) -> None:
         self._rules = rules
@@ -509,7 +509,8 @@ class _RuleEvaluator:
             return set()
         settings, indexed_columns = get_export_settings(export), enumerate(self._columns)
         if not export.any_column and not export.columns:
-            # No column is permitted. The classes belong to inputs, which the step may send without Comity seeing them.
+            # The allowlist is empty, so no column is permitted. The classes come from the inputs, whose data the step
+            # may send elsewhere without Comity seeing it.
             return {index for index, _ in indexed_columns}
         declared = enumerate(self._request.columns)
         copies = [note for note in notes if note.copy_of]

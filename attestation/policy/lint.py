@@ -95,7 +95,11 @@ def collect_names_in_rules(text: str, kind: NameKind) -> frozenset[str]:
 
 
 class _LintAssumptions:
-    """What the lint can assume about requests, from the rule language alone and also from the published names."""
+    """The linter's assumptions about which requests are possible.
+
+    `language` follows from the rule language alone. `published` also uses the names that the coalition has published,
+    such as its classes and members.
+    """
 
     def __init__(self, names: PolicyNames) -> None:
         self.names = names

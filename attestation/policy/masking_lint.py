@@ -121,7 +121,10 @@ def _find_entry_by_path(path: str, names: PolicyNames) -> AssetRule | None:
 
 
 def list_obligation_columns(obligation: Obligation, entry: AssetRule | None) -> list[str]:
-    """Return the columns that a mask or row filter applies to: those that it lists, or its class's in `entry`."""
+    """Return the columns that a mask or row filter applies to.
+
+    These are the columns that the obligation lists or, if it lists none, the columns in `entry` that have its class.
+    """
     parameters, listed = obligation.parameters, entry.columns if entry is not None else ()
     columns_in_class = [
         unescape_column_name(column.name)
