@@ -64,7 +64,7 @@ REASON_CHARS_MAX: Final = 300
 class AdoptionOptions(msgspec.Struct, frozen=True):
     """The options of the `comity adopt` command.
 
-    `select` is a Dagster asset selection or a list of asset names. `file` or `module` contains the definitions.
+    `select` is a Dagster asset selection or comma-separated asset names. `file` or `module` contains the definitions.
     """
 
     home: str
@@ -220,7 +220,7 @@ def _iter_candidates(
     client: NodeClient,
     report_progress: Callable[[str], None],
 ) -> Iterator[_ExistingVersion | SkippedAsset]:
-    """Yield each existing version of the selected assets, or a `SkippedAsset` entry that explains why one is skipped."""
+    """Yield each existing version of the selected assets, or a `SkippedAsset` that explains why it is skipped."""
     graph = definitions.resolve_asset_graph()
     selected = {key for _, selected_keys in iter_asset_selections(graph, select) for key in selected_keys}
     # Add the external assets that the selected assets read, which Dagster's selections omit.
@@ -279,7 +279,7 @@ def _fetch_recorded_media_type(client: NodeClient, asset: str, partition: str) -
 def _list_partitions_to_adopt(
     definition: dg.PartitionsDefinition[Any] | None, key: dg.AssetKey, instance: dg.DagsterInstance
 ) -> Sequence[str]:
-    """Return the partitions that earlier runs materialized, or all partitions if the Dagster instance has none."""
+    """Return the partitions that earlier runs materialized, or all partitions if Dagster has recorded none."""
     if definition is None:
         return ("",)
     materialized = instance.get_materialized_partitions(key)

@@ -368,14 +368,14 @@ if hasattr(os, "register_at_fork"):
 
 
 def run_on_deep_stack(call: Callable[[], T]) -> T:
-    """Run `call` on the worker thread that has a large stack, and return its result.
+    """Run `call` on Cedar's dedicated thread, which has a large stack, and return its result.
 
     If the caller already has a large stack, `call` runs directly, so evaluating a whole vote request switches threads
     only once. Exceptions from `call` are re-raised here. `call` must not wait for another thread that uses this
     function.
 
     Raises:
-        `EngineError`: with the code `policy_stack_missing`, if the system can't start the worker thread.
+        `EngineError`: with the code `policy_stack_missing`, if the system can't start that thread.
     """
     if getattr(_thread, "is_deep", False):
         return call()

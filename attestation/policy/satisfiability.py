@@ -228,7 +228,7 @@ class _ConditionWalker:
     def narrow_by_scope(
         self, state: DomainState, variable: str, operator: str, entity: Mapping[str, str], *, wanted: bool
     ) -> DomainState | None:
-        """Narrow `state` to the requests that match an entity in a rule's scope, or that don't if `expected` is false."""
+        """Narrow `state` to requests that match an entity in a rule's scope, or that don't if `wanted` is false."""
         return self._narrow_by_entities(state, {"Var": variable}, [entity], operator, wanted)
 
     def narrow_by_condition(
@@ -597,7 +597,7 @@ def _narrow_integer_domain(
     domain: Domain,
     operator: str,
     value: int,
-    is_left: bool,
+    is_left: bool,  # noqa: FBT001
     expected: bool,  # noqa: FBT001
 ) -> Domain | None:
     """Narrow an integer attribute's possible values to those whose comparison with `value` yields `expected`.

@@ -293,7 +293,10 @@ class PolicyNames:
         return True
 
     def has_matching_name(self, kind: NameKind, pattern: Glob) -> bool:
-        """Check whether a published name of the given kind matches `pattern`. Return `True` if those names are unknown."""
+        """Check whether a published name of the given kind matches `pattern`.
+
+        Return `True` if the published names of that kind are unknown.
+        """
         known = self.patterns if kind == "asset" else self.get_known_names(kind)
         return known is None or any(globs_overlap(pattern, parse_glob(name)) for name in known)
 

@@ -22,8 +22,8 @@ from comity.protocol.serialization.verified import AnyRecord, filter_by_body_typ
 PROOFS_PER_RULE_MAX: Final = {"two_asks": 16, "two_actuations": 256}
 """The maximum number of proofs per rule that a node writes against one member. A proof can be up to a megabyte.
 
-Double votes need no limit here, because one proof per epoch is enough. Two materialization records cost their author
-two permits from a quorum. Two vote requests harm only the member that sends them.
+Double votes need no limit here, because one proof per epoch is enough. Two conflicting materialization records cost
+their author two permits from a quorum. Two conflicting vote requests harm only the member that sends them.
 """
 
 
@@ -49,7 +49,8 @@ def prove_contradictions(
 
     Each call proves one contradiction per member and rule. The others stay queued, as do contradictions whose intent or
     permits haven't arrived. A contradiction is dropped if `PROOFS_PER_RULE_MAX` has been reached, or if it is a double
-    vote that already counts in no known epoch.
+    vote and neither vote would count in any known epoch, for example because the member is already proven to have voted
+    twice there.
     """
     contradictions: list[Contradiction] = []
     proved: set[tuple[str, str]] = set()

@@ -59,7 +59,7 @@ class AcknowledgmentIndex:
         return bool(self._pending)
 
     def add_pending(self, adverse: bytes) -> None:
-        """Queue a stored revocation or suspension for acknowledgment, because it may still be waiting for its subject."""
+        """Queue a stored revocation or suspension for acknowledgment, as it may still be waiting for its subject."""
         self._pending[adverse] = None
 
     def discard_pending(self, records: Iterable[AnyRecord]) -> None:

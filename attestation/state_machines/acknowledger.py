@@ -1,8 +1,9 @@
 """Acknowledges the revocations and suspensions that this node receives, and reports when a quorum has done so.
 
 A revocation is effective once a quorum q of the n members has acknowledged it. At that point, at most n - q members
-haven't acknowledged it, and at most f of the others are dishonest. Together they are fewer than q, so a permit that
-depends on the revoked record can no longer reach a quorum.
+haven't acknowledged it, and at most f of the others are dishonest, where f is the number of faulty members that the
+coalition tolerates. Together they are fewer than q, so a permit that depends on the revoked record can no longer reach
+a quorum.
 
 Spec: docs/spec/decision.md section 8.
 """
@@ -28,8 +29,8 @@ class AcknowledgmentStatus:
     """Which members have acknowledged a revocation or suspension, and which haven't.
 
     Attributes:
-        acknowledged: the members of the newest epoch whose nodes have all acknowledged it, sorted.
-        missing: the other members of the newest epoch, sorted.
+        acknowledged: the members of the current epoch whose nodes have all acknowledged it, sorted.
+        missing: the other members of the current epoch, sorted.
     """
 
     acknowledged: tuple[str, ...]

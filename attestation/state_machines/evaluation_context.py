@@ -1,4 +1,8 @@
-"""Builds the evaluation context for a vote request from locally known adverse, conflicting, and authority records."""
+"""Builds the context in which a voter evaluates a vote request.
+
+The context adds the records that this node has and that bear on the request: adverse records such as revocations,
+conflicting records, and the certificates and credentials of the signers.
+"""
 
 from __future__ import annotations
 

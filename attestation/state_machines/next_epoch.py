@@ -111,7 +111,7 @@ class EpochDrafts:
     """The drafts of the next epoch, and this node's participation in the ballots on them.
 
     Args:
-        identity: the node's signing identity. The node takes part in ballots if the epoch lists its key, or the key
+        author: the node's signing identity. The node takes part in ballots if the epoch lists its key, or the key
             that its key replaced.
         earlier: the node's earlier keys, in case the epoch lists one of them.
     """
@@ -163,7 +163,7 @@ class EpochDrafts:
         return True
 
     def _evict_old_drafts(self, member: str) -> None:
-        """Drop a member's oldest drafts if it has too many, except for fully signed drafts, which may be in a ballot."""
+        """Drop a member's oldest drafts if it has too many, except fully signed ones, which may be in a ballot."""
         own = [draft for draft in self.drafts if draft.verified.member == member and not draft.is_signed]
         size = 0
         for index, draft in enumerate(sorted(own, key=_get_draft_sort_key, reverse=True)):
@@ -303,7 +303,10 @@ class EpochDrafts:
         return ballots.get_leader(ballot) == member and (is_turn or ballot > self._compute_clock_ballot(now))
 
     def _choose_preferred_draft(self, ready: Mapping[bytes, EpochDraft], now: int) -> bytes | None:
-        """Return the ID of the draft to open a ballot with: the last that a quorum prepared, or the oldest active one."""
+        """Return the ID of the draft epoch to open a ballot with, or `None` if there is none.
+
+        This is the draft that a quorum prepared last, or else the oldest draft that is neither withdrawn nor expired.
+        """
         prepared = max((c for c in self._record_set.ballots.prepared if c.epoch in ready), default=None)
         if prepared is not None:
             return prepared.epoch

@@ -1,4 +1,7 @@
-"""A size-limited, in-memory cache of the execution log records that a member has used recently."""
+"""A size-limited, in-memory cache of the execution log records that a member has used recently.
+
+The execution log contains the records of individual steps, such as intents, votes, permits, and materializations.
+"""
 
 from __future__ import annotations
 

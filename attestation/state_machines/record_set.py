@@ -121,13 +121,16 @@ def validate_policy_rules(record: AnyRecord) -> None:
 class RecordSet:
     """The verified records that one member has in one coalition, with indexes for looking them up.
 
+    Records belong to one of two logs. The governance log has the coalition's state, such as policies, credentials, and
+    revocations. The execution log has the records of individual steps, such as intents, votes, and permits.
+
     Args:
         engines: the evaluation engines that this member supports, by ID.
         load: a function that loads a stored record that isn't in memory, by ID.
         load_about: a function that loads the stored execution log records that refer to a subject.
         load_slot: a function that loads the stored, committed materialization records of a version slot.
         load_launches: a function that loads the stored intents under a launch ticket, one for each of the first runs.
-        validates: whether to compile rules and detect contradictions as records arrive. A bundle reader does both
+        examines: whether to compile rules and detect contradictions as records arrive. A bundle reader does both
             later, for the records that it retains.
     """
 
@@ -169,8 +172,8 @@ class RecordSet:
         self.accusations = AccusationIndex()
         self.acknowledgments = AcknowledgmentIndex()
         self.is_set_aside: Callable[[bytes], bool] = lambda _: False
-        """A predicate for whether this member temporarily avoids relying on one of its own credentials. It doesn't
-        affect evaluations.
+        """A predicate for whether this member temporarily distrusts one of its own credentials, because its node was
+        restored from a backup. It doesn't affect evaluations.
         """
         self.local_member = ""
         """The member whose node owns this record set, or an empty string if no node does."""
@@ -227,7 +230,7 @@ class RecordSet:
         return any(state.id == record_id for state in self.chain)
 
     def activate_due_epochs(self, now: int) -> tuple[EpochState, ...]:
-        """Activate the epochs whose start time has been reached, and return them."""
+        """Activate and return the waiting epochs that start no later than `VOTE_REQUEST_AHEAD_S` after `now`."""
         due = [state for state in self._future_epochs if state.body.started <= now + VOTE_REQUEST_AHEAD_S]
         if due:
             self._epochs += due
@@ -355,7 +358,7 @@ class RecordSet:
         return Governance(epoch, MappingProxyType(known_epochs), taxonomy, tuple(bundles), engine, edition)
 
     def get_rule_descriptions(self, epoch: bytes) -> dict[str, str]:
-        """Return the human-readable description of each rule in an epoch's available policies, without compiling them."""
+        """Return the description of each rule in an epoch's available policies, without compiling the rules."""
         state = self.epochs.get(epoch)
         if state is None:
             return {}
@@ -658,7 +661,7 @@ class RecordSet:
         return self.state.find_adverse_records(subjects, self._find_authorized_revokers)
 
     def list_comments(self, subject: bytes) -> list[VerifiedRecord[Comment]]:
-        """Return the members' comments on a record, sorted by ID and limited to `COMMENTS_PER_MEMBER_MAX` per member."""
+        """Return the first `COMMENTS_PER_MEMBER_MAX` comments of each member on a record, sorted by ID."""
         by_member = (self._comment_ids.get((subject, member), ()) for member in self.epoch.members)
         return filter_by_body_type(
             Comment, map(self.peek, sorted(comment for ids in by_member for comment in ids))
@@ -704,7 +707,7 @@ class RecordSet:
         return filter_by_body_type(body_type, map(self.get, ids))
 
     def list_by_type(self, body_type: type[B]) -> list[VerifiedRecord[B]]:
-        """Return all governance records whose bodies are of `body_type`, sorted by ID."""
+        """Return all governance records, such as policies or credentials, of the type `body_type`, sorted by ID."""
         return cast("list[VerifiedRecord[B]]", self.state.list_by_kind(KIND_BY_BODY_TYPE[body_type]))
 
     def find_conflicting_versions(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
@@ -754,7 +757,7 @@ class RecordSet:
         return self._list_indexed_by_subject(permit)
 
     def list_by_subject(self, subject: bytes) -> tuple[AnyRecord, ...]:
-        """Return the execution log records that refer to `subject`, sorted by ID.
+        """Return the execution log records, such as votes and approvals, that refer to `subject`, sorted by ID.
 
         Use `list_adverse_records` for records that count against the subject.
         """

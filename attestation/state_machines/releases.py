@@ -74,7 +74,7 @@ class ReleaseNeeds:
     """The reasons why a member may not get a copy of a version yet. The object is falsy if the copy is allowed.
 
     Attributes:
-        withheld: the data classes that no policy releases to the member.
+        withheld: the data classes that at least one policy with releases doesn't release to the member.
         approvals: the authority classes whose approval is still missing.
         owners: the other owners of the data that have neither consented nor waived their right to consent.
         needed: the authority classes whose approval the policy requires, whether or not it has been given.
@@ -491,7 +491,8 @@ def _is_release_to_member(record: VerifiedRecord[Observation], member: str) -> b
 def _is_approval_valid(record_set: RecordSet, record: VerifiedRecord[Observation], t: int) -> bool:
     """Check whether an approval is within its validity period at `t`, and neither it nor its credential is revoked.
 
-    A suspension, or a credential that this member has temporarily set aside, also makes the approval invalid.
+    The approval is also invalid during a suspension, or while this member distrusts the credential because its node was
+    restored from a backup.
     """
     if not record.header.at <= t < record.body.not_after:
         return False

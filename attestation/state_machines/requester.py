@@ -135,7 +135,10 @@ class IntentFiled:
 
 @dataclass(frozen=True, slots=True)
 class EvidenceArrived:
-    """An event that replaces an intent's attestation evidence. `force_request` always triggers a new vote request."""
+    """An event that replaces an intent's attestation evidence.
+
+    If `force_request` is true, votes are requested again even if the evidence doesn't change the evaluation.
+    """
 
     intent: bytes
     attestation: SignedRecord
@@ -222,7 +225,7 @@ class StoreOwnRecords:
 class SendVoteRequest:
     """An effect that sends a vote request to `members`, which may include this node's own organization.
 
-    `attached` has the execution log records that the request refers to.
+    `attached` has the execution log records, such as the intent and its lineage, that the request refers to.
     """
 
     ask: SignedRecord
@@ -250,7 +253,7 @@ class Requester:
     """The state machine that collects votes on one organization's intents in one coalition.
 
     Args:
-        identity: the node's signing identity.
+        author: the node's signing identity.
         started: when this process started, in whole seconds. Every request time `t` is later than this by more than the
             margin by which `t` may be ahead of the clock, so no request can contradict a request that was lost in a
             crash.
@@ -847,7 +850,7 @@ class Requester:
         return (StoreOwnRecords(tracked.list_signed_votes()), *self._set_status(tracked, "withdrawn"))
 
     def _handle_timer(self, now: float) -> tuple[Effect, ...]:
-        """Finish the vote requests that timed out, expire old intents, and send one batch of the requests that are due."""
+        """Finish the vote requests that timed out, expire old intents, and send one batch of due requests."""
         effects = list(self._apply_updates_to_batch(now))
         due: list[TrackedIntent] = []
         for tracked in self.list_active_intents():

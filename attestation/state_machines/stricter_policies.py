@@ -68,7 +68,7 @@ def find_newly_withheld_columns(
     earlier_governance = record_set.compile_governance(epoch) if withheld and epoch is not None else None
     if earlier_governance is not None:
         # The rules may read facts that aren't known here. In that case both the old and new policies withhold the
-        # column, and the same step would be allowed it again.
+        # column here, although rerunning the same step would be permitted to write it.
         withheld -= _compute_withheld_columns(record_set, earlier_governance, materialization, intent)
     return tuple(name for name in materialization.body.content.columns if name in withheld)
 

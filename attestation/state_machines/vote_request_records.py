@@ -350,7 +350,10 @@ def _select_endorsements(
 
 
 def has_approval_set_aside(records: Iterable[SignedRecord], record_set: RecordSet) -> bool:
-    """Check whether `records` contains an approval under a credential that this member temporarily doesn't rely on."""
+    """Check whether `records` contains an approval under a credential that this member temporarily distrusts.
+
+    A member distrusts some of its own credentials after its node is restored from a backup.
+    """
     credentials = (record.header.authority for record in records if record.header.outcome == "approved")
     return any(credential is not None and record_set.is_set_aside(credential) for credential in credentials)
 

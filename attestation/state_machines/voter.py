@@ -107,10 +107,10 @@ class Voter:
     """The state machine that casts one organization's votes in one coalition.
 
     Args:
-        identity: the node's signing identity.
-        record_set: this member's records. Records that arrive with vote requests are added to it.
+        author: the node's signing identity.
+        holdings: this member's records. Records that arrive with vote requests are added to it.
         started: when this process started, in whole seconds.
-        sync_first: whether the voter must sync other members' records before voting (see `mark_synced`), so that it
+        catches_up: whether the voter must sync other members' records before voting (see `mark_synced`), so that it
             knows the records that were written while it was offline.
     """
 
@@ -246,7 +246,7 @@ class Voter:
         return self._sign_vote(context, evaluation)
 
     def _evict_old_votes(self, now: int) -> None:
-        """Drop the cached votes whose time `t` is before the accepted clock window, as nobody can request them again."""
+        """Drop the cached votes whose time `t` is too old to be accepted, because nobody can request them again."""
         while self._votes:
             _, t = next(iter(self._votes))
             if t >= now - VOTE_REQUEST_PAST_S:

@@ -47,8 +47,8 @@ from comity.protocol.serialization.identifiers import is_pattern_within
 from comity.protocol.serialization.verified import VerifiedRecord
 
 _CrossingVoucher = tuple[str, AcceptedVoucher | Finding | None]
-"""A placeholder owner with the voucher for one cross-coalition input, the reason why it is missing, or `None` if the
-input can't have one.
+"""A pair for one cross-coalition input. The first item is the placeholder that represents the other coalition's owners.
+The second is the input's voucher, the reason why the voucher is missing, or `None` if the input can't have one.
 """
 
 

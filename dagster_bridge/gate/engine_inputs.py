@@ -92,8 +92,8 @@ class EngineInput:
     def require_current_view(self, partitions: Iterable[str]) -> None:
         """Raise `ReadRefused` if the input is a view whose sources have changed since the view was recorded.
 
-        A view is also refused if this step rematerializes one of its sources. Otherwise, a partition that was verified
-        by its digest is accepted.
+        A partition that was verified by its digest is exempt from that check. A view is always refused if this step
+        rematerializes one of its sources.
         """
         graph = self.context.job_def.asset_layer.asset_graph
         views, sources = trace_view_sources(graph, self.key)

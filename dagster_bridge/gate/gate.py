@@ -524,7 +524,7 @@ class Gate:
         raise build_not_permitted_error(step_key, response, self._clock() - started_at, _REEXECUTE_HINT)
 
     def _is_in_audit_mode(self, facts: StepFacts) -> bool:
-        """Check whether all of a step's outputs are in audit mode, in which case a node fault must not stop the step."""
+        """Check whether all of a step's outputs are in audit mode, where a node fault must not stop the step."""
         with contextlib.suppress(ConfigError):
             governed = read_governed_assets(self.options.home)
             return governed is not None and governed.are_all_in_audit_mode(facts.output_assets)
@@ -533,8 +533,8 @@ class Gate:
     def _build_step_request(self, facts: StepFacts, options: GateOptions) -> StepRequest:
         """Build the request that submits a step's intent to the node.
 
-        The step acts under the first of these that is set: the requester, the preview, the run's launch ticket, or the
-        configured credential.
+        The step acts under the first of these that is set: `options.requester`, the preview's credential, the run's
+        launch ticket, or the configured credential.
         """
         request, requester = facts.request, options.requester
         purpose = options.purpose.resolve((output.asset for output in request.outputs), request.purpose)

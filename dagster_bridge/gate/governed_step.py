@@ -436,7 +436,8 @@ class GovernedStep(StepLifecycle):
         starts all permitted outputs of its graph.
 
         Raises:
-            StepRefused: if any other output is not permitted, or there is no output to start.
+            StepRefused: if an output that uses neither dbt nor Comity's IO managers is not permitted, or there is no
+                output to start.
         """
         op_outputs = list(self.get_op_outputs(context))
         keys = [key for _, key in op_outputs]
@@ -606,7 +607,7 @@ class GovernedStep(StepLifecycle):
         return {key for key, write_kind in write_kinds.items() if write_kind != "unknown"}
 
     def require_table_isolation(self, context: StepExecutionContext, key: dg.AssetKey) -> None:
-        """Raise `WriteRefused` if a database output must be isolated from production but would use production's table."""
+        """Raise `WriteRefused` if a database output must be isolated but would use production's table."""
         self.require_in_place_write_allowed(get_step_asset_id(context, key), "its database")
         if self.response.apart:
             self.register_output_location(
