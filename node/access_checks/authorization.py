@@ -51,7 +51,7 @@ class AccessGrant(Generic[U_co]):
     def __init__(self, request: AccessRequest[U_co], seal: _ConstructorToken) -> None:
         if seal is not _CONSTRUCTOR_TOKEN:
             raise LocalProtocolError(
-                "a clearance can be created only by `clear`, the function that checks whether an operation"
+                "an access grant can be created only by `authorize_access`, the function that checks whether an operation"
                 " is allowed"
             )
         self._request, self._call = request, get_current_call_token()
@@ -60,7 +60,7 @@ class AccessGrant(Generic[U_co]):
     def request(self) -> AccessRequest[U_co]:
         if self._call is not get_current_call_token():
             raise LocalProtocolError(
-                "a clearance was used outside the call that created it; the permission check must be"
+                "an access grant was used outside the call that created it; the permission check must be"
                 " repeated in each call"
             )
         return self._request

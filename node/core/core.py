@@ -616,7 +616,7 @@ class CoalitionCore(BaseCore):
             # minute. The inputs are therefore read before the vote request gets its timestamp.
             collect_lineage(decode_body(intent, Intent).collect_input_ids(), self.record_set.get)
         self.dispatch_requester_event(IntentFiled(intent, offered, **options))
-        if options.get("collects"):
+        if options.get("expects_vouchers"):
             self.outbox.append(VouchersNeeded())
 
     def _store_requester_records(self, records: Iterable[SignedRecord]) -> bool:

@@ -66,7 +66,7 @@ def build_intent_for_display(
     if details is None:
         details, said = said, None
     if details is None or record is None or said is not None:
-        raise TypeError("shown_intent() takes a record, and either `details` or `said`")
+        raise TypeError("build_intent_for_display() takes a record, and either `details` or `said`")
     body = decode_intent_body(record)
     return {
         **details,

@@ -129,7 +129,7 @@ def test_transfer_via_enabled_relay_recovers_from_link_cut_and_node_kills(monkey
         before = study.reader_host.count_received_bytes()
         with pytest.raises(comity.ReadRefused, match=f"{SOUTH}, which has not enabled relaying") as refused:
             study.read(wait_max_s=WITHIN_S)
-        assert (refused.to_json.codes, refused.to_json.retryable) == (["relay_unwilling"], False)
+        assert (refused.value.codes, refused.value.retryable) == (["relay_unwilling"], False)
         assert study.reader_host.count_received_bytes() - before < FILE_RANGE_BYTES // 8
         assert "relay_tables = true" in study.north.run_for_output("share")
         update_node_config(study.relay, relay_tables=True)

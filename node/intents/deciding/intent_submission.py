@@ -125,8 +125,8 @@ def submit_or_resume_intent(
         if request.sources is not None and request.orchestrator != ORCHESTRATOR:
             store_file_lists(core, request.sources, resolve_output_asset_ids(core, request))
         wait_flags = {
-            "attests": has_device_evidence(core, request.context),
-            "collects": _lacks_vouchers(core, intent_draft),
+            "expects_evidence": has_device_evidence(core, request.context),
+            "expects_vouchers": _lacks_vouchers(core, intent_draft),
         }
         core.submit_intent(
             intent_draft.intent, intent_draft.attached_records, together=request.together, **wait_flags

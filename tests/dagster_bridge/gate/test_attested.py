@@ -220,7 +220,7 @@ def test_confidential_machine_output_gets_tier_3_and_verifies_offline(
     made = MaterializationRequest(answer.intent, start, f"{NORTH}/hard", DIGEST, 1, "text/csv")
     with pytest.raises(NodeError) as refused:
         north.bridge.record_materialization(made)
-    assert refused.to_json.code == "output_unsigned"
+    assert refused.value.code == "output_unsigned"
     client.record_materialization(made)
 
     monkeypatch.delenv("COMITY_ATTESTER")

@@ -36,45 +36,45 @@ pytestmark = pytest.mark.xdist_group("cells")
 
 # `+`: the other side receives it. The last three columns are `copy`, `partner_key` and `fetch` for a result.
 CELLS = """
-                            read check copy own_key partner_key fetch values look extract voucher rollback start finish result_copy result_key result_fetch
-all_are_met                 +    +     +    +       +           +     +      +    +       +       +        +     +      +           +          +
-is_not_invalidated          -    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
-no_check_has_failed         -    +     -    -       -           -     -      -    -       -       -        -     -      -           -          -
-is_not_out_of_date          -    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
-rules_withhold_no_more      +    +     -    +       -           -     +      -    -       +       -        +     +      -           -          -
-applied_lists_are_current   +    +     -    +       -           -     -      -    -       -       +        +     +      -           -          -
-is_sealed_if_it_must_be     +    +     -    +       +           +     +      +    +       +       +        +     +      -           +          +
-result_is_not_declined      +    +     +    +       +           +     +      +    +       +       +        +     +      -           -          -
-result_is_current           +    +     +    +       +           +     +      -    -       +       +        +     +      -           +          +
-result_was_copied           +    +     +    +       +           +     +      +    +       +       +        +     +      +           -          -
-result_is_approved          +    +     +    +       +           +     +      +    +       +       +        +     +      -           +          +
-a_release_covers_it         +    +     -    +       -           -     +      -    -       +       +        +     +      -           -          -
-asset_is_approved           +    +     -    +       -           -     +      +    +       +       +        +     +      +           +          +
-owners_agree                +    +     -    +       -           -     +      +    +       +       +        +     +      -           -          -
-no_crossing_is_withdrawn    +    +     -    +       -           -     +      +    +       +       +        +     +      +           +          +
-receiver_is_member          +    +     -    +       -           -     +      +    -       +       +        +     +      -           -          -
-asset_is_shared             +    +     +    +       +           -     +      +    +       +       +        +     +      +           +          -
-node_may_sign               +    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
-permit_has_its_certificate  +    +     +    +       -           -     +      +    +       +       +        +     +      +           -          -
-permit_is_of_this_epoch     +    +     +    -       -           -     -      -    -       +       +        -     +      -           -          -
-quorum_stands               +    +     +    -       -           -     -      +    -       +       +        -     +      +           -          -
-owners_have_the_same_rules  +    +     +    -       -           -     -      -    -       +       +        -     +      -           -          -
-nothing_is_adverse          +    +     +    -       -           -     -      +    -       +       +        -     -      +           -          -
-restore_is_confirmed        +    +     -    -       -           -     -      -    -       -       +        -     +      -           -          -
-share_is_confirmed          +    +     -    -       -           -     -      -    -       -       +        -     +      -           -          -
-permit_is_not_expired       +    +     +    -       -           -     +      +    -       +       +        -     +      +           -          -
-work_may_go_on              +    +     +    -       -           -     -      +    -       +       +        -     +      +           -          -
-coalitions_are_open         -    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
-lineage_holds               -    -     -    -       -           -     +      -    -       -       -        +     +      -           -          -
-no_coalition_is_skipped     +    +     -    +       -           -     +      +    -       +       +        +     +      -           -          -
+                                     read check copy own_key partner_key fetch values look extract voucher rollback start finish result_copy result_key result_fetch
+all_are_met                          +    +     +    +       +           +     +      +    +       +       +        +     +      +           +          +
+check_not_invalidated                -    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
+check_no_failed_asset_checks         -    +     -    -       -           -     -      -    -       -       -        -     -      -           -          -
+check_not_out_of_date                -    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
+check_current_rules_not_stricter     +    +     -    +       -           -     +      -    -       +       -        +     +      -           -          -
+check_applied_filter_lists_current   +    +     -    +       -           -     -      -    -       -       +        +     +      -           -          -
+check_sealed_if_required             +    +     -    +       +           +     +      +    +       +       +        +     +      -           +          +
+check_result_not_declined            +    +     +    +       +           +     +      +    +       +       +        +     +      -           -          -
+check_result_is_current              +    +     +    +       +           +     +      -    -       +       +        +     +      -           +          +
+check_result_was_copied              +    +     +    +       +           +     +      +    +       +       +        +     +      +           -          -
+check_result_is_approved             +    +     +    +       +           +     +      +    +       +       +        +     +      -           +          +
+check_release_covers_version         +    +     -    +       -           -     +      -    -       +       +        +     +      -           -          -
+check_asset_is_approved              +    +     -    +       -           -     +      +    +       +       +        +     +      +           +          +
+check_owner_consent                  +    +     -    +       -           -     +      +    +       +       +        +     +      -           -          -
+check_cross_coalition_consent        +    +     -    +       -           -     +      +    +       +       +        +     +      +           +          +
+check_receiver_is_member             +    +     -    +       -           -     +      +    -       +       +        +     +      -           -          -
+check_asset_is_shared                +    +     +    +       +           -     +      +    +       +       +        +     +      +           +          -
+check_node_may_sign                  +    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
+check_permit_certificate             +    +     +    +       -           -     +      +    +       +       +        +     +      +           -          -
+check_permit_epoch_is_current        +    +     +    -       -           -     -      -    -       +       +        -     +      -           -          -
+check_permit_still_has_quorum        +    +     +    -       -           -     -      +    -       +       +        -     +      +           -          -
+check_owner_policies_unchanged       +    +     +    -       -           -     -      -    -       +       +        -     +      -           -          -
+check_no_adverse_records             +    +     +    -       -           -     -      +    -       +       +        -     -      +           -          -
+check_restore_is_confirmed           +    +     -    -       -           -     -      -    -       -       +        -     +      -           -          -
+check_share_confirmed_after_restore  +    +     -    -       -           -     -      -    -       -       +        -     +      -           -          -
+check_permit_not_expired             +    +     +    -       -           -     +      +    -       +       +        -     +      +           -          -
+check_work_may_continue              +    +     +    -       -           -     -      +    -       +       +        -     +      +           -          -
+check_coalitions_available           -    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
+check_lineage_is_valid               -    -     -    -       -           -     +      -    -       -       -        +     +      -           -          -
+check_no_coalition_skipped           +    +     -    +       -           -     +      +    -       +       +        +     +      -           -          -
 """  # noqa: E501
 COLUMNS, *LINES = (line.split() for line in CELLS.strip().splitlines())
 EXPECTED = {scene: dict(zip(COLUMNS, cells, strict=True)) for scene, *cells in LINES}
 # A look comes before the result's copy, and requests that have the members asked again come after the others.
 ORDER = sorted(COLUMNS, key=lambda use: use in ("own_key", "extract", "finish", "rollback"))
 # One restore makes both conditions false. tests/sharing tries a restore that stops only the fetch.
-SCENES = [name for name in EXPECTED if name != "share_is_confirmed"]
-QUICK = ("rules_withhold_no_more", "is_not_invalidated", "applied_lists_are_current")
+SCENES = [name for name in EXPECTED if name != "check_share_confirmed_after_restore"]
+QUICK = ("check_current_rules_not_stricter", "check_not_invalidated", "check_applied_filter_lists_current")
 
 
 @pytest.fixture(scope="module")
@@ -88,11 +88,15 @@ def clinic():
 
 def test_matrix_covers_every_condition_and_use():
     # This clinic has no answers. tests/node/pooling tries that condition.
-    # The scene `applied_lists_are_current` makes both conditions on lists false.
+    # The scene `check_applied_filter_lists_current` makes both conditions on lists false.
     # It has no export either. tests/steps/test_closed_exports.py tries one after a restore.
-    without_scene = {"answer_is_for_its_asker", "named_lists_are_current", "nothing_leaves_by_restored_rules"}
+    without_scene = {
+        "check_query_response_receiver",
+        "check_permit_filter_lists_current",
+        "check_no_export_under_restored_rules",
+    }
     assert {row.condition.__name__ for row in CONDITION_TABLE} - EXPECTED.keys() == without_scene
-    assert EXPECTED["share_is_confirmed"] == EXPECTED["restore_is_confirmed"]
+    assert EXPECTED["check_share_confirmed_after_restore"] == EXPECTED["check_restore_is_confirmed"]
     assert set(get_args(AccessKind)) <= set(COLUMNS)
     assert all(reason.endswith(".") for row in CONDITION_TABLE for reason in row.exempt.values())
 
@@ -118,14 +122,14 @@ def all_are_met(_):
 # The version
 
 
-def is_not_invalidated(clinic):
+def check_not_invalidated(clinic):
     """Only the records at home are invalidated."""
     for version in (*map(clinic.find_home_record_id, clinic.versions.subjects[:3]), clinic.versions.earlier):
         clinic.north.reader("home").publish_verification(VerificationRequest(version, "failed"))
     yield
 
 
-def no_check_has_failed(clinic):
+def check_no_failed_asset_checks(clinic):
     for asset, version in zip(
         ("regional", "result", "result", "spare"), clinic.versions.subjects, strict=True
     ):
@@ -133,7 +137,7 @@ def no_check_has_failed(clinic):
     yield
 
 
-def is_not_out_of_date(clinic):
+def check_not_out_of_date(clinic):
     clinic.withdraw("p9")
     wait_until_truthy(lambda: "spare" in str(clinic.north.bridge.list_out_of_date_versions("store")))
     yield
@@ -148,13 +152,13 @@ def _under_other_rules(clinic, text, rules):
     clinic.change("home", [clinic.north], build_clinic_policy(), HOME_RULES)
 
 
-def rules_withhold_no_more(clinic):
+def check_current_rules_not_stricter(clinic):
     masked = '@mode("restrict") @reason("place") @obliges("fixed(columns=ward)")'
     rules = HOME_RULES + "".join(build_asset_rule(asset, masked) for asset in ("regional", "result", "spare"))
     yield from _under_other_rules(clinic, build_clinic_policy(), rules)
 
 
-def no_coalition_is_skipped(clinic):
+def check_no_coalition_skipped(clinic):
     """The clinic founds one more coalition, whose policy has releases. The agent has no credential in it."""
     clinic.here.create_coalition(
         "later",
@@ -166,20 +170,20 @@ def no_coalition_is_skipped(clinic):
     clinic.change("later", [clinic.north], build_policy_toml({"*/other": "kept"}))
 
 
-def applied_lists_are_current(clinic):
+def check_applied_filter_lists_current(clinic):
     clinic.north.comity("observe", "start", "people")
     yield
     clinic.north.comity("observe", "end", "people")
     clinic.withdraw()
 
 
-def is_sealed_if_it_must_be(clinic):
+def check_sealed_if_required(clinic):
     """The node's own files stay sealed. tests/sharing tries to fetch a version in clear."""
     clinic.north.comity("key", "unseal", clinic.store.base)
     yield
 
 
-def lineage_holds(clinic):
+def check_lineage_is_valid(clinic):
     """The stores have lost the starts of the versions."""
     north = clinic.north
     north.stop()
@@ -195,25 +199,25 @@ def lineage_holds(clinic):
 # Results
 
 
-def result_is_not_declined(clinic):
+def check_result_not_declined(clinic):
     for version in (clinic.versions.copied_result, clinic.versions.waiting_result):
         clinic.decline(version)
     yield
 
 
-def result_is_current(clinic):
+def check_result_is_current(clinic):
     """The list has other content, and excludes nobody else."""
     clinic.withdraw("nobody")
     yield
     clinic.withdraw()
 
 
-def result_was_copied(clinic):
+def check_result_was_copied(clinic):
     clinic.run_release_as_officer("withdraw", clinic.approvals[0])
     yield
 
 
-def result_is_approved(clinic):
+def check_result_is_approved(clinic):
     clinic.run_release_as_officer("withdraw", clinic.approvals[1])
     yield
 
@@ -221,38 +225,38 @@ def result_is_approved(clinic):
 # The receiver
 
 
-def a_release_covers_it(clinic):
+def check_release_covers_version(clinic):
     yield from _under_other_rules(clinic, build_clinic_policy(to=SOUTH), HOME_RULES)
 
 
-def asset_is_approved(clinic):
+def check_asset_is_approved(clinic):
     clinic.run_release_as_officer("withdraw", clinic.approval)
     clinic.approval = None
     yield
 
 
-def owners_agree(clinic):
+def check_owner_consent(clinic):
     for agreement in clinic.agreements.values():
         clinic.knows(clinic.south.comity("release", "withdraw", agreement)["record"])
     clinic.agreements.clear()
     yield
 
 
-def no_crossing_is_withdrawn(clinic):
+def check_cross_coalition_consent(clinic):
     """The results still go, because the institute has a copy of their input."""
     clinic.knows(clinic.south.comity("transition", "withdraw", clinic.crossing)["record"])
     yield
     clinic.consent_to_transfer()
 
 
-def receiver_is_member(clinic):
+def check_receiver_is_member(clinic):
     clinic.north.comity("coalition", "leave", "--at-once", "--coalition", "alliance")
     yield
     for home in NodeDirectory(clinic.north.home).list_coalitions():
         home.left_marker.unlink(missing_ok=True)
 
 
-def asset_is_shared(clinic):
+def check_asset_is_shared(clinic):
     clinic.share("--stop")
     yield
     clinic.share()
@@ -261,7 +265,7 @@ def asset_is_shared(clinic):
 # The node
 
 
-def node_may_sign(clinic):
+def check_node_may_sign(clinic):
     """As after a start on a disk that a witness has shown to be set back."""
     cores = [service.core for (member, _), service in clinic.services.items() if member == NORTH]
     for core in cores:
@@ -271,7 +275,7 @@ def node_may_sign(clinic):
         core.was_disk_reverted = False
 
 
-def coalitions_are_open(clinic):
+def check_coalitions_available(clinic):
     file = clinic.home.coalition
     sound = file.read_bytes()
     clinic.north.stop()
@@ -283,7 +287,7 @@ def coalitions_are_open(clinic):
     clinic.restart()
 
 
-def restore_is_confirmed(clinic):
+def check_restore_is_confirmed(clinic):
     """The list is from before the restore, and so are the credentials of people and agents. Own permits end."""
     data = clinic.store.base.rename(clinic.here.place / "data")
     restore_node(clinic.here, clinic.north, back_up_node(clinic.north))
@@ -296,7 +300,7 @@ def restore_is_confirmed(clinic):
 # The permit
 
 
-def permit_has_its_certificate(clinic):
+def check_permit_certificate(clinic):
     """The institute signs permits with its own vote alone."""
 
     def forged(core, frame):
@@ -315,12 +319,12 @@ def permit_has_its_certificate(clinic):
     yield
 
 
-def permit_is_of_this_epoch(clinic):
+def check_permit_epoch_is_current(clinic):
     clinic.advance_alliance_epoch()
     yield
 
 
-def quorum_stands(clinic):
+def check_permit_still_has_quorum(clinic):
     def second_vote(core):
         permit = core.record_set.get(clinic.frames["regional"].permit)
         (vote,) = (one for one in map(core.record_set.get, permit.body.votes) if one.member == INSTITUTE)
@@ -335,12 +339,12 @@ def quorum_stands(clinic):
     clinic.advance_alliance_epoch()
 
 
-def owners_have_the_same_rules(clinic):
+def check_owner_policies_unchanged(clinic):
     clinic.north.comity("owner-policy", "publish", "--consent", "*=live", "--coalition", "alliance")
     yield
 
 
-def nothing_is_adverse(clinic):
+def check_no_adverse_records(clinic):
     members = (clinic.north, clinic.institute)
     for member in members:
         credentials = member.reader("alliance").list_credentials()
@@ -363,7 +367,7 @@ def nothing_is_adverse(clinic):
     clinic.agent.issue_credential("--read", "regional", "--coalition", "alliance")
 
 
-def work_may_go_on(clinic):
+def check_work_may_continue(clinic):
     """All clocks jump past the end of the permits."""
     seconds, nanoseconds, ahead = time.time, time.time_ns, clinic.begun.expires - int(time.time()) + 30
     clinic.patch.setattr(time, "time", lambda: seconds() + ahead)
@@ -371,7 +375,7 @@ def work_may_go_on(clinic):
     yield
 
 
-def permit_is_not_expired(clinic):
+def check_permit_not_expired(clinic):
     """The same, and the list is asked for by work that has begun."""
     clinic.values_under = clinic.begun
-    yield from work_may_go_on(clinic)
+    yield from check_work_may_continue(clinic)

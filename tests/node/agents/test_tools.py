@@ -397,5 +397,5 @@ def test_call_requires_matching_single_use_ticket(clinic: Clinic) -> None:
     ):
         with pytest.raises(NodeError) as refused:
             client.call_tool(wrong)
-        assert refused.to_json.code == code
+        assert refused.value.code == code
     assert clinic.officer.call_tool("assets")["code"] == "credential_missing"

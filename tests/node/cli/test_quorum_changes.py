@@ -143,7 +143,7 @@ def dismiss(members: dict[str, OrganizationProcess], hospital: OrganizationProce
     assert "quorum available" not in said
     with pytest.raises(NodeError) as refused:
         board.submit_step("plain/late")
-    assert refused.to_json.code == "member_left"
+    assert refused.value.code == "member_left"
     # Nobody is asked to approve its open intent any more.
     assert waits not in {row["intent"] for row in south.run_command("waiting")}
     (row,) = board.run_command("waiting")

@@ -277,7 +277,7 @@ async def test_unstarted_permit_is_reevaluated_when_input_is_tainted(autojump_cl
     await advance_time_until(lambda: row(institute, revocation) is not None)
     with pytest.raises(RequestRefusedError, match="invalidates the permit") as refused:
         await record_first_output(institute, answer, b"used")
-    assert refused.to_json.code == "adverse_held"
+    assert refused.value.code == "adverse_held"
     # It stands all the same: with the mark named, it is permitted again, in a round of a later second.
     with trio.move_on_after(2):
         await trio.sleep_forever()

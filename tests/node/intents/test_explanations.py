@@ -115,7 +115,7 @@ async def test_former_members_data_stays_governed(autojump_clock: object) -> Non
         RequestRefusedError, match=f"no materialization record for {BOARD}/patients"
     ) as refused:
         draft_intent(node.core, reads, build_step_defaults(world, NORTH))
-    assert "writes this asset has left the coalition" in refused.to_json.hint
+    assert "writes this asset has left the coalition" in refused.value.hint
 
 
 def test_dry_run_shows_restrictions_that_would_apply_after_approval() -> None:

@@ -103,12 +103,12 @@ async def test_input_with_newly_withheld_column_is_blocked_until_rematerialized(
         RequestRefusedError, match=f"until {NORTH} materializes it again. Affected columns: time, sex"
     ) as refused:
         reader.ask(reads())
-    assert refused.to_json.code == "input_without_lineage"
-    assert (f"Ask {NORTH}" in refused.to_json.hint) == (member != NORTH)
+    assert refused.value.code == "input_without_lineage"
+    assert (f"Ask {NORTH}" in refused.value.hint) == (member != NORTH)
     said = explain_step(reader.core, reads(), reader.defaults, frozenset(FOUR_MEMBERS))
     assert (said.outcome, said.causes[0].code) == ("defer", "input_without_lineage")
     (mark,) = build_why_response(reader.core, RELEASED)["marks"]
-    assert (mark["kind"], mark["message"]) == ("epoch", refused.to_json.message)
+    assert (mark["kind"], mark["message"]) == ("epoch", refused.value.message)
     assert find_missing_inputs(reader.core, [(RELEASED, "")]) == [(RELEASED, "")]
     # The writer makes it again, without the columns.
     clinic = reader.world[NORTH]

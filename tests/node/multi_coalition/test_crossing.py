@@ -193,7 +193,7 @@ def test_data_enters_another_coalition_only_with_owner_consent(here: StudyHarnes
         with pytest.raises(NodeError, match=f"data owned by {NORTH}, which has not consented") as refused:
             institute.step("report", detour)
     assert east.list_records("second", "intent") == []
-    command = refused.to_json.hint.partition("comity ")[2].split()
+    command = refused.value.hint.partition("comity ")[2].split()
     north.comity(*(word.replace(second, "ab" * 32) for word in command))
     wait_until_truthy(lambda: institute.reader("study").list_transitions())
     assert (

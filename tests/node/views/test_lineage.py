@@ -24,7 +24,7 @@ def test_target_resolves_partition_suffix_and_suggests_similar_asset() -> None:
     core.store.advance_head(Head(core.coalition, f"{NORTH}/monthly_counts", "", 1, bytes(32)))
     with pytest.raises(RequestRefusedError) as refused:
         resolve_record_id(core, "montly_counts")
-    assert refused.to_json.hint == f"Did you mean {NORTH}/monthly_counts?"
+    assert refused.value.hint == f"Did you mean {NORTH}/monthly_counts?"
 
 
 @pytest.mark.parametrize("adopted", [True, False])

@@ -331,7 +331,7 @@ async def test_permit_cannot_start_after_approval_is_withdrawn(screen, houses, a
         await north.call_api(
             lambda client: client.start_output(StartRequest(answer.intent, answer.outputs[0].asset))
         )
-    assert refused.to_json.code == "adverse_held"
+    assert refused.value.code == "adverse_held"
     for house in (north, south):
         (each,) = (await house.call_api(lambda client: client.get_explanation(asked.intent), "reader"))[
             "intents"
@@ -450,10 +450,10 @@ async def test_second_tab_does_not_create_second_key(screen, alone):
 
     address = await log_in(screen, alone)
     second = await screen.open_tab()
-    await screen.at(second, lambda page: page.goto(f"{address}#/key"))
-    await screen.at(second, lambda page: page.locator("#make").wait_for())
+    await screen.run_in_tab(second, lambda page: page.goto(f"{address}#/key"))
+    await screen.run_in_tab(second, lambda page: page.locator("#make").wait_for())
     made = await generate_browser_key(screen)
-    assert json.loads(await screen.at(second, make_another)) == made
+    assert json.loads(await screen.run_in_tab(second, make_another)) == made
     assert screen.errors == []
 
 
@@ -471,7 +471,7 @@ async def test_shows_notice_when_browser_cannot_create_or_store_key(lacks, scree
 
 
 async def test_insecure_context_links_to_https_address(screen, alone):
-    made = await alone.ask(lambda client: client.create_web_ui_link(), "operator")
+    made = await alone.call_api(lambda client: client.create_web_ui_link(), "operator")
 
     def opened(page: Page) -> str | None:
         page.add_init_script("Object.defineProperty(window, 'isSecureContext', { value: false })")
@@ -575,7 +575,7 @@ async def test_end_of_old_session_does_not_sign_out_newer_session(place, monkeyp
         second = await screen.open_tab()
         links = [await link() for _ in range(3)]
         await screen.run_in_first_tab(lambda page: come_in(page, links[0]))
-        await screen.at(second, lambda page: come_in(page, links[1]))
+        await screen.run_in_tab(second, lambda page: come_in(page, links[1]))
         # The stream of the session that ended says so with the next news.
         await submit_deferred_step(houses[NORTH])
         await screen.run_in_first_tab(lambda page: page.locator("main", has_text="1 step").wait_for())

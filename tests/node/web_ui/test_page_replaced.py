@@ -98,8 +98,10 @@ async def test_live_updates_and_approval_work_with_seven_tabs(place, screen, hou
     await set_up_officer(screen, houses[SOUTH], place)
     tabs = [await screen.open_tab() for _ in range(6)]
     for tab in tabs:
-        await screen.at(tab, lambda page: page.goto(f"{address}#/waiting"))
-        await screen.at(tab, lambda page: page.locator("main", has_text="Nothing is waiting").wait_for())
+        await screen.run_in_tab(tab, lambda page: page.goto(f"{address}#/waiting"))
+        await screen.run_in_tab(
+            tab, lambda page: page.locator("main", has_text="Nothing is waiting").wait_for()
+        )
     assert await screen.run_in_first_tab(quoted) == [
         "\u201eja\u201c und \u201cyes\u201d",
         r"a\u{201d} says \u{201c}b",

@@ -100,7 +100,7 @@ class Clinic:
         data = record if isinstance(record, bytes) else record.to_bytes()
         with pytest.raises(NodeError) as refused:
             await self.north.call_api(lambda client: client.preview_result(data), "operator")
-        return refused.to_json.message
+        return refused.value.message
 
 
 @asynccontextmanager

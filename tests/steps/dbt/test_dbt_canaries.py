@@ -32,7 +32,7 @@ def test_incompatible_dbt_error_lists_supported_versions(
     monkeypatch.setitem(internals.REQUIRED_DBT_APIS, "dbt.task.run", (use,))
     with pytest.raises(ConfigError) as refused:
         internals.require_supported_dbt()
-    said = str(refused.to_json)
+    said = str(refused.value)
     assert f"dbt-core {version('dbt-core')} is not supported" in said
     assert problem in said
     assert "Install a dbt-core version from 1.9.3 to 1.12" in said

@@ -250,7 +250,7 @@ def test_rounding_overflow_is_refused_or_widens_type(database: Database) -> None
         return
     with pytest.raises(UnwritableError, match="column 'a'") as refused:
         database.build(*given)
-    assert "1234" not in str(refused.to_json)
+    assert "1234" not in str(refused.value)
 
 
 def test_enum_is_treated_as_string(database: Database) -> None:
@@ -282,7 +282,7 @@ def test_refusal_reports_column_without_leaking_values(
         PermitEnforcer(plan).on_before_build(
             database.create_model(f"select {value} as a from generate_series(1, 2) as g(n)")
         )
-    assert "1234" not in str(refused.to_json)
+    assert "1234" not in str(refused.value)
 
 
 @pytest.mark.parametrize(

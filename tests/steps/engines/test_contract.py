@@ -144,7 +144,7 @@ def test_publish_leaks_no_keys_in_sql_and_leaves_no_temp_objects(warehouse, monk
     query, sent = warehouse.query("select * from {s}.people"), []
     with open_table(warehouse.table("export"), "asset") as target:
         engine = target.engine
-        for way in ("batches", "run"):
+        for way in ("iter_row_batches", "run"):
             send = getattr(engine, way)
             monkeypatch.setattr(engine, way, lambda sql, send=send: sent.append(sql) or send(sql))
         publish_query(target, query, OBLIGED, {"": {}})

@@ -216,7 +216,7 @@ def test_enum_labels_do_not_leak_filtered_rows(db):
     write(db, sql, name="earlier")
     with pytest.raises(UnwritableError, match=r"Column 'v' in .* has an enumerated type") as refused:
         write(db, sql, groups, name="earlier")
-    assert "rare" not in str(refused.to_json)
+    assert "rare" not in str(refused.value)
 
 
 @pytest.mark.quick

@@ -67,8 +67,8 @@ def prune(node, stored, status=0):
 def refusal(node, stored):
     with pytest.raises(comity.WriteRefused, match="The current files of") as refused:
         write_governed_table(node, stored, None)
-    assert MARKER not in str(refused.to_json)
-    return str(refused.to_json)
+    assert MARKER not in str(refused.value)
+    return str(refused.value)
 
 
 # The check of a step

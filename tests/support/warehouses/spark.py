@@ -64,9 +64,7 @@ def run_spark_session(folder: str, settings=()):
     with pytest.MonkeyPatch.context() as patch:
         for name, value in variables.items():
             patch.setenv(name, value)
-        spark = (
-            importlib.import_module("pyspark.sql").SparkSession.builder.read_config(map=options).getOrCreate()
-        )
+        spark = importlib.import_module("pyspark.sql").SparkSession.builder.config(map=options).getOrCreate()
     gateway = pyspark.SparkContext._gateway
     try:
         yield spark
