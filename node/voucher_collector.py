@@ -261,7 +261,10 @@ class _VoucherCollector:
     def _check_voucher_access(
         self, crossings: Sequence[VoucherCandidate]
     ) -> AccessGrant[Literal["voucher"]] | None:
-        """Return an access grant to vouch for the given cross-coalition inputs, or record the reason and return `None`."""
+        """Return an access grant to vouch for the given cross-coalition inputs.
+
+        If access is denied, record the reason and return `None`.
+        """
         try:
             return authorize_access(build_voucher_access_request(self.lower.core, crossings))
         except AccessDeniedError as refusal:
@@ -302,7 +305,10 @@ class _VoucherCollector:
                     nursery.start_soon(lower.run_and_log_errors, member, partial(request_signature, member))
 
     def _publish_if_complete(self, collection: PendingVoucher) -> bool:
-        """Publish a voucher if it has enough signatures and still passes the access check, and return whether it did."""
+        """Publish a voucher if it has enough signatures and still passes the access check.
+
+        Return whether the voucher was published.
+        """
         if not collection.is_complete:
             self._record_missing_voucher_cause(
                 collection.request.statement.entries, collection.describe_missing_signatures()

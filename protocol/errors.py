@@ -14,7 +14,7 @@ class ComityError(Exception):
     """The base class of every exception that Comity raises deliberately.
 
     Attributes:
-        is_multiline: whether line breaks in the message are intentional. If false, a line break may have come from a
+        of_lines: whether line breaks in the message are intentional. If false, a line break may have come from a
             record.
         retryable: whether the same call may succeed later, for example after an outage.
     """

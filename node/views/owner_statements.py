@@ -1,6 +1,6 @@
 """Lists owners' transitions and waivers, for `comity transition list`, and their consents.
 
-These functions run on the core's thread.
+These functions run on the node's worker thread.
 """
 
 from __future__ import annotations

@@ -329,7 +329,7 @@ def build_sort_key(at: int, record: str) -> SortKey:
 
 
 def _format_sort_key(sort_key: SortKey) -> str:
-    """Format a sort key in the syntax that `ResolvedFilter.before` uses."""
+    """Format a sort key in the syntax that `ListFilter.before` uses."""
     return f"{sort_key[0]}-{sort_key[1]}"
 
 

@@ -1,7 +1,7 @@
 """Implements `comity policy test`, which tries unsigned draft policies on a future step and on past decisions.
 
 The draft replaces the active policies and nothing else changes, so it is evaluated by the same code that votes. Nothing
-is stored or sent. These functions run on the core's thread.
+is stored or sent. These functions run on the node's worker thread.
 """
 
 from __future__ import annotations

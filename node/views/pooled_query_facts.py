@@ -1,6 +1,6 @@
 """Describes a pooled query as labeled facts, for the person who reviews its result.
 
-This code runs on the core's thread.
+This code runs on the node's worker thread.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Lists the approved and pending releases to partners, for `comity release list`, `waiting`, and `why`.
 
-These functions run on the core's thread.
+These functions run on the node's worker thread.
 """
 
 from __future__ import annotations

@@ -177,7 +177,7 @@ def _summarize_version(
 def describe_data(batches: Sequence[DataSummary], unknown: str = "") -> Iterator[str]:
     """Yield lines that describe the data's owners, classes, and columns: per asset, or combined if there are many.
 
-    `unknown_columns_message` is the line to use for versions whose columns are unknown.
+    `unknown` is the line to use for versions whose columns are unknown.
     """
     by_asset: defaultdict[str, list[DataSummary]] = defaultdict(list)
     for batch in batches:

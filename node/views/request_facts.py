@@ -2,7 +2,7 @@
 
 The web UI and `comity approve` show the same summary, as a list of labeled facts. The facts are derived from this
 node's records and are not signed. For a request that is still open, the node reevaluates its own latest vote as if
-every requirement, such as an approval, were met. The functions take a `CoalitionCore` and run in its thread.
+every requirement, such as an approval, were met. The functions run on the node's worker thread.
 """
 
 from __future__ import annotations

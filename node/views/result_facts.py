@@ -1,7 +1,7 @@
 """Describes a result that awaits approval, for `comity release show` and the web UI.
 
 The description covers the result's content, its recipients, and who may preview it and approve or decline it. The
-functions take a `CoalitionCore` and run in its thread.
+functions run on the node's worker thread.
 """
 
 from __future__ import annotations

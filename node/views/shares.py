@@ -1,7 +1,7 @@
 """Builds the status that `comity share` shows for a shared asset.
 
 The status lists the columns that are exported, what still blocks the share, and who has fetched which version. The
-functions take a `CoalitionCore` and run in its thread.
+functions run on the node's worker thread.
 """
 
 from __future__ import annotations

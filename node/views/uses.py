@@ -1,8 +1,8 @@
 """Implements `comity uses`: who read an asset, which partners received or fetched it, and what was derived from it.
 
-The functions take a `CoalitionCore` and run in its thread. Each response comes from a generator, which yields `None`
-between batches of records so that voting isn't blocked. Records are not verified again here, because each was verified
-when it was stored.
+The functions run on the node's worker thread. Each response comes from a generator, which yields `None` between batches
+of records so that voting isn't blocked. Records are not verified again here, because each was verified when it was
+stored.
 """
 
 from __future__ import annotations
@@ -328,7 +328,7 @@ class _UsesCollector:
         """The intents that read the asset. The value is `None` if the intent has a result or is outside the time range.
         """
         self._results_without_intent: dict[bytes, int] = {}
-        """The time of each of this organization's results that was read before its intent, keyed by intent ID."""
+        """The times of this organization's results whose intent record had not been seen yet, keyed by intent ID."""
 
     def add_version(self, row: RecordRow) -> None:
         """Add a version of the asset, along with the records of its copies and of previews of its rows."""

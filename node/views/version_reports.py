@@ -1,6 +1,6 @@
 """Implements `comity verification list`: the reports for and against a version, and which of them are in effect.
 
-The function takes a `CoalitionCore` and runs in its thread.
+The function runs on the node's worker thread.
 """
 
 from __future__ import annotations

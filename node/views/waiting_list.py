@@ -1,6 +1,6 @@
 """Implements `comity waiting`: lists the pending intents, held runs, reviews, and copies, and how to unblock each.
 
-Each entry also shows how it differs from similar entries. The functions take a `CoalitionCore` and run in its thread.
+Each entry also shows how it differs from similar entries. The functions run on the node's worker thread.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Implements `comity why`: resolves a run, asset, column, or ID, and gathers its intents, decisions, and results.
 
-The functions take a `CoalitionCore` and run in its thread. The response contains the same intent and decision views as
-the other commands, plus the work that followed each decision. The CLI turns the response into readable text.
+The functions run on the node's worker thread. The response contains the same intent and decision views as the other
+commands, plus the work that followed each decision. The CLI turns the response into readable text.
 """
 
 from __future__ import annotations
@@ -228,7 +228,7 @@ def _is_column_stored(version: VerifiedRecord[MaterializationRecord] | None, col
 
 
 def _belongs_to_other_coalition(core: CoalitionCore, subject: WhySubject) -> bool:
-    """Check whether this coalition knows nothing about an asset or run that another of the node's coalitions may know."""
+    """Check whether an asset or run is unknown here, but may belong to another of the node's coalitions."""
     if not core.coalitions.has_multiple or subject.intents or subject.head is not None:
         return False
     if subject.kind == "run":
@@ -243,7 +243,7 @@ def _belongs_to_other_coalition(core: CoalitionCore, subject: WhySubject) -> boo
 
 
 def _is_refusal_superseded_by_policy(core: CoalitionCore, refusal: BridgeRefusal) -> bool:
-    """Check whether a step was refused for unpublished rules, and the organization's policies have changed since then."""
+    """Check whether a step was refused for unpublished rules, and the organization's policies have since changed."""
     if set(refusal["codes"]) != {"rules_not_published"}:
         return False
     for own in (coalition for coalition in core.coalitions.list_active_cores() if coalition.is_sole_member):
@@ -255,7 +255,7 @@ def _is_refusal_superseded_by_policy(core: CoalitionCore, refusal: BridgeRefusal
 
 
 def _list_integration_refusals(core: CoalitionCore, subject: WhySubject) -> list[BridgeRefusal]:
-    """Return the refusals that the pipeline integration reported for a run or an asset without a vote.
+    """Return the refusals for a run or an asset that the pipeline integration issued itself, without a vote.
 
     For an asset, only refusals since its latest version and its latest intent are included, along with anything that
     currently blocks copies of that version.
@@ -584,7 +584,7 @@ def _select_column_outputs(subject: WhySubject, intent: Intent, permit: Permit) 
 
 
 def _list_withholding_classes(subject: WhySubject, intent: Intent, permit: Permit) -> list[str]:
-    """Return the classes that cause a permit to withhold the subject's column from an asset with no declared columns."""
+    """Return the classes for which a permit withholds the subject's column, if the asset declares no columns."""
     selected, column = _select_column_outputs(subject, intent, permit), escape_column_name(subject.column)
     return sorted({name for output in selected for name in output.find_withholding_classes(column)})
 

@@ -1,6 +1,6 @@
 """Implements `comity withheld`: pages through the values that obligations removed from this organization's tables.
 
-The values never leave this node, which retains them for a limited number of days.
+This node retains the values for a limited number of days.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Builds the lineage of a version for display in the web UI, as the assets that it was derived from.
 
 An asset may have hundreds of versions in a lineage, such as one for each day, so its versions are shown together. These
-functions run on the core.
+functions run on the node's worker thread.
 """
 
 from __future__ import annotations

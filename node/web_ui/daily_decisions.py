@@ -1,7 +1,7 @@
 """Counts each day's decisions for the web UI's chart, as allowed, partly allowed, or refused.
 
 The store counts permits by day, but doesn't know whether they are restricted. Each permit is therefore read once after
-the node starts. These functions run on the core.
+the node starts. These functions run on the node's worker thread.
 """
 
 from __future__ import annotations

@@ -22,9 +22,9 @@ class EventStream(Response):
     """A server-sent event stream that sends `changed` on every change and `ended` when the session is over.
 
     Args:
-        get_watchers: Returns the change watchers of all coalitions. If the node joins another coalition, the stream
+        watches: Returns the change watchers of all coalitions. If the node joins another coalition, the stream
             ends and the browser reconnects.
-        get_seconds_left: Returns the number of seconds until the session ends.
+        left: Returns the number of seconds until the session ends.
     """
 
     media_type = "text/event-stream"

@@ -39,8 +39,8 @@ Additional logins are refused, and browsers retry. This stops anonymous clients 
 of users who have a session.
 """
 RETRIES: Final = 5
-"""Number of recheck attempts during the second half of `recheck_s`, so that a brief provider outage doesn't end any
-sessions.
+"""Number of recheck attempts during the second half of `login_recheck_s`, so that a brief provider outage doesn't end
+any sessions.
 """
 
 log = structlog.get_logger("comity.node.page")

@@ -24,13 +24,13 @@ DEFAULT_SESSION_HOURS: Final = 8
 """By default, a session lasts for one working day. The settings can override this."""
 HOUR_S: Final = 3_600.0
 SESSIONS_MAX: Final = 32
-"""Maximum number of concurrent link sessions per role, which is enough for an organization's staff on duty. Another
-session ends the oldest one with the same role, so a read-only client such as a dashboard can never end an operator's
-session.
+"""Maximum number of concurrent sessions per role that were opened with a login link, which is enough for an
+organization's staff on duty. At the limit, a new session ends the oldest session with the same role, so a read-only
+client such as a dashboard can never end an operator's session.
 """
 PROVIDER_SESSIONS_MAX: Final = 256
-"""Maximum number of sessions opened through the login provider. Another one ends the oldest of these, and never a
-session opened with a link.
+"""Maximum number of sessions opened through the login provider. At the limit, a new session ends the oldest
+provider session, and never a session opened with a link.
 """
 SESSIONS_PER_USER_MAX: Final = 8
 """Maximum number of provider sessions per user, so that one user can't push out other users' sessions."""
@@ -59,7 +59,7 @@ class SessionStore:
 
     Args:
         clock: Returns a monotonic time in seconds.
-        generate_secret: Returns a new random secret.
+        draw: Returns a new random secret.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
 """Builds the web UI's data for waiting and decided intents, explanations, and the coalition selector.
 
 The data consists of the local API's views, extended with the meaning of each reason code. These functions run on the
-core.
+node's worker thread.
 """
 
 from __future__ import annotations

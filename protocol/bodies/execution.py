@@ -315,9 +315,9 @@ class Appraisal(CanonicalStruct, frozen=True):
 class Challenge(CanonicalStruct, frozen=True):
     """A member's random nonce, which attestation evidence includes to prove that it wasn't prepared in advance.
 
-    The evidence must be produced within a minute of the challenge. In a challenge for a TPM, `wrapped` contains a
-    secret, and `nonce` is the secret's digest. `tpm` identifies an endorsement certificate and an attestation key, and
-    only a TPM that has both keys can unwrap the secret.
+    A challenge makes evidence count as fresh for one minute. In a challenge for a TPM, `wrapped` contains a secret, and
+    `nonce` is the secret's digest. `tpm` identifies an endorsement certificate and an attestation key, and only a TPM
+    that has both keys can unwrap the secret.
     """
 
     salt: Salt

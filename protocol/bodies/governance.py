@@ -70,7 +70,7 @@ the newest.
 
 
 class PublicKey(CanonicalStruct, frozen=True, order=True):
-    """A public key and its signature suite. `key_id` computes the key's ID."""
+    """A public key and its signature suite. `compute_key_id` computes the key's ID."""
 
     suite: Suite
     value: Annotated[bytes, msgspec.Meta(min_length=1, max_length=4_096)]

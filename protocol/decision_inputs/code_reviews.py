@@ -25,7 +25,9 @@ outcome is `approved`.
 """
 OUTCOMES: Final = {AUTHORED: "observed", REVIEWED: "approved"}
 CODE_REVIEW: Final = "code_review"
-"""The code of the need for a code review. Its optional parameters `class` and `member` specify who must review."""
+"""The reason code for a step that is waiting for a code review. Its optional parameters `class` and `member` specify
+who must review.
+"""
 
 AUTHORS_MAX: Final = 10
 """The maximum number of authors that one review lists. An observation can have 16 parameters, and the rest are needed

@@ -127,7 +127,7 @@ UPGRADE_NOTES: Final = {
 class LimitViolation:
     """A count that is checked against an edition's limit, and is reported if it exceeds the limit.
 
-    `field` is the name of a field of `EditionLimits` or of a record body.
+    `what` is the name of a field of `EditionLimits` or of a record body.
     """
 
     what: str

@@ -30,7 +30,7 @@ decode_header_summary: Final[Callable[[bytes], UnreadRecordSummary]] = msgspec.m
 
 
 class UnreadRecords:
-    """The stored records that `GovernanceIndex` hasn't loaded yet, and must load before running a query that involves them."""
+    """The stored records that `GovernanceIndex` hasn't loaded yet, and must load when a query involves them."""
 
     def __init__(self) -> None:
         self._by_id: dict[bytes, UnreadRecordSummary] = {}

@@ -1,6 +1,6 @@
 """Parses, merges, and describes the obligations that mask values or filter rows by a list or a flag.
 
-Voters, the linter, and the Dagster integration all use this module, so they interpret obligations identically.
+Voters, the linter, and pipeline steps all use this module, so they interpret obligations identically.
 `steps/enforcement/masking.py` applies the obligations.
 
 Spec: docs/spec/policy.md section 6.6.

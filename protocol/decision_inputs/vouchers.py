@@ -33,7 +33,7 @@ from comity.protocol.serialization.identifiers import (
 VOUCHED: Final = "vouched"
 """The claim of the observation record with which a member signs a voucher statement."""
 VOUCHER: Final = "voucher"
-"""The code of the need for a voucher, which arises from a rule that reads `input_vouched`."""
+"""The reason code for a step that is waiting for a voucher, because a rule reads `input_vouched`."""
 
 _EmbeddedRecord: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=32_768)]
 """An encoded observation, node certificate, or commit. The limit allows for keys of the largest anticipated suite."""

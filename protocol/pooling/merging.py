@@ -65,7 +65,7 @@ class PooledCount(PooledAggregate, frozen=True, tag="count"):
 
 
 class PooledSum(PooledAggregate, frozen=True, tag="sum"):
-    """A sum, or a sum of squared deviations from the mean, over `values` values from `sites`."""
+    """A pooled sum, or a sum of squared deviations from the mean. `values` is the number of values behind it."""
 
     total: str
     values: str
