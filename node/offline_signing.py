@@ -34,7 +34,7 @@ def open_stopped_node(
     As at startup, this locks the stores, starts their logs, and signs the current audit mode setting.
 
     Args:
-        open_store: The store of the coalition at `home`, if the caller has already opened it.
+        held: The store of the coalition at `home`, if the caller has already opened it.
 
     Raises:
         `ConfigError`, `StoreError`: for problems that would also prevent the node from starting.

@@ -1,7 +1,7 @@
 """The periodic tasks that keep a running node in sync with one coalition.
 
-The tasks refresh the list of peers and the files that the node writes for other programs, expire the withdrawal periods
-of filter lists, erase old withheld values, and withdraw stale intents.
+The tasks refresh the list of peers and the files that the node writes for other programs, enforce the withdrawal
+periods of filter lists, erase old withheld values, and withdraw stale intents.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class PeriodicTasks:
         return file
 
     async def run_withdrawal_period_checks(self) -> None:
-        """Expire the withdrawal periods of filter lists whenever a policy arrives, and once a minute.
+        """Mark versions as out of date if their withdrawal period has expired, each minute and when a policy arrives.
 
         Only the node's first coalition runs the once-a-minute check. This task also fetches the versions that partners
         have marked as out of date, so that `uses` and reports can list them.

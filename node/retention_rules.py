@@ -1,12 +1,12 @@
 """Declares how backup, restore, pruning, key renewal, and withdrawal affect each of a node's files and tables.
 
-The backup, restore, and pruning code reads these rules. `tests/node/maintenance/test_fates.py` checks the remaining
-rules against a node's actual behavior, and tests that run whole nodes fail if a node directory contains a file or table
-that is not listed here.
+The backup, restore, and pruning code reads these rules. `tests/node/maintenance/test_retention_rules.py` checks the
+remaining rules against a node's actual behavior, and tests that run whole nodes fail if a node directory contains a
+file or table that is not listed here.
 
-Key renewal (`new_key`) means `comity key renew`. Withdrawal means the expiry of a filter list's period and the deletion
-of the node's own files. Unless a rule says otherwise, key renewal, withdrawal, and pruning leave a file or table
-unchanged.
+Key renewal (`new_key`) means `comity key renew`. Withdrawal means what follows a person's withdrawal of consent: a
+filter list's withdrawal period expires, and the node deletes its own affected files. Unless a rule says otherwise, key
+renewal, withdrawal, and pruning leave a file or table unchanged.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
 RetentionEffect: TypeAlias = Literal["stays", "changes", "erased"]
-"""The effect of an operation on a file or table. A table that `stays` may still gain rows. `erased` refers to the
-values from data tables that the file or table contains.
+"""The effect of an operation on one of the node's files or database tables.
+
+A table that `stays` may still gain rows. `erased` means that any values copied from users' data are removed.
 """
 
 

@@ -533,7 +533,7 @@ class _Node:
                 nursery.start_soon(components.witnessing.publish_final_checkpoint)
 
     async def open_joined_coalitions(self) -> None:
-        """Open any coalitions that were joined since startup, and retry unavailable coalitions whose file has changed."""
+        """Open the coalitions joined since startup, and retry unavailable coalitions whose file has changed."""
         async with self._join_lock:
             for home in self.directory.home.list_coalitions():
                 if home in self._services or (

@@ -313,7 +313,7 @@ def _repair_discards(source: _CoalitionStep, other: _CoalitionStep) -> None:
 def _repair_starts(first: _CoalitionStep, other: _CoalitionStep) -> None:
     """Write to `other` the start records that only the first coalition has.
 
-    No work has followed such a start.
+    A crash interrupted the request that wrote these start records, so no work has been done under them.
     """
     finished_starts = {
         record.body.start for record in first.records if isinstance(record.body, MaterializationRecord)

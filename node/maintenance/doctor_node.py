@@ -426,7 +426,10 @@ def check_assets_under_old_policy(context: DoctorContext) -> Iterator[DoctorFind
 
 
 def check_exports(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Report closed exports with undecided columns, and assets with personal columns that no step reads."""
+    """Report closed exports with undecided columns, and assets with personal columns that no step reads.
+
+    A column is undecided if the export's policy entry doesn't mention it yet.
+    """
     if not context.is_responding:
         yield build_skipped_finding("exports", _NODE_REQUIRED_MESSAGE)
         return

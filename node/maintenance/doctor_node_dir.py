@@ -186,7 +186,7 @@ def check_organization_key(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def _check_saved_key_address(home: NodeDirectory) -> DoctorFinding:
-    """Check the saved address of an externally stored organization key, without accessing the key's device."""
+    """Check the saved address, if any, of an externally stored organization key, without accessing the device."""
     recovery_command = f"comity key show ADDRESS --remember --home {home.quoted_path}"
     try:
         entry = (

@@ -191,7 +191,7 @@ def _send_records_to_node(client: NodeClient, file: CoalitionFile) -> tuple[bool
     """Send a coalition file's records to the node, if it is running.
 
     Return whether the node received them, and its reason if it rejected them. Epochs are sent first, because the node
-    evaluates the other records against them. Each epoch is sent after the commits that chose it.
+    evaluates the other records against them. Each epoch follows the ballot's `commit` records that chose it.
     """
     commits = file.get_records_by_kind("commit")
     epochs = [r for e in file.epochs for r in (*(c for c in commits if e.id in c.header.subject), e)]

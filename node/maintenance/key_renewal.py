@@ -3,9 +3,9 @@
 A node gets new keys when it is restored from a backup, when its key is lost or stolen, and whenever its organization
 chooses to rotate them (see docs/recovery.md).
 
-The same function also reissues records that were signed with an organization key that an epoch has since removed. It
+`renew_node_keys` can also reissue records that were signed with an organization key that an epoch has since removed. It
 reissues only the records that the user selects, because if that key was stolen, the thief may have signed some of them.
-In that case, the node keeps its own key if its certificate is still valid.
+When records are reissued this way, the node keeps its own key if its certificate is still valid.
 """
 
 from __future__ import annotations
@@ -127,20 +127,21 @@ def renew_node_keys(
 ) -> KeyRenewal:
     """Give a node new keys in all of its coalitions. The old keys keep working until the node restarts.
 
-    If `reissue_ids` is given and the node's certificate is still valid, the node keeps its keys. If a previous call was
+    If `again` is given and the node's certificate is still valid, the node keeps its keys. If a previous call was
     interrupted, this call continues with the keys that it generated.
 
     Args:
         organization_key: The organization key, if the node directory has neither the key nor its saved address.
         days: How long the new certificate is valid.
-        reissue_ids: ID prefixes of the records from removed keys to reissue, or `ALL_RECORDS`.
+        again: The records to reissue, among those signed by a removed organization key. Each entry is an ID prefix or
+            `ALL_RECORDS`.
         theft: Pass this if the old keys were stolen. The transport key is then replaced too, and the records that
             certify the old keys are revoked as soon as the node starts. The members learn the new keys from the running
             node.
 
     Raises:
-        `ConfigError`: if the node belongs to no coalition, the organization key is unavailable, or `reissue_ids`
-            matches nothing.
+        `ConfigError`: if the node belongs to no coalition, the organization key is unavailable, or an entry in
+            `again` doesn't identify exactly one record.
         `NodeError`: if `theft` is given and the node isn't running.
         `StoreError`: if the store can't be read.
     """

@@ -190,9 +190,9 @@ def _find_needed_record_ids(store: StorePruner, before: int, progress: OnPrunePr
 def _iter_retained_versions(store: StorePruner, newest: bytes) -> Iterator[bytes]:
     """Yield the IDs of a partition's versions to retain, newest first.
 
-    Stop after `VALID_VERSIONS_RETAINED` versions that weren't rolled back or quarantined. If any version has waited for
-    approval, go back `ROLLBACK_DEPTH_MAX` versions instead, because those may still be waiting or may be the last
-    approved version.
+    Stop after `VALID_VERSIONS_RETAINED` versions that weren't rolled back or quarantined. If any of them has waited
+    for approval, go back at least `ROLLBACK_DEPTH_MAX` versions, because those versions may still be waiting or may
+    include the last approved version.
     """
     valid_count, version, seen, has_results = 0, newest, 0, False
     while version and (valid_count < VALID_VERSIONS_RETAINED or (has_results and seen <= ROLLBACK_DEPTH_MAX)):

@@ -46,7 +46,7 @@ def convert_need_to_reason(need: Need) -> CodedReason:
 def convert_cause_to_reason(cause: Cause, sentences: Mapping[str, str] = _NO_MESSAGES) -> CodedReason:
     """Convert a cause from a record into an API reason with a message.
 
-    The policy's `rule_messages`, keyed by rule ID, take precedence over the messages in `causes.json`.
+    `sentences` contains the policy's messages, keyed by rule ID. They take precedence over those in `causes.json`.
     """
     parameters = dict(cause.parameters)
     message = "" if cause.code == ROWS_BY_MISSING else sentences.get(cause.rule, "")

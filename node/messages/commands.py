@@ -28,7 +28,10 @@ READ_ONLY_COMMANDS: Final = _parse_command_list(
     audit-mode report, observe report,
     policy test, record show, release list, transition list, verification list, worker list"""
 )
-"""Read-only commands. If no node directory is specified, they use the current directory's local node."""
+"""Read-only commands.
+
+They use the current directory's local node if no node directory is specified and the default one isn't set up.
+"""
 COMMANDS_NEEDING_HOME: Final = (COMMANDS_NEEDING_COALITION - READ_ONLY_COMMANDS) | _parse_command_list(
     """approve, ticket, agent narrow, agent resume, agent suspend, credential revoke, intent withdraw,
     verification publish, code author, code review, code withdraw, invalidate"""

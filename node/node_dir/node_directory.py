@@ -40,7 +40,7 @@ _GITIGNORE_ALL: Final = b"*\n"
 
 
 class SubPath:
-    """A descriptor that returns the path of a file or directory below its owner's `path`."""
+    """A descriptor that returns the path of a file or directory below the instance's `path`."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -215,7 +215,7 @@ class NodeDirectory:
         return self.workers / f"{name}.json"
 
     def get_subject_index_path(self, digest: bytes) -> Path:
-        """Return the path of the index, identified by its digest, of the people whom an asset version is about."""
+        """Return the path of an index of the people that a version contains decisions about, given its digest."""
         return self.path / "subjects" / f"{digest.hex()}.index"
 
     def create(self) -> None:

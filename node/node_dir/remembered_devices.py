@@ -62,7 +62,7 @@ def load_remembered_devices(home: NodeDirectory) -> dict[PublicKey, RememberedDe
 def remember_device(home: NodeDirectory, device: SigningDevice, place: NodeDirectory | None = None) -> None:
     """Save a key address that the user provided, and mark it as confirmed.
 
-    During a restore, `final_home` is the location to which the node directory will be moved.
+    During a restore, `place` is the location to which the node directory will be moved.
     """
     entry = RememberedDevice(device.public_key, device.address, str(device.folder))
     entries = load_remembered_devices(home) | {entry.key: entry}

@@ -152,7 +152,7 @@ class SharedFileStore:
                 file.truncate()
 
     def _reserve_quota(self, partial_path: Path, extra_bytes: int) -> None:
-        """Count additional bytes against the disk quota, first deleting files from earlier attempts if space is short."""
+        """Count additional bytes against the quota, first deleting files from earlier attempts if space is short."""
         if self._used_bytes is None:
             self._used_bytes = self.compute_folder_size(self._root)
         if self._used_bytes + extra_bytes > self._bytes_max:

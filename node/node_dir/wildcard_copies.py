@@ -1,4 +1,4 @@
-"""Describes the assets that were copied to partners only because they matched a wildcard, as the node stores them."""
+"""Defines how the node tracks assets that were copied to partners only because they matched a wildcard."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ BACKDATE_MARGIN: Final = timedelta(days=1)
 """Certificates are backdated by a day, because a worker's clock may be behind."""
 FILE_BYTES_MAX: Final = 1_048_576
 LOOPBACK_NAMES: Final = ("127.0.0.1", "::1", "localhost")
-"""Names included in every server certificate, for workers that run as other users on the node's machine."""
+"""Names in every server certificate that the node issues, for workers that run as other users on its machine."""
 
 
 @dataclass(frozen=True, slots=True)

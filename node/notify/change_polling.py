@@ -27,8 +27,9 @@ STREAMS_MAX: Final = 64
 POLL_INTERVAL_S: Final = 1.0
 """Time between polls, short enough to feel immediate. A poll takes a few milliseconds on the worker thread."""
 RECORDS_PER_KIND: Final = 8
-"""Number of the newest records of each kind that a poll compares. This is more than the records relevant to a user that
-arrive in a second.
+"""Number of the newest records of each kind that a poll compares.
+
+Fewer records than this that matter to a user arrive in one second.
 """
 
 

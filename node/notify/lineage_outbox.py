@@ -1,7 +1,7 @@
 """Tracks which OpenLineage events are still unsent, using a position in the node's log.
 
 It also stores two kinds of information that the events need but that no record contains: dataset locations and step
-failures. `read_next_unsent` only reads. The other functions must run on the core.
+failures. `read_next_unsent` only reads. The other functions must run on the worker thread.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def read_next_unsent(
 def find_dataset_location(
     core: CoalitionCore, realm: str, asset: str, partition: str
 ) -> DatasetLocation | None:
-    """Return where the newest version of a partition was written, if the Dagster bridge reported it."""
+    """Return where the newest version of a partition was written, if the step that wrote it reported a location."""
     dataset = core.coalitions.first.store.find(DatasetRow, realm, asset, partition)
     return DatasetLocation(dataset.namespace, dataset.name) if dataset is not None else None
 

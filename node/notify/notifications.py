@@ -1,7 +1,7 @@
 """Decides which events the webhook receives, and builds their payloads.
 
 The events report intents that are waiting, how they were decided, and versions that were invalidated, rolled back, or
-tainted. Intent state is read from the core in the same way as for the views, and an event is sent for each difference
+tainted. Intent state is read in the same way as for the CLI and the web UI, and an event is sent for each difference
 between two polls.
 
 When a node starts, it reports all waiting intents again, because it can't know whether they were already reported. It
@@ -90,7 +90,7 @@ class NotificationSnapshot:
 def capture_snapshot(
     core: CoalitionCore, known: Collection[str], known_invalid: AbstractSet[str] | None = None
 ) -> NotificationSnapshot:
-    """Return the current state of everything that the webhook could report. This runs on the core.
+    """Return the current state of everything that the webhook could report. This runs on the worker thread.
 
     Args:
         known: The intents that were reported as waiting, whose outcomes are looked up.
@@ -139,7 +139,7 @@ def capture_snapshot(
 
 
 def _build_invalid_version_row(core: CoalitionCore, version: bytes) -> Json:
-    """Return the row of the intent that produced an invalid version, with the version's details added.
+    """Return a summary of the intent that produced an invalid version, with the version's details added.
 
     Return `None` if there is nothing to report.
     """
@@ -152,7 +152,7 @@ def _build_invalid_version_row(core: CoalitionCore, version: bytes) -> Json:
 
 
 def _get_row_causes(core: CoalitionCore, row: Json) -> Json:
-    """Return the causes in an intent's row or, if the row has none, the causes from the intent's decision."""
+    """Return the causes in the intent summary `row` or, if it has none, the causes from the intent's decision."""
     return (
         row["causes"]
         if "causes" in row
@@ -198,9 +198,8 @@ class IntentChangeDetector:
     It uses neither a clock nor the network.
 
     Args:
-        previously_waiting: The intents that an earlier process may have reported as waiting.
-        baseline: The snapshot at startup, before anything new happened. If `None`, the first poll serves as the
-            baseline.
+        waited: The intents that an earlier process may have reported as waiting.
+        begun: The snapshot at startup, before anything new happened. If `None`, the first poll serves as the baseline.
     """
 
     def __init__(self, waited: Iterable[str] = (), begun: NotificationSnapshot | None = None) -> None:

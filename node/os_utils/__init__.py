@@ -1,1 +1,1 @@
-"""Operating system utilities for the node and its tools: a process lock, files, shared memory, and HTTP proxies."""
+"""OS utilities for the node and its tools: a process lock, files, an in-memory directory, and HTTP proxies."""

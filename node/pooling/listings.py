@@ -1,6 +1,6 @@
 """Builds the listings of offers, pooled queries, and aggregates for the CLI and the web UI.
 
-These functions run on the core.
+These functions run on the worker thread.
 """
 
 from __future__ import annotations

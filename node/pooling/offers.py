@@ -1,6 +1,6 @@
 """Validates, signs, and withdraws offers for `comity offer`, and finds their data and response history.
 
-These functions run on the core.
+These functions run on the worker thread.
 """
 
 from __future__ import annotations

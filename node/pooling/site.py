@@ -1,7 +1,7 @@
 """Runs a site's pooled query tasks: checking offered tables, computing responses, and replying to requesters.
 
-It also handles `--accept-loss`. A runner process reads the data, so the voting thread never waits for a table.
-Responses are computed one at a time.
+It also handles `--accept-loss`. A runner process reads the data, so the worker thread, which also votes, never waits
+for a table. Responses are computed one at a time.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ RESULT_TTL_S: Final = 5.0
 POLL_INTERVAL_S: Final = 60.0
 """Time between checks of the offered data, and between retries of responses whose steps were deferred."""
 READ_BATCH_SIZE: Final = 200
-"""Number of queries to read on the voting thread before yielding to other work."""
+"""Number of queries to read on the worker thread before yielding to other work."""
 TRIES_MAX: Final = 2
 """Maximum number of response versions computed for one request. A rule or filter list may change during the first
 attempt.
@@ -144,7 +144,7 @@ class Site:
             cut = await service.call(core.clock.now) if offer_request.cut else 0
             body = msgspec.structs.replace(offer.body, forgets=True, cut=cut)
             data = await service.call(offers.resolve_offered_data, core, self.home, offer_request, body)
-            # Publish the record first, so that a response history is never reset without one.
+            # Publish the record first, so that a response history is never reset without a signed record.
             offer = await service.call(offers.publish_offer, core, self.home, offer_request, body)
             try:
                 result = await self._runners.run_job(

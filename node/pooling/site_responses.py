@@ -1,6 +1,6 @@
 """Decides when a site computes a new response to a pooled query, and releases responses to the requester.
 
-It also enforces the daily query limit. These functions run on the core.
+It also enforces the daily query limit. These functions run on the worker thread.
 
 Spec: docs/spec/pooling.md section 4.
 """
@@ -104,7 +104,7 @@ def plan_response(
     """Return a job that computes a new response to a query if one is due, or else the response's status.
 
     A new version is due if no existing version can be sent, the newest one conflicts with another response, an officer
-    has released its withheld aggregates, or the underlying data has changed.
+    has approved sending the aggregates that it withheld, or the underlying data has changed.
 
     Args:
         pooled: The version of the response that the requester has already pooled.

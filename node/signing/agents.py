@@ -200,7 +200,7 @@ class AgentController:
         return replace(limits, reads=reads, assets=assets)
 
     def _may_reveal_pattern(self, row: AgentCredential, pattern: str) -> bool:
-        """Check whether a credential may list `pattern` as readable without revealing internal asset names to partners."""
+        """Check whether a credential can list `pattern` as readable without showing partners internal asset names."""
         signing = self._get_coalition_signing(row)
         known = (
             load_known_names(signing)
