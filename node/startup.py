@@ -406,7 +406,8 @@ def _has_stopped_signing(directory: NodeDirectoryContents, own_log: NodeLog, key
 
     If the key is a replacement for a key that had to stop signing, the replacement is recorded as a restore.
     """
-    # The command records this too, but it may have been interrupted or may have run before a witness responded.
+    # The key renewal command records the restore too, but it may have been interrupted or may have run before a witness
+    # responded.
     record_revert_as_restore(directory.home, directory.config, key)
     has_stopped = is_key_stopped_by_revert(directory.home, directory.config, key)
     if has_stopped and not own_log.origin and not directory.is_former_coalition:

@@ -214,8 +214,8 @@ def sign_withdrawal(holder: SigningIdentity, *records: str) -> SignedRecord:
 
 
 TICKET_MINUTES: Final = 10_080
-"""The default lifetime of a launch ticket. It equals the time for which a run can be held, because a held run needs a
-valid ticket for the whole wait.
+"""The default lifetime of a launch ticket. It equals the time for which the launch gate can pause a run, because
+the run needs a valid ticket for the whole wait.
 """
 
 

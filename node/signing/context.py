@@ -99,10 +99,9 @@ class SigningContext:
     """A signing context: the node directory that a command or program uses to sign records.
 
     Attributes:
-        request_coalition: The ID, in hex, of the coalition to specify in requests to the node. If empty, the node
-            chooses.
-        resumes_local_node: Whether to restart a local node that has stopped, even for operator requests.
-        key_cache: A cache of the keys that have been looked up, so that a hardware device prompts for its PIN only once
+        asks: The ID, in hex, of the coalition to specify in requests to the node. If empty, the node chooses.
+        resumes: Whether to restart a local node that has stopped, even for operator requests.
+        places: A cache of the keys that have been looked up, so that a hardware device prompts for its PIN only once
             per command.
     """
 
@@ -119,8 +118,8 @@ class SigningContext:
     ) -> SigningContext:
         """Open a node directory. If `home` is None, use the same directory as the CLI, such as `COMITY_HOME`.
 
-        Raises:
-            `RequestRefusedError`: The specified coalition was not found in the node directory.
+        If `coalition` doesn't identify exactly one of the directory's coalitions, `RequestRefusedError` is raised
+        later, when one of the coalition's files is first needed.
         """
         is_home_explicit = home is not None or HOME_VARIABLE in os.environ
         directory, request_coalition = find_node_directory(home, os.environ), ""
@@ -569,10 +568,10 @@ def decode_credential_body(record: SignedRecord) -> Credential:
 
 
 def decode_expected_body(record: SignedRecord, form: type[F], wanted: str) -> F:
-    """Decode a record's body, and check that it is an instance of `body_type`.
+    """Decode a record's body, and check that it is an instance of the class `form`.
 
     Args:
-        expected_kind: the record kind to mention in error messages, with its article, such as "a credential".
+        wanted: the record kind to mention in error messages, with its article, such as "a credential".
 
     Raises:
         ConfigError: if the record is of another kind.

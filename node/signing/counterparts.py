@@ -82,7 +82,8 @@ def find_linked_renewals(signing: SigningContext, record: SignedRecord) -> list[
     `subject`. The `previous` field alone is not a link, because a program may reissue a credential and then revoke one
     of the two.
 
-    For automation, later renewals are excluded, because revoking the old credential is how automation switches to them.
+    For an automation credential, later renewals are excluded, because an automated job switches to its new credential
+    by having the old one revoked.
     """
     if record.header.kind != "credential":
         return []

@@ -94,7 +94,7 @@ class QueryTables:
         return any(self._may_refer_to_whole_row(table, name) for name in tree.find_all(exp.Identifier))
 
     def _may_refer_to_whole_row(self, table: Any, name: Any) -> bool:
-        """Check whether an identifier may refer to a whole row of a table, as in `to_json(p)`, `p.*`, or `p.to_json`."""
+        """Check whether an identifier may refer to a whole table row, as in `to_json(p)`, `p.*`, or `p.to_json`."""
         parent, columns = name.parent, self.columns[table.name]
         if name.name != table.alias or isinstance(parent, (exp.Table, exp.TableAlias, exp.Alias)):
             return False

@@ -18,8 +18,8 @@ from comity.protocol.decision_inputs.extracts import SqlStatement
 from comity.protocol.errors import StoreError
 
 UNCOUNTED_MAX: Final = 10_000
-"""The maximum number of requests to retain per agent that don't count toward any limit. This prevents an agent that
-sends them in a loop from filling the disk.
+"""How many requests that count toward no limit are retained for each agent. The cap prevents an agent that sends these
+requests in a loop from filling the disk.
 """
 _PRUNE_EVERY: Final = 256
 
@@ -139,7 +139,7 @@ class AgentRequestStore:
         return sum(count for (count,) in self._execute(query, since, f" {subject} "))
 
     def _select(self, condition: str, *values: object, limit: int) -> list[AgentRequest]:
-        query = f"SELECT request FROM requests WHERE {condition} ORDER BY place DESC LIMIT ?"  # noqa: S608  # the SQL is not user input
+        query = f"SELECT request FROM requests WHERE {condition} ORDER BY place DESC LIMIT ?"  # noqa: S608  # no user input
         return [
             msgspec.json.decode(data, type=AgentRequest) for (data,) in self._execute(query, *values, limit)
         ]

@@ -4,8 +4,8 @@ The file uses a write-ahead log (WAL). The queries themselves are in `node/store
 
 *Durability.* The write connection uses `synchronous=NORMAL`, so a commit is written to the WAL and survives a process
 crash. A durable transaction uses `synchronous=FULL`, so SQLite syncs the WAL, including all earlier commits, before the
-commit returns. The level can't change inside a transaction, so it is set before the transaction begins. A test counts
-the system calls. `sync` makes earlier commits durable if other nodes may rely on them.
+commit returns. The level can't change inside a transaction, so it is set before the transaction begins. A test checks
+the syncs by counting system calls. `sync` makes earlier commits durable if other nodes may rely on them.
 
 *Threads.* One connection writes. A second connection reads, and never waits for the first one's disk writes. Each
 connection has its own lock.
@@ -54,9 +54,8 @@ class Database:
     """A store's SQLite file, opened for exclusive use by this process.
 
     Args:
-        clock: a function that returns the current Unix time in seconds.
-        on_upgrade_progress: a callback that receives the percentage completed while `upgrade_schema` migrates an older
-            store.
+        seconds: a function that returns the current Unix time in seconds.
+        upgrading: a callback that receives the percentage completed while `upgrade_schema` migrates an older store.
 
     Attributes:
         incarnation: 16 random bytes that identify this instance of the store. Positions in the feed, which is the
@@ -64,7 +63,7 @@ class Database:
         copied_at: the Unix time at which this store was detected to be a copy, or 0 if it is not a copy. A copy may be
             missing later records of the original, so new numbers start above any that the original may have used (see
             `node/intents/drafting/drafts.py`), and intents that the original may have finished are not resumed (see
-            `past_intents`).
+            `node/core/past_intents.py`).
 
     Raises:
         StoreError: if another process has the file open, other users can read it, a newer version of Comity wrote it,
@@ -150,7 +149,8 @@ class Database:
     def _initialize_store(self, on_upgrade_progress: Callable[[int], object]) -> bytes:
         """Create or upgrade the tables, mark the store as open, and return its incarnation ID.
 
-        A store gets a new incarnation if it was copied, or if it was not closed before the machine restarted.
+        The incarnation ID is a random value that identifies this instance of the store. It changes if the store was
+        copied, or if it was not closed before the machine restarted.
         """
         with self.open_batch(durable=True):
             tables = {row[0] for row in self._writer.execute("SELECT name FROM sqlite_master")}

@@ -63,7 +63,9 @@ class HeaderSummary(msgspec.Struct, frozen=True, gc=False):
 
 
 class StoredRecord(msgspec.Struct, frozen=True, gc=False):
-    """A record that was verified when it was stored, with the attributes that `record_dependencies.iter_transitive_dependencies` reads.
+    """A record that was verified when it was stored, decoded for use in an audit report.
+
+    It has the attributes that `record_dependencies.iter_transitive_dependencies` reads.
 
     Attributes:
         parts: the encoded header, signatures, and body.
@@ -229,7 +231,7 @@ class HistoryReader:
         return dict(self._execute(statement, (self.coalition,)))
 
     def count_withheld_rows(self, version: StoredRecord) -> int:
-        """Return how many rows obligations removed from a version, to the extent that the store still has the counts."""
+        """Return how many rows obligations removed from a version, according to the counts still in the store."""
         statement = "SELECT total(rows) FROM withheld WHERE intent = ? AND asset = ? AND partition = ?"
         body = version.body
         return int(self._execute(statement, (body.intent, body.asset, body.partition)).fetchone()[0])

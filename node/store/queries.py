@@ -376,13 +376,13 @@ class Store(Database):
         )
 
     def list_versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[RecordRow]:
-        """List all committed versions that have a data subject index, in insertion order after the row number `after`."""
+        """List all committed versions that have a data subject index, in insertion order after row `after`."""
         return self._fetch_record_rows(
             sql_statements.VERSIONS_WITH_SUBJECTS, coalition=coalition, after=after, limit=limit
         )
 
     def list_derived_versions(self, version: bytes, after: int, limit: int) -> list[RecordRow]:
-        """List the committed versions that have `version` as an input, in insertion order after the row number `after`."""
+        """List the committed versions that have `version` as an input, in insertion order after row `after`."""
         return self._fetch_record_rows(
             sql_statements.DERIVED_VERSIONS, version=version, after=after, limit=limit
         )
@@ -425,9 +425,10 @@ class Store(Database):
     # Records that the node signs only once
 
     def put_vote_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
-        """Store this node's vote for a (coalition, intent, t) round unless one exists, and return the stored vote.
+        """Store this node's vote in a voting round unless a vote is already stored, and return the stored vote.
 
-        Only the returned vote may be sent, so that the node never casts two different votes in one round.
+        A round is identified by the coalition, the intent, and the vote request's time `t`. Only the returned vote may
+        be sent, so that the node never casts two different votes in one round.
 
         Raises:
             LocalProtocolError: if the record is not a vote.
@@ -438,7 +439,7 @@ class Store(Database):
         )
 
     def put_vote_request_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
-        """Store this node's vote request for a (coalition, intent, t) round, or return the one already stored.
+        """Store this node's vote request for an intent at time `t`, or return the request already stored.
 
         Raises:
             LocalProtocolError: if the record is not a vote request.
@@ -560,7 +561,10 @@ class Store(Database):
         return [IntentRow(*row) for row in rows]
 
     def count_intents_by_status(self) -> dict[str, int]:
-        """Count this node's intents by status. This scans every intent, which takes a quarter of a second per million."""
+        """Count this node's intents by status.
+
+        This scans every intent, which takes a quarter of a second per million intents.
+        """
         return dict(self._fetch_rows(sql_statements.INTENT_COUNTS_BY_STATUS))
 
     def count_decisions_by_day(self, begin: int, end: int) -> dict[tuple[int, str], int]:
@@ -611,7 +615,7 @@ class Store(Database):
     def list_heads(
         self, asset: str, partition: str | None = None, *, coalition: bytes | None = None, limit: int = -1
     ) -> list[Head]:
-        """List an asset's heads (latest versions), ordered by coalition and partition. By default, there is no limit."""
+        """List an asset's heads (latest versions), ordered by coalition and partition, with no default limit."""
         equal = {"partition": partition, "coalition": coalition}
         rows = self._fetch_matching_rows(sql_statements.HEADS, equal, asset=asset, limit=limit)
         return [Head(*row) for row in rows]
@@ -644,7 +648,7 @@ class Store(Database):
         """Save withheld data, replacing any row with the same intent, asset, partition, obligation, and column.
 
         Raises:
-            LocalProtocolError: if a row has more than `ITEMS_MAX` values or more than `WITHHELD_BYTES_MAX` bytes.
+            LocalProtocolError: if a row has more than `INTENT_PARTITIONS_MAX` values or `WITHHELD_BYTES_MAX` bytes.
         """
         with self.open_batch():
             for row in rows:

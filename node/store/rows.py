@@ -23,8 +23,8 @@ from comity.protocol.serialization.kinds import Log
 from comity.protocol.serialization.name_escaping import add_indefinite_article
 
 INCARNATION_BYTES: Final = 16
-"""The length of a store's random incarnation ID. It is long enough to make collisions practically impossible without a
-registry.
+"""The length of an incarnation ID, the random value that identifies one instance of a store. It is long enough to make
+collisions practically impossible without a registry.
 """
 QUERY_ROWS_MAX: Final = 1_000
 """The maximum number of rows that one query returns. That is about 1 MiB of typical records, which takes about 50 ms to
@@ -69,7 +69,7 @@ class FeedPage:
 class FeedCursor:
     """The last position that this node has read in a peer's record feed.
 
-    If the incarnation ID of the peer's store changes, reading must restart from position 0.
+    `incarnation` is the random ID of the peer's store. If that ID changes, reading must restart from position 0.
     """
 
     incarnation: bytes

@@ -63,7 +63,8 @@ ELSE (SELECT 1 FROM records WHERE id = places.id) END FROM places WHERE place >=
 class StoreScan:
     """A point-in-time view of a store's logs, for an audit report.
 
-    A *leaf index* (the `place` column) numbers the leaves of all logs consecutively, starting at 0.
+    A *leaf index* (the `place` column) numbers the leaves of all logs consecutively, starting at 0. An *origin* is the
+    name of a log.
 
     Attributes:
         logs: the number of leaves in each log, by origin, oldest first. It is empty if no node of this release has used

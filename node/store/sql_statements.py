@@ -169,7 +169,7 @@ def upsert_row(connection: sqlite3.Connection, table: str, columns: Mapping[str,
 @cache
 def _build_replace_statement(table: str, *columns: str) -> str:
     names = ", ".join(f'"{name}"' for name in columns)
-    return f"REPLACE INTO {table} ({names}) VALUES ({', '.join('?' * len(columns))})"  # noqa: S608  # the names are not user input
+    return f"REPLACE INTO {table} ({names}) VALUES ({', '.join('?' * len(columns))})"  # noqa: S608  # no user input
 
 
 def build_keyed_statement(verb: str, row_type: type[TableRow], key_length: int) -> str:

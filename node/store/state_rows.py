@@ -47,9 +47,9 @@ class VerifiedProgressRow(TableRow, frozen=True):
 
 
 class RecordLossRow(TableRow, frozen=True):
-    """The time from which this incarnation of the store may be missing the node's own records.
+    """The time from which the store may be missing the node's own records.
 
-    See `node/core/lost_records.py`.
+    The row applies only while the store has the random ID `incarnation`. See `node/core/lost_records.py`.
     """
 
     table = "losses"
@@ -61,7 +61,7 @@ class RecordLossRow(TableRow, frozen=True):
 class RecoveryProgressRow(TableRow, frozen=True):
     """The progress of recovering lost records from one peer: the oldest record that the peer has sent back so far.
 
-    The row applies to one incarnation of the store. `at` is 0 once the peer has sent everything.
+    The row applies only while the store has the random ID `incarnation`. `at` is 0 once the peer has sent everything.
     """
 
     table = "regained"
@@ -184,8 +184,8 @@ class LogRow(TableRow, frozen=True):
 class CheckpointRow(TableRow, frozen=True):
     """A checkpoint of this node's own log.
 
-    `note` is the signed checkpoint text. It includes the node's signature, the node's timestamp, and the first line
-    from each witness.
+    `note` is the signed checkpoint text. It includes the node's signature, the node's timestamp, and each witness's
+    first cosignature.
     """
 
     table = "checkpoints"

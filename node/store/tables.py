@@ -202,5 +202,5 @@ of a line.
 
 
 def iter_schema_statements(since: int = 0) -> Iterator[str]:
-    """Yield the SQL statements that create the tables missing from schema version `since`, where 0 is an empty store."""
+    """Yield the SQL statements that create the tables added after schema version `since` (0 for all tables)."""
     return (sql for schema, text in _TABLES.items() if schema > since for sql in text.split(";\n"))

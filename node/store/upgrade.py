@@ -107,7 +107,7 @@ def _split_heads_by_environment(connection: sqlite3.Connection) -> None:
         if name == asset:
             connection.execute(_DELETE_HEAD, (name, coalition, partition))
         else:
-            # This version was written in a lower-impact execution mode, so it didn't replace any other version.
+            # This version came from a dry run, a sample, or an isolated run, so it didn't replace any other version.
             del versions[1:]
         for generation, version, realm in versions:
             for head_name in list_head_names(asset, realm):

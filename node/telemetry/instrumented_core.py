@@ -185,7 +185,7 @@ def _get_decision_outcome(body: Permit | Refusal) -> str:
 def sniff_vote_outcome(vote: SignedRecord) -> str:
     """Return the most restrictive outcome in a vote by searching its encoded bytes, without decoding it.
 
-    Decoding a vote would cost a twentieth as much as evaluating the request. No string in a vote can produce a false
+    Decoding would add a twentieth to the cost of evaluating the request. No string in a vote can produce a false
     match, because the byte before an outcome's name can't start a UTF-8 character.
     """
     body = vote.body_bytes or b""

@@ -77,7 +77,10 @@ class _TokenBucket:
 
 
 class RateLimitFilter(logging.Filter):
-    """A logging filter that rate limits each kind of log line. `dropped` counts the lines dropped since process start."""
+    """A logging filter that rate limits each kind of log line.
+
+    `dropped` counts the lines that have been dropped since the process started.
+    """
 
     def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
         super().__init__()

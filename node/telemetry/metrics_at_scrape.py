@@ -39,7 +39,9 @@ COUNTED_NEEDS: Final = frozenset(
     {"approval", "consent", "corroboration", "credential", "epoch", "launch_ticket", "membership", "record"}
     | {"code_review", "tier", "transition"}
 )
-"""The need codes that get their own label value. Codes that a policy defines itself are counted as `other`."""
+"""The needs (requirements that a deferred intent waits for) that get their own label value. Needs that a policy defines
+itself are counted as `other`.
+"""
 _SUFFIXES: Final = ("", "-wal", "-shm")
 
 
@@ -70,8 +72,8 @@ class MetricsExporter:
     Args:
         stores: a function that returns the paths of the store files.
         queue: a function that returns how many calls are waiting for the worker thread.
-        known_peers: a function that returns how many nodes the other members have.
-        connections: a function that returns the connection state of other nodes, as seen by a coalition's transport.
+        known: a function that returns how many nodes the other members have.
+        seen: a function that returns the connection state of other nodes, as seen by a coalition's transport.
     """
 
     def __init__(

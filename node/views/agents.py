@@ -1,6 +1,6 @@
 """Implements `comity agent list` and `show`, which report agents with their credentials and tool calls.
 
-These functions run on the core's thread.
+These functions run on the worker thread.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Applies the local API's filters and pagination to its lists.
 
 The lists are intents, decisions, waiting requests, credentials, revocations, transitions, releases, and lineage. These
-functions run on the core's thread.
+functions run on the worker thread.
 """
 
 from __future__ import annotations
@@ -143,7 +143,10 @@ def _matches_class_and_person_filters(
     row_filter: ResolvedFilter,
     governance: Governance | None,
 ) -> bool:
-    """Check whether an intent matches the data class filter, and its requester or an approver the person filter."""
+    """Check whether an intent matches the data class and person filters.
+
+    The person filter matches the intent's requester or any of its approvers.
+    """
     if row_filter.wanted.data_class:
         classes = get_output_data_classes(core, intent.body, governance).values()
         if not row_filter.matches_classes(name for names in classes for name in names):

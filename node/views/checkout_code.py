@@ -1,7 +1,7 @@
 """Compares the code in a checkout or an intent with pending requests, and reports if a review would be valid.
 
 This is the node's side of `comity code`, for someone who is inspecting the code or is about to sign a review. These
-functions run on the core's thread.
+functions run on the worker thread.
 """
 
 from __future__ import annotations

@@ -74,7 +74,7 @@ class ConnectionView:
         self._unreachable = self.dialable - {self._own_member, *self._connected}
 
     def find_relay(self, member: str) -> str:
-        """Return the member that is currently relaying this node's traffic to `member`, or an empty string if none is."""
+        """Return the member that currently relays this node's traffic to `member`, or an empty string if none does."""
         peer = self.seen_members.get(member)
         return get_member_id(peer.relay) if peer is not None and peer.connected and peer.relay else ""
 
@@ -193,7 +193,7 @@ class ConnectionView:
         )
 
     def _find_members_still_starting(self) -> tuple[int, list[str]]:
-        """Return the time of the latest held request, and the members that declined it because they were starting.
+        """Return the time of the latest request in the `held` status, and the members that declined it as `starting`.
 
         Only members that had been connected well before the request, and that haven't voted since, are included.
         """

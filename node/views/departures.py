@@ -1,6 +1,6 @@
 """Counts the data, consents, credentials, and open intents affected when a member leaves or is dismissed.
 
-These functions run on the core's thread, and use only the records that this node has.
+These functions run on the worker thread, and use only the records that this node has.
 """
 
 from __future__ import annotations

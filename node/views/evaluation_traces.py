@@ -2,7 +2,7 @@
 
 Evaluation is a pure function of the records that a vote references, and the store retains all of them. The evaluation
 trace is therefore not stored, but computed on request and compared with the signed vote. These functions run on the
-core's thread.
+worker thread.
 
 For the rationale, and for how long votes can be recomputed, see docs/spec/rationale.md.
 """

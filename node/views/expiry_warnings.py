@@ -1,6 +1,6 @@
 """Builds the warnings, shown in a step's log, about anything that the step needs and that expires within two weeks.
 
-These functions run on the core's thread.
+These functions run on the worker thread.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 @dataclass(frozen=True, slots=True)
 class _InputTable:
-    """The latest version of an input asset: its display name, its columns by folded name, and its personal columns."""
+    """The latest version of an input asset: its display name, its columns by case-folded name, and its PII columns."""
 
     name: str
     columns: dict[str, str]

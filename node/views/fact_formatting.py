@@ -19,7 +19,7 @@ ASSETS_MAX: Final = 3
 """The maximum number of assets that are listed by name or described individually. Larger sets are described together.
 """
 LINES_MAX: Final = 20
-"""The maximum number of lines in one fact, so that the approval buttons stay close by."""
+"""The maximum number of lines in one item of an approver's summary, so that the approval buttons stay close by."""
 _NAME_DELIMITER: Final = "\0"
 
 
@@ -30,7 +30,7 @@ def mark_name(text: str) -> str:
 def join_items(items: Iterable[str], most: int = NAMES_MAX) -> str:
     """Join the distinct items into an English list, such as `a, b, and c`.
 
-    A long list is shortened to its first `limit` items and a count of the rest.
+    A long list is shortened to its first `most` items and a count of the rest.
     """
     shown = list(dict.fromkeys(filter(None, items)))
     if len(shown) > most + 1:

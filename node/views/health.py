@@ -1,6 +1,6 @@
 """Computes a node's health: the single list of problems shown by the status, web UI, metrics, webhook, and doctor.
 
-These functions run on the core's thread.
+These functions run on the worker thread.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Lists the organization's versions that contain decisions about individuals, for `comity why --subject`.
 
 The list is built from the records instead of from the data subject indexes, so that a lost index is noticed. These
-functions run on the core's thread.
+functions run on the worker thread.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Describes invalidated versions for users: what happened, who reported it, what is used instead, and what to do.
 
-These functions run on the core's thread. For the node's automatic response, see `comity.node.core.invalidation`.
+These functions run on the worker thread. For the node's automatic response, see `comity.node.core.invalidation`.
 """
 
 from __future__ import annotations
@@ -127,8 +127,8 @@ def _is_latest_version(
 ) -> bool:
     """Check whether a version is the latest of its partition. `record` is any record that has the version's body.
 
-    For a result of a non-production execution mode, production is checked too, because such steps read production's
-    newer versions.
+    For the result of a dry run, a sample, or an isolated run, production is checked too, because those steps read
+    production's newer versions.
     """
     body, realm = record.body, record.header.realm
     if is_pooled_query_pattern(body.asset):

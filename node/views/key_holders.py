@@ -1,6 +1,6 @@
 """Lists everyone who received a sealed asset's key, according to its writer's records, for `comity uses`.
 
-This code runs on the core's thread.
+This code runs on the worker thread.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Implements `comity lineage show` and `export`: lists a version's ancestors, and builds a bundle to prove them.
 
-These functions run on the core's thread. They report which of the other members' records are missing, so that the
+These functions run on the worker thread. They report which of the other members' records are missing, so that the
 service can fetch them.
 """
 

@@ -1,6 +1,6 @@
 """Reports how much of a node's log has been cosigned by witnesses, for the status, doctor, and metrics.
 
-This code runs on the core's thread.
+This code runs on the worker thread.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Explains a member's problem in the node status, and suggests a fix.
 
-The problems concern certificates, duplicate nodes, connections, and misbehavior. These functions run on the core's
+The problems concern certificates, duplicate nodes, connections, and misbehavior. These functions run on the worker
 thread.
 """
 
@@ -96,9 +96,9 @@ def find_voting_members(core: CoalitionCore) -> frozenset[str]:
 
 
 def explain_why_undecidable(core: CoalitionCore, connections: Mapping[str, PeerConnection]) -> str:
-    """Explain why no decision can be made, or return an empty string if nothing prevents one.
+    """Explain why no decision can be made, if the disk was reverted or members can't connect to each other.
 
-    This covers a disk that was reverted to an earlier state, and members that can't connect to each other.
+    Return an empty string in every other case.
     """
     if core.is_disk_reverted:
         return (

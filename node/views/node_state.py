@@ -1,6 +1,6 @@
 """Builds the JSON for `comity node status`, the coalition, its credentials, and the governed asset patterns.
 
-These functions run on the core's thread. Lists are limited in length and start with the newest entry.
+These functions run on the worker thread. Lists are limited in length and start with the newest entry.
 `comity.node.client.responses` documents each field.
 """
 
@@ -274,7 +274,7 @@ def _describe_asset_rule(rule: AssetRule) -> GovernedAssets:
 
 
 def collect_governed_patterns(core: CoalitionCore) -> dict[str, Any] | None:
-    """Return the asset patterns that any of the node's coalitions governs, or `None` until all policies have arrived."""
+    """Return the asset patterns that the node's coalitions govern, or `None` until all policies have arrived."""
     member, patterns, namespaces = core.identity.member, set[str](), set[str]()
     for coalition in core.coalitions:
         governance = coalition.record_set.get_governance()

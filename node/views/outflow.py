@@ -1,7 +1,7 @@
 """Lists, for the web UI, the data that has recently left the organization.
 
 This covers exports, copies, pooled query results, partners' uses, agents' queries, and external effects, as far as the
-records show them. This code runs on the core's thread.
+records show them. This code runs on the worker thread.
 
 The web UI requests the list again after every change, so each record is read only once per node process. Records are
 not verified again, because they were verified when they were stored.
@@ -125,7 +125,7 @@ class EgressTracker:
 
 
 def _get_exported_asset(row: RecordRow) -> str:
-    """Return a record's asset if the record is a committed, non-preview version of an export, or else an empty string."""
+    """Return the asset of a committed, non-preview version of an export, or an empty string for any other record."""
     header = row.read_header()
     if header is None or header.governance is None or header.outcome != "promoted":
         return ""
