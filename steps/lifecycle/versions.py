@@ -43,8 +43,7 @@ class NewVersion:
     The step lifecycle fills in the fields as it proceeds, even if it ends with an error.
 
     Attributes:
-        prepared: The permitted part of the table, in the store's own format. It is `None` once the version has been
-            released.
+        prepared: The permitted part of the table, in the store's own format. It is `None` after `release_versions`.
         restricted: What Comity removed from the table, or `None` if it removed nothing.
         staged: The store's description of the version, while the version is staged.
         measured: The version's hashed content, as it was read back.
@@ -52,7 +51,7 @@ class NewVersion:
         state: Starts as `not_made`, is `unanswered` while the request to the node is pending and `not_in_place` once
             the version is recorded, and ends as `promoted` or `kept_apart`. It can end early as `discarded`,
             `not_recorded`, or, after a dry run, `taken_away`.
-        materialization_id: The ID of the version's materialization record.
+        actuation: The ID of the version's materialization record.
         sidecar: The signed records that attest to the version. A dry run has none, because nothing is committed.
         copied: The outcome of copying the version to partners.
         not_shared: The reasons why partners can't fetch this version, or a version that was recorded with it.

@@ -38,7 +38,7 @@ def _describe_masking(version: NewVersion) -> Iterator[str]:
 
 
 def _can_group_be_one_person(version: NewVersion) -> bool:
-    """Check whether the permit's minimum group size counts rows instead of people, in a table that has data subjects."""
+    """Check whether a table has data subjects, but its permit's minimum group size counts rows instead of people."""
     has_minimum = any(obligation.code == MIN_GROUP_ROWS for obligation in version.permitted.obligations)
     if not has_minimum or has_person_count_obligation(version.permitted):
         return False

@@ -94,7 +94,10 @@ def explain_file_asset_mismatch(
 
 
 def find_foreign_output_causes(outputs: Iterable[str], governed: GovernedAssets | None) -> list[CodedReason]:
-    """Return a `not_the_writer` cause for each output that belongs to another organization."""
+    """Return a `not_the_writer` cause for each output that belongs to another organization.
+
+    Only an asset's writer may materialize it.
+    """
     member = governed.member if governed is not None else ""
     return [
         CodedReason(

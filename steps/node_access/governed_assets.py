@@ -28,7 +28,7 @@ from comity.steps.node_access.retrying_client import RetryingClient
 GOVERNED_FILE: Final = "governed.json"
 """The list's file in the node directory. The node writes it at startup and whenever the policy changes."""
 BYTES_MAX: Final = 2_097_152
-"""Enough for tens of thousands of policy patterns, and as many audit mode patterns."""
+"""The size limit of the list, which allows about ten thousand policy patterns and as many audit mode patterns."""
 _EXISTING_LOG_MARKERS: Final = ("store.sqlite3", "restored.json")
 """Files that show that a node already has a log. A restored node directory has no asset list until its node starts."""
 WORKER_WAIT_S: Final = 60.0

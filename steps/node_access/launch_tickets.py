@@ -1,7 +1,7 @@
 """Chooses the credential that a run acts under, and reads a person's or agent's launch ticket.
 
 Without a ticket (`COMITY_TICKET`), the node acts under its `automation` credential. A person or agent signs a launch
-ticket with their own key, and the Dagster integration only forwards it. Run tags and user names never count as evidence
+ticket with their own key, and the step only forwards it to the node. Run tags and user names never count as evidence
 of who requested a run. A signed ticket does, wherever it is stored.
 """
 

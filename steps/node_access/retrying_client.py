@@ -1,8 +1,9 @@
 """Retries a step's requests while the node is down or unreachable, so that a restart loses no finished work.
 
 On the node's machine, the client retries only after the step's work has begun. A worker on another host connects over a
-network, so it retries from the start. The client also resends a request whose response was lost, for example because
-the node exited during the request. The node then returns the same response and records nothing twice.
+network, so it retries from the start. Once retries are active, the client also resends a request whose response was
+lost, for example because the node exited during the request. The node then returns the same response and records
+nothing twice.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class RetryingClient(AttestingClient):
         (self._notify_early or logging.getLogger("comity").warning)(f"Comity: {text}")
 
     def record_materialization(self, form: MaterializationRequest) -> MaterializationResponse:
-        """Record a materialization, logging each of the node's warnings only once across all of the step's partitions."""
+        """Record a materialization, logging each of the node's warnings only once across the step's partitions."""
         response = super().record_materialization(form)
         for text in response.warnings:
             if text not in self._warned:

@@ -93,7 +93,7 @@ def _find_remainders(
     max_row_difference: int,
     context: LedgerContext,
 ) -> Iterator[tuple[int, int, bool, bool]]:
-    """Yield suppressed groups whose count is just below a released total minus the exact groups within that total.
+    """Yield the groups in `needs_range` whose count is just below a released total minus that total's exact groups.
 
     The requester can compute that difference. If the difference is 11, the grid's range "10 to 15" would reveal a group
     of one. Results have the same format as those of `_find_similar_counts`, and each yielded group is cleared in

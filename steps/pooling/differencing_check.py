@@ -84,7 +84,7 @@ class AggregateCandidate:
 class DifferencingChecker:
     """The differencing check for one response, which rejects aggregates that could be combined to isolate people.
 
-    If `ignore_history` is true, neither earlier responses nor the table's total are taken into account.
+    If the checker is set to ignore history, it considers neither earlier responses nor the table's total.
     """
 
     def __init__(

@@ -87,8 +87,8 @@ def draft_response(
     Without a usable response history, counts are reported as ranges and all other aggregates are withheld.
 
     Args:
-        ignore_history: whether the differencing check ignores earlier responses and the table's total. All other checks
-            still apply.
+        let_go: whether the differencing check ignores earlier responses and the table's total. All other checks still
+            apply.
 
     Raises:
         `PooledQueryError`: if a column doesn't match the table definition, or the response is too large.

@@ -214,7 +214,7 @@ class AggregateLayer(msgspec.Struct, frozen=True, dict=True, omit_defaults=True)
 
 
 def pack_cell_labels(labels: Array, end: int) -> bytes:
-    """Pack each row's group number, which is less than `end`, into bit planes: one bitmap for each bit of the number."""
+    """Pack each row's group number, which is less than `end`, into bit planes (one bitmap for each bit)."""
     return b"".join(np.packbits(labels & (1 << bit) > 0).tobytes() for bit in range((end - 1).bit_length()))
 
 

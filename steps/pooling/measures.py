@@ -83,7 +83,10 @@ class Measure:
 
     @cached_property
     def is_category(self) -> bool:
-        """Whether the values are category codes that queries can also count, so a sum could reveal a suppressed count."""
+        """Whether the values are category codes that queries can also count.
+
+        A sum of such codes could reveal a suppressed count.
+        """
         column = self.column
         if column.values or (
             column.cutoffs and len(self.frequencies) <= SOLVABLE_VALUES + len(column.cutoffs)
@@ -164,7 +167,7 @@ def _has_few_codes(frequencies: Array) -> bool:
 def flag_dominated_groups(cells: GroupedRows, amounts: Array, *, zeros: bool) -> Array:
     """Flag the groups in which two people account for more than `DOMINANT_PERCENT` of the total amount.
 
-    Unless `allow_zeros` is true, a group whose amounts are all zero is flagged too. If any amount is negative, the test
+    Unless `zeros` is true, a group whose amounts are all zero is flagged too. If any amount is negative, the test
     runs twice: on the absolute value of each amount, and on each person's net amount.
     """
     persons, amounts = cells.by_person, amounts.astype(float)

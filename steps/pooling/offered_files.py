@@ -53,7 +53,7 @@ def read_offered_file(path: Path, encoding: str = "") -> Table:
 
 
 def describe_assumed_encoding(table: Table) -> list[str]:
-    """Return a list with one warning if `read_offered_file` had to guess the table's encoding, or else an empty list."""
+    """Return a list with one warning if `read_offered_file` guessed the table's encoding, or else an empty list."""
     encoding = get_schema_metadata(table.schema).get(_ASSUMED_ENCODING_KEY, b"").decode(errors="replace")
     message = (
         f"The file is not UTF-8, so Comity assumed that it is {encoding}. If it uses a different encoding,"

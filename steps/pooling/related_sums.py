@@ -27,7 +27,7 @@ _ACCEPTED_PRECEDENCE: Final = 2**62
 class RelatedSumsChecker:
     """The differencing check for one response's sums of linearly related measures, run one measure at a time.
 
-    If `ignore_history` is true, earlier responses are ignored.
+    If the checker is set to ignore history, it doesn't consider earlier responses.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class RelatedSumsChecker:
         self._accepted: dict[str, list[AggregateLayer]] = {}
 
     def list_released(self, *names: str) -> list[AggregateLayer]:
-        """Return the history records (layers) of earlier responses that include sums of these measures, oldest first."""
+        """Return the history records (layers) of the sums already released for these measures, oldest first."""
         kind = AggregateKind(self._table.list_sum_families(names), "values")
         return list(filter(kind.includes, self._released_layers))
 
@@ -149,7 +149,7 @@ def _drop_duplicates(row_sets: Sequence[Array]) -> list[Array]:
 def _restrict_context_to_rows(
     context: LedgerContext, layers: Sequence[AggregateLayer], rows: Array
 ) -> LedgerContext:
-    """Return a copy of `context` that reads the aggregates in `layers` as if they covered only the row numbers `rows`."""
+    """Return a copy of `context` in which the aggregates in `layers` cover only the row numbers in `rows`."""
     mask = np.packbits(np.bincount(rows, minlength=len(context.owners)) > 0)
     depths = {layer.planes: (layer.end - 1).bit_length() for layer in layers}
 

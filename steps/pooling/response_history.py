@@ -173,7 +173,7 @@ class ResponseHistory:
         return int(self._fetch_scalar("SELECT max(id) FROM layers") or 0)
 
     def save_draft(self, name: str, entry: bytes) -> None:
-        """Store a draft response's history entry under `name`. It doesn't affect other responses until it is committed."""
+        """Store a draft response's history entry under `name`. It affects no other response until it is committed."""
         with self._database:
             self._delete_expired_drafts()
             self._database.execute(
@@ -236,7 +236,7 @@ class ResponseHistory:
             else:
                 hashes = self._read_column_hashes(entry.ledger, entry.person)
                 persons = pd.factorize(hashes)[0]
-                # Each person is numbered after the position of their first row.
+                # A person's number is the position of their first row plus 1, and 0 means that the row has no ID.
                 row_persons = (find_run_starts(np.maximum.accumulate(persons))[persons] + 1) * (hashes > 0)
             self._row_persons[entry.ledger, entry.person] = row_persons.astype(np.int32)
         row_persons = self._row_persons[entry.ledger, entry.person]
@@ -374,7 +374,7 @@ class ResponseHistory:
         }
 
     def load_cached_span(self, name: bytes) -> dict[str, Array]:
-        """Return the cached arrays of the differencing check's `Span` named `name`, or an empty dict if there are none."""
+        """Return the arrays of the differencing check's `Span` cached under `name`, or an empty dict on a miss."""
         stored = self._fetch_scalar("SELECT body FROM parts WHERE name = ?", b"span " + name)
         layouts = msgpack.decode(stored, type=_ArrayLayouts) if stored else {}
         return {

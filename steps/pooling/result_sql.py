@@ -90,7 +90,7 @@ class RangeSqlBuilder:
                 return False
 
     def build_bounds_sql(self, node: SqlNode) -> tuple[str, str]:
-        """Return SQL expressions for the lower and upper bounds of `node`. A bound evaluates to NULL if there is none."""
+        """Return SQL expressions for the lower and upper bounds of `node`. A missing bound evaluates to NULL."""
         return (
             (_render_expression(node), _render_expression(node, "high"))
             if self.has_bounds(node)
@@ -108,7 +108,11 @@ class RangeSqlBuilder:
                 return self.build_condition_sql(operand, for_all_values=for_all_values, negated=not negated)
             case SqlNode("AND" | "OR", parts):
                 connective = " AND " if (node.kind == "AND") != negated else " OR "
-                return f"({connective.join(self.build_condition_sql(part, for_all_values=for_all_values, negated=negated) for part in parts)})"
+                conditions = (
+                    self.build_condition_sql(part, for_all_values=for_all_values, negated=negated)
+                    for part in parts
+                )
+                return f"({connective.join(conditions)})"
             case SqlNode("BETWEEN", (subject, low, high)):
                 both = SqlNode("AND", (SqlNode(">=", (subject, low)), SqlNode("<=", (subject, high))))
                 return self.build_condition_sql(both, for_all_values=for_all_values, negated=negated)

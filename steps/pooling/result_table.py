@@ -258,7 +258,8 @@ def _create_input_table(database: Any, types: Mapping[str, str], inputs: Sequenc
         f"CAST(parts[{index}] AS {sql_type}) AS {quote_identifier(name)}"
         for index, (name, sql_type) in numbered
     )
-    rows = f"""SELECT unnest(from_json({quote_literal(msgspec.json.encode(inputs).decode())}, '[["VARCHAR"]]')) AS parts"""
+    json_literal = quote_literal(msgspec.json.encode(inputs).decode())
+    rows = f"""SELECT unnest(from_json({json_literal}, '[["VARCHAR"]]')) AS parts"""
     database.execute(f"CREATE TABLE figures AS SELECT {', '.join(columns)} FROM ({rows})")
 
 

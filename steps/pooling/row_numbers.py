@@ -51,7 +51,7 @@ class RowLedger:
     present: Array
 
     def match_columns(self, columns: Mapping[str, Array]) -> dict[str, int]:
-        """Return the ledger's index for each recognized column, matching by name or, for a renamed column, by values."""
+        """Return the ledger's index for each recognized column, matching by name, or by values if it was renamed."""
         column_indexes = {name: self.names.index(name) for name in columns if name in self.names}
         renamed = [
             (_compute_overlap(columns[name], hashes[self.present]), name, column_index)

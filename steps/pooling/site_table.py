@@ -213,7 +213,7 @@ class SiteTable:
     def _hash_source_columns(
         self, source: Table, ids: Any, columns: Mapping[str, str], history: ResponseHistory
     ) -> tuple[dict[str, Array], str]:
-        """Return the column hashes that the response history uses to recognize rows, and the person ID column's name."""
+        """Return the column hashes by which the response history recognizes rows, and the person ID column's name."""
         offered = [name for column in self.terms.names if (name := find_site_column(source, column, columns))]
         # pandas and R write row positions to these columns, and a position doesn't identify a row.
         others = [

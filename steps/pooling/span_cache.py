@@ -39,8 +39,8 @@ WATCHED_GROUPS: Final = 20
 is 100 people by default.
 """
 _ROWS_PER_PERSON: Final = 16
-"""An aggregate needs no additional sampled people if its rows in the sample would be enough even if each person had
-this many rows.
+"""The number of rows per person that is assumed when estimating how many of an aggregate's people are in the sample.
+If the estimate reaches the target sample size, no more people are sampled for that aggregate.
 """
 _AggregateId: TypeAlias = tuple[bytes, bytes, int]
 """Identifies one group of an aggregate by its layer's two array keys and its cell number."""
@@ -62,8 +62,8 @@ class LedgerContext:
     """The information about an offered table's rows that the differencing check needs from the response history.
 
     Attributes:
-        row_persons: the person for each row number. A person is identified by their lowest row number plus 1, and 0
-            means no ID.
+        owners: the person for each row number. A person is identified by their lowest row number plus 1, and 0 means
+            no ID.
         person: the index of the column that `owners` is derived from.
         read: a function that returns a stored array by its key.
     """

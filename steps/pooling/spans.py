@@ -258,7 +258,7 @@ class SpanExtension:
         return self._isolation.rank_exposed_persons(merged, self._diagonal)
 
     def to_span(self) -> Span:
-        """Return a `Span` that includes the accepted aggregates, merging the sets of rows that none of them separates."""
+        """Return a `Span` that includes the accepted aggregates, merging the sets of rows that they don't separate."""
         rank, (merged, distinct) = self._rank, pd.factorize(self._merged)
         examples = np.zeros(len(distinct), np.int64)
         examples[merged] = np.arange(self.atoms)

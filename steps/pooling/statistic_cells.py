@@ -75,7 +75,7 @@ def _compute_statistic_cells(statistic: Statistic, source: PooledResult) -> Sequ
 def _iter_histogram_rows(
     compiled: CompiledPooledQuery, source: PooledResult, pooled: PooledResult
 ) -> Iterator[PooledRow]:
-    """Yield a row for each histogram interval of each group, with the interval's two bounds appended to the group key."""
+    """Yield a row for each histogram interval of each group, appending the interval's two bounds to the group key."""
     edges = require_key_or_measure(compiled.terms, compiled.plan.figures[0].column).edges
     bounds = ("-inf", *edges, "inf")
     for row, pooled_row in zip(source.rows, pooled.rows, strict=True):

@@ -2,7 +2,8 @@
 
 A permit that withholds data requires a table that Comity can remove that data from. A policy's column allowlist only
 requires that Comity can inspect the result. Columns that the asset's own definition declares are checked whenever
-Comity can see them, and inspection becomes mandatory if the declaration would cause a data class to be dropped.
+Comity can see them. Inspection becomes mandatory if the declaration omits a classified column, because the output would
+then no longer carry that column's class.
 """
 
 from __future__ import annotations
@@ -97,7 +98,7 @@ class OutputUnderPermit:
 
     @property
     def is_strict(self) -> bool:
-        """Whether a policy limits the output's content, in which case a result that can't be inspected isn't recorded."""
+        """Whether a policy limits the output's content, so that a result that can't be inspected isn't recorded."""
         return self.is_restricted or (bool(self.permitted.columns) and not self.declared)
 
     @property
@@ -110,7 +111,9 @@ class OutputUnderPermit:
         return self.requires_inspection and not self.is_restricted and issubclass(value_type, NON_DATA_TYPES)
 
     def explain_unenforceable(self, value_type: type, *, store_can_enforce: bool = False) -> str:
-        """Explain why the permit can't be enforced on a value of this type, or return an empty string if it may be.
+        """Explain why the permit can't be enforced on a value of this type.
+
+        Return an empty string if enforcement may be possible.
 
         Args:
             value_type: the value's type. Pass `NoneType` if there is no value, and `object` if the type is unknown.
@@ -184,7 +187,7 @@ class OutputUnderPermit:
         return not self.permitted.obligations and set(self.permitted.columns).issuperset(self.declared)
 
     def format_post_run_refusal(self, text: str, value: object = None) -> str:
-        """Extend the refusal message `text` with a warning that the function has run and may have stored data directly."""
+        """Add a warning to the refusal message `text` that the function has run and may have stored data directly."""
         location = value if isinstance(value, PurePath) else self.location
         where = "wherever the function writes"
         if location is not None:

@@ -132,7 +132,7 @@ def restrict_spark_frame(frame: Any, permitted: PermittedOutput) -> PermittedFra
     """Apply a permit to a Spark DataFrame.
 
     Obligations are applied eagerly, because Spark loses the table's old rows if a write fails. An export with text
-    columns is computed eagerly too, so that the store receives exactly the rows that were scanned for PII.
+    columns that must be scanned for PII is computed eagerly too, so that the store receives exactly the scanned rows.
 
     Raises:
         `UnwritableError`: if the DataFrame can't be made to satisfy the permit.

@@ -142,7 +142,7 @@ def is_data_reference(value: object) -> bool:
             return True
         parts = _get_container_items(part)
         if not parts and kind not in _SCALAR_TYPES and not hasattr(kind, "dtype"):
-            # Ignore pickling errors: such a value can't be hashed either, so `content_digest` will detect it.
+            # Ignore pickling errors: such a value can't be hashed either, so `compute_content_digest` rejects it.
             with contextlib.suppress(Exception):
                 parts = part.__reduce_ex__(4)[1:3]
         pending += [inner for inner in parts if type(inner) not in _SCALAR_TYPES]

@@ -131,7 +131,8 @@ def _restrict_spark_frame_for_store(
 ) -> tuple[Any, ValueSummary]:
     """Apply a permit to a Spark DataFrame that is about to be stored, and return the permitted part and a summary.
 
-    The rows are counted only if the permit has obligations. See `restrict_for_store` for the arguments and errors.
+    The rows are counted only if the permit has obligations, or there is text to scan for PII. See `restrict_for_store`
+    for the arguments and errors.
     """
     summary = ValueSummary(None, frame.columns, had_data=had_data)
     if not has_output_constraints(first):
@@ -441,7 +442,10 @@ class _StoredSparkTable(_StoredTable):
 
 
 def _get_distinct_strings(part: Table, name: str) -> Any:
-    """Return a column's distinct, non-empty values as strings, because a store may return types other than it received."""
+    """Return a column's distinct, non-empty values as strings.
+
+    Values are compared as strings because a store may return different types than it received.
+    """
     if name not in part.column_names:
         return pa.array([], pa.string())
     column = part.column(name).drop_null()

@@ -162,7 +162,8 @@ class Asset:
     ) -> None:
         """Raise `ConfigError` if `classes` or `sources` refers to a column that doesn't exist.
 
-        Pass `None` for `output_columns` or `input_columns` if those columns are unknown, which skips their check.
+        `written` lists the output's columns, and `read` lists the inputs' columns. Pass `None` for either list if it is
+        unknown, which skips its check.
         """
         for column in (*self.classes, *self.sources):
             if written is not None and not find_matching_columns(written, column):

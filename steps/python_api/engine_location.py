@@ -143,7 +143,7 @@ class EngineTableLocation(AssetLocation):
 
     def publish(self, lifecycle: StepLifecycle, permitted: PermittedOutput | None) -> PublishResult:
         export = permitted or build_audit_mode_export(lifecycle.response, self.name)
-        # For a Spark DataFrame, the export was already recorded when the step passed it to Comity.
+        # For a Spark DataFrame, the export's columns are reported when the DataFrame is handed to Comity.
         export_recorder = defer_column_reports(
             export if isinstance(self._query, Query) else None, lifecycle.exports.report_columns
         )
@@ -179,7 +179,7 @@ class EngineTableLocation(AssetLocation):
     def _require_declared_inputs(
         self, lifecycle: StepLifecycle, target: ConnectedTable, query: Query
     ) -> None:
-        """Refuse a query that reads a governed table that isn't a declared input. Warn about other undeclared tables."""
+        """Refuse a query that reads a governed table that isn't a declared input. Warn about other undeclared reads."""
         engine, read = target.engine, find_referenced_tables(target, query.sql)
         for name in sorted(
             read.difference(target.find_matching_assets(read, self._declared_tables).values())
@@ -214,7 +214,7 @@ class _TableOutput(EngineOutput):
 
 
 def _find_undeclared_assets(lifecycle: StepLifecycle, dataset: DatasetLocation | None) -> list[str]:
-    """Return the governed assets that the node has recorded in the table `dataset`, if the step declares none of them."""
+    """Return the governed assets that the node has recorded in table `dataset`, if the step declares none of them."""
     if dataset is None:
         return []
     inputs = sorted({entry.asset for entry in lifecycle.request.inputs})

@@ -116,7 +116,10 @@ class AssetLocation(ABC):
         """
 
     def verify(self, lifecycle: StepLifecycle) -> NewVersion | None:
-        """Check the written output before any output is committed. Return its version if it has a problem, else `None`."""
+        """Check the written output before any output is committed.
+
+        Returns the output's version if it has a problem, and otherwise `None`.
+        """
         if lifecycle.has_permit:
             lifecycle.require_code_unchanged()
         return None

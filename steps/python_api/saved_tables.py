@@ -26,7 +26,7 @@ from comity.steps.tables.subjects import collect_subjects
 class SavedTable(SavedOutput):
     """The permitted part of an output table, buffered in memory (or in Spark) until it is saved.
 
-    `verify_stored` is a function that checks and measures the data after it has been saved.
+    The constructor takes a callback that checks and measures the data after it has been saved.
     """
 
     def __init__(

@@ -212,7 +212,7 @@ class LocalNodeLocation(UnstagedLocation):
     def __init__(self, asset: Asset, folder: Path) -> None:
         super().__init__(asset)
         self._folder = AssetFolder(folder, shared=False)
-        # Use `path` to validate the asset's name, and remove the file extension that it adds.
+        # Use `resolve_path` to validate the asset's name, and remove the file extension that it adds.
         base_path = self._folder.resolve_path(asset.slot.path, "", "pickle").with_suffix("")
         parts = asset.partition.replace("|", "/").split("/")
         self.file = base_path.joinpath(*(part for part in parts if part not in ("", ".", "..")))

@@ -159,7 +159,7 @@ class AssetFolder:
         return GROUP_MODES.file if self.group else 0
 
     def get_isolated_folder(self, name: str) -> AssetFolder:
-        """Return the subdirectory for the results of the preview or execution mode `name`. It retains no old versions."""
+        """Return the subdirectory for results of the preview or execution mode `name`. It retains no old versions."""
         return AssetFolder(self.root / ISOLATED_FOLDER / name, shared=False)
 
     def resolve_path(self, asset: Sequence[str], partition: str, suffix: str) -> Path:
@@ -189,7 +189,7 @@ class AssetFolder:
         return plain if is_usable else escaped
 
     def prepare_partition(self, asset: Sequence[str], partition: str) -> None:
-        """Create the staging folder before a write, because `resolve_path` uses it to detect a case-insensitive disk."""
+        """Create the staging folder before a write, so that `resolve_path` can detect a case-insensitive disk."""
         if is_case_sensitive_name(partition):
             folder = self.root.joinpath(*map(validate_key_segment, asset))
             with translate_disk_errors(f"Cannot write to {folder}"):
@@ -261,7 +261,7 @@ class AssetFolder:
             set_mode(folder, stat.S_IMODE(folder.stat().st_mode) | GROUP_MODES.folder)
 
     def _link_or_copy(self, source: Path, target: Path) -> None:
-        """Hard-link `source` to `target`, or copy it if the file system doesn't support links or has reached its limit."""
+        """Hard-link `source` to `target`, or copy it if the file system has no link support or no links left."""
         with translate_disk_errors(f"Cannot write {target}"):
             self._create_folder(target.parent)
             target.unlink(missing_ok=True)
@@ -444,7 +444,7 @@ class AssetFolder:
         return any(_read_sidecar_or_none(file) == sidecar for file in (path, *list_earlier_versions(path)))
 
     def _archive_current_version(self, path: Path) -> None:
-        """Retain the current version before it is replaced, by hard-linking the file and its sidecar into `.versions`."""
+        """Retain the current version before it is replaced, by hard-linking its file and sidecar into `.versions`."""
         sidecar = get_sidecar_path(path)
         if not (self.versions and path.is_file() and sidecar.is_file()):
             # Either no versions are retained, or the file has no sidecar and therefore isn't a version.

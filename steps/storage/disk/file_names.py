@@ -25,7 +25,7 @@ _CONTINUATION_MARKER: Final = "="
 
 
 def validate_key_segment(part: str) -> str:
-    """Return a segment of an asset key, after checking that as a file name it isn't hidden and can't escape the root."""
+    """Return an asset key segment, after checking that as a file name it isn't hidden and can't escape the root."""
     if not part or part.startswith(".") or any(char in part for char in "/\\") or not part.isprintable():
         raise ConfigError(f"The asset key segment {part!r} cannot be used as a file name.")
     if part.startswith(PARTITION_PREFIX):
@@ -99,7 +99,10 @@ def parse_asset_file_path(
 
 
 def get_short_name(path: Path) -> str:
-    """Return the name prefix for a file's staged and earlier versions: its name, or its digest if the name is too long."""
+    """Return the name prefix for a file's staged and earlier versions.
+
+    This is the file's name, or a digest of the name if it is too long.
+    """
     name = os.fsencode(path.name)
     return path.name if len(name) <= _PREFIX_BYTES_MAX else hashlib.sha256(name).hexdigest()
 

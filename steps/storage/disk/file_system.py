@@ -99,7 +99,7 @@ def copy_permissions(file: Path, like: Path, least: int = 0) -> None:
     from another user's file in a sticky directory.
 
     Args:
-        minimum_mode: permission bits to add to the copied mode.
+        least: permission bits to add to the copied mode.
     """
     with contextlib.suppress(OSError):
         source_status, folder = like.lstat(), like.parent.stat()

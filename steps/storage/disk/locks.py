@@ -112,7 +112,10 @@ class WriterLock:
                 os.close(handle)
 
     def release(self) -> None:
-        """Delete the lock file and release the lock, once the write is complete and no other process needs to check it."""
+        """Delete the lock file and release the lock.
+
+        Call this once the write is committed or discarded, so that other processes no longer have to check it.
+        """
         self._path.unlink(missing_ok=True)
         self.abandon()
 

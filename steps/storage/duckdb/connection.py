@@ -141,7 +141,10 @@ def fetch_all_rows(connection: Connection, sql: str, *parameters: object) -> lis
 
 @contextlib.contextmanager
 def run_in_transaction(connection: Connection) -> Generator[None]:
-    """Run the enclosed statements in one transaction, which commits on success and rolls back on an exception."""
+    """Run the enclosed statements in one transaction, which commits on success and rolls back on an exception.
+
+    When the context exits, either all of the changes are on disk or none of them are.
+    """
     connection.execute("BEGIN TRANSACTION")
     try:
         yield
