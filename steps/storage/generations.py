@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Generation:
-    """The sequence number that a member assigned to a version of an asset partition. Numbers may have gaps."""
+    """The sequence number that a member assigned to a version of an asset partition within one coalition.
+
+    The sequence may have gaps.
+    """
 
     coalition: bytes | None
     member: str
@@ -40,7 +43,7 @@ class Generation:
 
 
 def parse_generation(sidecar: bytes) -> Generation | None:
-    """Return the generation (version number) recorded in a sidecar, or `None` if it is invalid or unreadable."""
+    """Return the generation (version number) in a sidecar, or `None` if the sidecar is invalid or unreadable."""
     record = parse_materialization_record(sidecar)
     if record is None:
         # An older release or another program wrote the sidecar, so versions have to be ordered by arrival.

@@ -122,7 +122,7 @@ class MeasuredVersion:
     dataset: DatasetLocation | None = field(default=None, compare=False)
     """The version's location, if it is known."""
     subjects: SubjectSet | None = field(default=None, repr=False)
-    """The people whom the version's decisions are about, if the asset declares a subject column."""
+    """The people about whom the version contains decisions, if the asset declares a `comity/subject` column."""
     index: str = ""
     """The digest of the index of `subjects`, once the node has received that index."""
     older_columns: Sequence[str] = ()
@@ -270,14 +270,14 @@ class Storage(ABC, Generic[P, S]):
         """Prepare a table that the step has already written directly, such as a file, so that it can be staged.
 
         If the permit withholds any data, only the table's cells are copied. If the table violates its permit, or can't
-        be shown to satisfy it, the result's `beyond` attribute contains the error, and `verify` raises it.
+        be shown to satisfy it, the result's `permit_violation` contains the error, and `verify` raises it.
 
         Raises:
             `UnwritableError`: if the storage doesn't accept the table.
         """
 
     def with_sealing(self, prepared: P, heading: SealedFileHeader, key: bytes) -> P:
-        """Return a version of a prepared table that `stage` writes sealed (encrypted) with `key`.
+        """Return a copy of a prepared table, marked so that `stage` seals (encrypts) it with `key`.
 
         Raises:
             `FileError`: if this storage doesn't support sealing.
@@ -286,7 +286,7 @@ class Storage(ABC, Generic[P, S]):
         raise FileError(f"Cannot seal {heading.asset}, because this store does not support sealing.")
 
     def with_salted_digest(self, prepared: P) -> P:
-        """Return a version of a prepared table that gets a salted digest.
+        """Return a copy of a prepared table, with a random salt to include in its digest.
 
         If the storage has nowhere to save a salt, the table is returned unchanged.
         """

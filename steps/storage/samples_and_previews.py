@@ -24,7 +24,7 @@ def get_output_folder(response: StepResponse) -> str:
 
 
 def is_isolated_folder(folder: str) -> bool:
-    """Check whether `folder` stores results separately, for later steps in the same preview or execution mode to read."""
+    """Check whether `folder` stores results separately for later steps of the same preview or execution mode."""
     return folder not in (IN_PLACE, "dry_run")
 
 

@@ -55,7 +55,7 @@ class Store(ABC):
     @property
     @abstractmethod
     def primary_storage(self) -> Storage[Any, Any]:
-        """The storage that contains the assets' real versions, as opposed to the results of previews and trial runs."""
+        """The storage for the assets' regular versions, not the results of previews or non-default execution modes."""
 
     @abstractmethod
     def get_partner_asset(self, name: str) -> InputAsset[Any]:
@@ -91,7 +91,7 @@ class Store(ABC):
         )
 
     def get_own_asset(self, name: str, path: Sequence[str]) -> StoredAsset:
-        """Return one of this organization's assets as an input. `name` is its ID, and `path` is its key in this store."""
+        """Return one of this organization's assets as an input, given its ID (`name`) and asset key (`path`)."""
         return StoredAsset(name, self.primary_storage, tuple(path))
 
     def get_input_asset(self, name: str, path: Sequence[str], *, partners: bool = False) -> InputAsset[Any]:

@@ -28,7 +28,8 @@ _LAYOUTS: Final = (
     ("0000.0000.0000.0000", "0000  0000  0000  0000", "0000   0000   0000   0000"),
 )
 """The digit groupings of card numbers. A zero matches any digit, and a space also matches a hyphen. The share of valid
-cards is computed separately for each line, so that order numbers or IDs in one layout don't hide cards in another.
+cards is computed separately for each inner tuple, so that order numbers or IDs in one layout don't hide cards in
+another.
 """
 _COMMON_DIGIT_OFFSETS: Final = (0, 1, 2, 3, 7)
 """The offsets at which every layout has a digit. Checking them rules out most other text."""

@@ -46,7 +46,8 @@ _HASH_BATCH_SIZE: Final = 16_384
 """The number of strings to hash at a time, chosen to fit in the CPU cache."""
 _WORD_BYTES: Final = 8
 _SHORT_BYTES: Final = 128
-"""Longer strings are hashed individually, because each 8-byte word of the longest string costs one pass over the array.
+"""The maximum length of strings that are hashed together. Longer strings are hashed individually, because each 8-byte
+word of the longest string costs one pass over the array.
 """
 _MIXER: Final = np.uint64(0x9E3779B97F4A7C15)
 _MASKS: Final = np.array([(1 << 8 * size) - 1 for size in range(_WORD_BYTES + 1)], "uint64")
@@ -135,7 +136,7 @@ def _convert_rows_to_frame(rows: Any) -> Any:
 
 @redact_errors
 def tee_table(value: Any) -> tuple[object, object]:
-    """Return two equal versions of a value: the first to inspect, and the second to write.
+    """Return two values with the same content as `value`: the first to inspect, and the second to write.
 
     This is needed because an Arrow batch reader, or a relation over one, can be read only once.
     """

@@ -78,8 +78,8 @@ _NUMBER_SEPARATORS: Final = re.compile(r"\(0\)|[\s()./+-]")
 
 _AFTER_AT: Final = re.compile(r"@([\w.-]{0,253})")
 _BEFORE_AT: Final = re.compile(r"@([\w.%+'-]{0,64})")
-"""Applied to the reversed text, because a pattern is fast only if it starts with a fixed character. The length limits
-come from RFC 5321.
+"""Matches the local part of an email address in the reversed text, because a pattern is fast only if it starts with a
+fixed character. The length limits here and in `_AFTER_AT` come from RFC 5321.
 """
 _DOMAIN: Final = re.compile(
     r"(?!v?\d+\.\d|[1-4]x\.(?!(?i:com|net|org|[a-z]{2})\b))(?:[^\W_][\w-]*\.)+(xn--[\w-]+|[^\W\d_]{2,})(?!\w)"

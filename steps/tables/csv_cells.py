@@ -438,7 +438,11 @@ def _is_temporal_or_decimal(kind: Any) -> bool:
 
 
 def _format_cells(column: Any, texts: Any) -> Any:
-    """Format a column's values as CSV cells. Values other than numbers and times are quoted as pandas prints them."""
+    """Format an Arrow column as CSV cells, quoting all values except numbers, Booleans, and times.
+
+    `texts` contains the same values as pandas prints them. It is used for all types except strings, dates, timestamps,
+    and decimals.
+    """
     column = decode_dictionary(column)
     kind = column.type
     if kind in STRING_TYPES:

@@ -260,7 +260,7 @@ class _CsvLayout:
     def _is_footnote(self, row: Row, *, is_below_gap: bool = False) -> bool:
         """Check whether a row is a footnote, which has text only in the first column.
 
-        The row must also follow a blank line or start like a footnote.
+        The row must also follow a blank line, or start like a footnote in a table whose data rows don't.
         """
         if len(row) == 1 or row[1] or any(map(str.strip, row[1:])):
             return False

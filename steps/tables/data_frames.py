@@ -1,4 +1,4 @@
-"""Converts a step's input to pandas, Arrow, Polars, or a DuckDB relation, and selects columns and partitions.
+"""Converts a step's input to pandas, Arrow, Polars, or a DuckDB relation, selects columns, and combines partitions.
 
 A table's *kind* is its Python class, such as `pandas.DataFrame`. The kind that a step returned is saved in the schema
 metadata, so a downstream step without type annotations receives the same kind. Polars and DuckDB are imported only if a
@@ -311,7 +311,10 @@ def _iter_annotation_classes(annotation: object) -> Iterator[object]:
 
 
 def get_table_kind_for_class(value: object) -> str | None:
-    """Return the table kind for a class, such as `"pandas.DataFrame"`, or `None` if it isn't a supported table class."""
+    """Return the name of the supported table class that `value` is or subclasses, or `None` if there is none.
+
+    The name is a table kind, such as `"pandas.DataFrame"`.
+    """
     if not isinstance(value, type):
         return None
     for kind in _KINDS:

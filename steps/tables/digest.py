@@ -68,7 +68,8 @@ class TableDigest:
 def cast_to_canonical_types(table: Table) -> Table:
     """Cast a table to the column types that the canonical encoding for digests supports.
 
-    Dictionaries and views are decoded, time zones are converted to UTC, and times use microseconds.
+    Dictionaries and views are decoded. Time zone-aware timestamps are converted to UTC. Those timestamps and times of
+    day use microseconds, while naive timestamps keep their unit.
 
     Raises:
         `UnwritableError`: if a column's type is not supported, or casting it would lose precision.

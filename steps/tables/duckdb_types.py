@@ -85,7 +85,7 @@ def require_lossless_arrow_types(relation: Any) -> None:
 
 
 def _find_lossy_type(duckdb_type: Any) -> str:
-    """Return the name of a DuckDB type, or a type nested in it, that loses information in Arrow, or `""` if none does."""
+    """Return the name of the first type in `duckdb_type`, including itself, that is lossy in Arrow, or `""`."""
     if str(duckdb_type) in _SUGGESTED_CASTS:
         return str(duckdb_type)
     if duckdb_type.id not in (*NESTED_TYPE_IDS, "union"):

@@ -110,7 +110,7 @@ def pluralize(count: int, noun: str) -> str:
 
 
 def is_spark_class(value_type: type) -> bool:
-    """Check whether a class comes from PySpark. Comity never collects the rows of Spark data frames."""
+    """Check whether a class comes from PySpark. Comity doesn't load whole Spark data frames into memory."""
     return any(base.__module__.partition(".")[0] == "pyspark" for base in value_type.__mro__)
 
 

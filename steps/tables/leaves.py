@@ -15,7 +15,7 @@ from comity.steps.tables.arrow import get_child_fields, pa, pc
 
 
 def get_nesting_kind(data_type: Any) -> str:
-    """Return DuckDB's name for a nested Arrow type (`struct`, `map`, `array`, or `list`), or `""` if it isn't nested."""
+    """Return DuckDB's name for a nested Arrow type (`struct`, `map`, `array`, or `list`), or `""` for a scalar."""
     types = pa.types
     if types.is_struct(data_type):
         return "struct" if data_type.num_fields else ""

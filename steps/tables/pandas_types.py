@@ -329,7 +329,7 @@ def _is_pair(value: Any) -> bool:
 
 
 def _is_value_preserved(original: object, converted: object) -> bool:
-    """Check whether a value is unchanged after conversion to Arrow. A missing value becomes `None`, which counts."""
+    """Check whether a value is unchanged after conversion to Arrow. A result of `None` counts as unchanged."""
     if isinstance(converted, dict):
         fields = cast("Mapping[object, object]", original)
         return all(

@@ -71,7 +71,7 @@ class ParquetReader:
 
     @property
     def footer_schema(self) -> Any:
-        """The schema from the file's footer, which needs no row scan. All INT96 timestamps have nanosecond units in it."""
+        """The schema in the file's footer, read without scanning rows. It lists INT96 timestamps as nanoseconds."""
         return self._file.schema_arrow
 
     @property

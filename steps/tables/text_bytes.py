@@ -45,7 +45,7 @@ class TextBytes:
         self.unicode_hyphen = _build_unicode_hyphen_mask(original, self.chars)
 
     def find_positions(self, *masks: tuple[int, Any]) -> Any:
-        """Return the byte positions at which all masks are true, given `(offset, mask)` pairs relative to the position."""
+        """Return each byte position `p` for which `mask[p + offset]` is true for every `(offset, mask)` pair."""
         end = len(self.chars) - _MARGIN
         matches = np.ones(end - _MARGIN, bool)
         for distance, mask in masks:

@@ -1,8 +1,8 @@
 """Finds and deletes the tables of out-of-date versions in a DuckDB store and its separate databases.
 
-The separate databases contain the results of previews and other execution modes. Dropping a table leaves its rows in
-the file, so the whole database is rewritten. The version's entry stays in `comity.versions`, so that no earlier version
-becomes current and a retry finds the version again.
+The separate databases contain the results of previews and non-default execution modes. Dropping a table leaves its rows
+in the file, so the whole database is rewritten. The version's entry stays in `comity.versions`, so that no earlier
+version becomes current and a retry finds the version again.
 """
 
 from __future__ import annotations

@@ -167,7 +167,7 @@ def read_large_table(
 
 
 def _limit_memory(connection: Connection, columns: int, row_bytes: int = 0) -> None:
-    """Set DuckDB's memory limit to fit the table's width, because DuckDB otherwise caches all that it reads or writes."""
+    """Set a memory limit based on the table's width, because DuckDB otherwise caches all it reads or writes."""
     megabytes = _BASE_MEMORY_MB + _MEMORY_PER_COLUMN_MB * columns + _BUFFERED_ROWS * row_bytes // 1_000_000
     use_all_cores(connection)
     connection.execute(f"SET memory_limit = '{megabytes}MB'")

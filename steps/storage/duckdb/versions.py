@@ -226,7 +226,8 @@ def list_staged_partitions(connection: Connection, asset: str) -> set[str]:
     """Return the keys of an asset's partitions that have staged versions that are not yet committed."""
     rows = fetch_all_rows(
         connection,
-        f"SELECT partition FROM {COMITY_SCHEMA}.versions WHERE asset = ? GROUP BY partition, name HAVING max(number) = 0",  # noqa: S608  # the name is a constant
+        f"SELECT partition FROM {COMITY_SCHEMA}.versions"  # noqa: S608  # the name is a constant
+        " WHERE asset = ? GROUP BY partition, name HAVING max(number) = 0",
         asset,
     )
     return {str(partition) for (partition,) in rows}
@@ -383,7 +384,8 @@ def restore_version(
 ) -> None:
     """Make an earlier version current again, and mark the versions after it as rolled back."""
     connection.execute(
-        f"UPDATE {COMITY_SCHEMA}.versions SET rolled_back = number > ? WHERE asset = ? AND partition = ? AND number >= ?",  # noqa: S608  # the name is a constant
+        f"UPDATE {COMITY_SCHEMA}.versions SET rolled_back = number > ?"  # noqa: S608  # the name is a constant
+        " WHERE asset = ? AND partition = ? AND number >= ?",
         [version.number, slot.name, slot.partition, version.number],
     )
     recreate_view(connection, slot)

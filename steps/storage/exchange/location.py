@@ -257,7 +257,8 @@ def _apply_sidecar_salt(file: InMemoryFile | SealedFile, sidecar: bytes) -> InMe
 def _iter_pending_sidecars(path: Path, digest: str) -> Iterator[bytes]:
     """Yield the sidecars in `.next/` that belong to copies being replaced, starting with the sidecar for `digest`.
 
-    The other sidecars are needed because the name of a salted sidecar can't be derived from the copy's data.
+    The other sidecars are yielded too, because a sidecar may be named after a salted digest, which can't be computed
+    from the copy's data alone.
     """
     first = _get_pending_sidecar_path(path, digest)
     for candidate in (first, *islice(first.parent.glob(f"*{SIDECAR_SUFFIX}"), STAGED_VERSIONS_MAX)):

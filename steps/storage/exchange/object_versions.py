@@ -66,7 +66,11 @@ def abort_uploads(filesystem: Any, path: str) -> None:
 
 
 def list_object_versions(filesystem: Any, prefix: str) -> list[ObjectVersion]:
-    """Return the S3 object versions under `prefix`, or an empty list if the bucket has never supported versioning."""
+    """Return the S3 object versions under `prefix`.
+
+    If the listing fails, an empty list is returned only if the bucket has never had versioning enabled, or doesn't
+    support versioning.
+    """
     bucket = prefix.partition("/")[0]
     try:
         entries = list(

@@ -276,7 +276,7 @@ class PartnerCopies:
         return AssetFolder(self.source_path.parent, shared=False, group=self.group)
 
     def _require_reachable(self, client: NodeClient, actuation: str, member: str) -> None:
-        """Raise `CopyFailedError` if a member's location is unreachable, before the node records an impossible copy.
+        """Raise `CopyFailedError` if a member's location is unreachable, before the node records the copy.
 
         An unreachable location is not an error if the node would refuse the release anyway.
         """

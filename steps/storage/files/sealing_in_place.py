@@ -53,7 +53,7 @@ _AUXILIARY_FOLDERS: Final = (VERSIONS_FOLDER, STAGING_FOLDER, RESULTS_FOLDER)
 """The subdirectories whose files belong to a data file in the parent directory."""
 
 _PICKLE_HEADER_BYTES: Final = 256
-"""The number of bytes at the start of a pickle within which a sealed value begins."""
+"""The number of leading bytes to search in a pickle. A pickled sealed value always begins within them."""
 
 ProgressCallback = Callable[[str, int, int], object]
 
@@ -180,7 +180,7 @@ class InPlaceSealer:
                 raise FileError(
                     f"{bucket.format_location(name)} was replaced while the command was running. Run the command again."
                 )
-            # Writing also deletes the previous version's data.
+            # The digest doesn't change, so this write also deletes the data retained for the previous version.
             bucket.write(name, sealed, replace_sidecar_salt(sidecar, b""))
             self.result.changed += 1
             bucket.delete_earlier_versions(name, file.digest, unless_prefix=MAGIC)

@@ -534,7 +534,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             self.asset_folder.commit_copy(self.get_path(slot), staged.content.file, sidecar)
 
     def _is_unrecorded_duplicate(self, slot: AssetPartition, file: VersionFile, sidecar: bytes) -> bool:
-        """Check whether a staged file has the same plaintext as the current version, but a seal that no record lists."""
+        """Check whether a staged file duplicates the current version's plaintext under an unrecorded seal."""
         record, seal = (
             parse_materialization_record(sidecar),
             file.heading.seal if isinstance(file, SealedFile) else None,

@@ -227,7 +227,7 @@ class Files(Store):
     ) -> CopyOutcome:
         """After reading one of your own versions, retry its copies for partners if they were interrupted or refused."""
         file = found.content.file
-        # A version that was written in a preview or another execution mode is not copied to partners.
+        # A version that was written in a preview or a non-default execution mode is not copied to partners.
         copies = (
             self.get_partner_copies(member, slot)
             if file.path == self.primary_storage.get_path(slot)
@@ -307,8 +307,8 @@ class Files(Store):
                     self.primary_storage.get_path(slot),
                     product(shared.locations.values(), names),
                 )
-                # If neither file exists, another store wrote the copies, and only that store can report them as
-                # deleted.
+                # If neither the source file nor any copy's sidecar exists, another store wrote the copies, and only
+                # that store can report them as deleted.
                 if source_path.exists() or any(exchange.read_sidecar(name) for exchange, name in candidates):
                     deleted = delete_copies(client, shared, names, source_path, list(outdated.values()))
                     if deleted and (copies := self.get_partner_copies(member, slot)) is not None:
