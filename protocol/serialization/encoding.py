@@ -4,8 +4,8 @@ The value model is deliberately small: booleans, signed 64-bit integers, UTF-8 s
 with string keys. There is no nil (absent values are omitted), no float, and no extension type. Map keys are unique and
 sorted by their UTF-8 bytes, and every length and integer uses its shortest encoding.
 
-`decode` parses the data, checks its type, encodes it again, and compares the bytes (law 1). Any other encoding of the
-same value is rejected, so each value has exactly one digest. Signatures are always verified against the original bytes,
+`decode` parses the data, checks its type, encodes it again, and compares the bytes. Any other encoding of the same
+value is rejected, so each value has exactly one digest. Signatures are always verified against the original bytes,
 which are transmitted unchanged and never re-encoded.
 
 Spec: docs/spec/encoding.md.
@@ -50,7 +50,7 @@ def pack(value: Value) -> bytes:
     """Encode a value that is already canonical, meaning that it has sorted maps and only allowed types.
 
     Raises:
-        `LocalProtocolError`: if the value is outside the value model.
+        `LocalProtocolError`: if the value can't be encoded as MessagePack.
     """
     try:
         packed: bytes = msgpack.packb(value, use_bin_type=True, strict_types=False)

@@ -50,8 +50,8 @@ Trait: TypeAlias = Literal[
 ]
 """A property that determines how nodes handle records of a kind.
 
-- `submitted`: People sign these records and submit them to their node. Commits are submitted with the epoch that they
-  chose. Nodes create all other records, or receive them from peers.
+- `submitted`: People sign these records and submit them to their node. A ballot's `commit` records are submitted with
+  the epoch that they chose. Nodes create all other records, or receive them from peers.
 - `signed_again`: The records are valid only while the newest epoch lists the organization key that signed them. The
   organization can re-sign them with its new key.
 - `shown`: The web UI and the webhook watch for new records of this kind.
@@ -75,7 +75,7 @@ class RecordKind:
     """The properties of one kind of record, such as its body schema, its signer, and the log that stores it.
 
     Attributes:
-        body_type: the schema of the body. It changes only with the record format's version.
+        form: the schema of the body. It changes only with the record format's version.
         depends_on: the body fields that reference the records needed to verify a record of this kind.
     """
 

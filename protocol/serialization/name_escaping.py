@@ -156,7 +156,7 @@ def qualify_asset_pattern(
     Args:
         domains: the domains in which members write assets. If it is empty, any first segment that contains a dot is
             treated as a domain.
-        match_all_members: whether `**` on its own matches the assets of all members.
+        of_everybody: whether `**` on its own matches the assets of all members.
 
     Raises:
         `ConfigError`: if `pattern` is not a valid asset pattern.

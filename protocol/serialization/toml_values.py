@@ -53,7 +53,13 @@ def format_toml_value(value: Any) -> str:
         )
     if isinstance(value, Mapping):
         table = cast("Mapping[str, Any]", value)
-        return f"{{{', '.join(f'{quote_toml_string(name)} = {format_toml_value(part)}' for name, part in table.items())}}}"
+        return (
+            "{"
+            + ", ".join(
+                f"{quote_toml_string(name)} = {format_toml_value(part)}" for name, part in table.items()
+            )
+            + "}"
+        )
     if isinstance(value, tuple):
         return f"[{', '.join(map(format_toml_value, cast('Sequence[Any]', value)))}]"
     return quote_toml_string(str(value))

@@ -43,8 +43,7 @@ fallocate 285 47  getcpu 309 168  renameat2 316 276  getrandom 318 278  statx 33
 socket or another process.
 """
 _ARCHITECTURES: Final = {"x86_64": (1, 0xC000003E, 56, 72), "aarch64": (2, 0xC00000B7, 220, 25)}
-"""For each architecture: its column in `_SYSTEM_CALLS`, its seccomp identifier, and the numbers of `clone` and `fcntl`.
-"""
+"""For each architecture: its column in `_SYSTEM_CALLS`, its seccomp ID, and the numbers of `clone` and `fcntl`."""
 
 _PDEATHSIG, _SECCOMP, _NO_NEW_PRIVS = 1, 22, 38
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446

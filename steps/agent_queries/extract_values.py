@@ -247,7 +247,7 @@ class QueryResultLineage:
 
         Returns:
             The adapted permit, the pseudonym key IDs for the version's record, and whether a filter list will be
-                applied.
+            applied.
 
         Raises:
             `UnwritableError`: if pseudonymization or a filter list would be applied to values that didn't come from a

@@ -65,7 +65,7 @@ class LazyProject:
             self._loaded.release()
 
     def _iter_source_files(self, modules: Iterable[str]) -> Iterator[Path]:
-        """Yield the files of the modules that aren't part of installed packages, and the settings files next to them."""
+        """Yield the files of the `modules` that aren't in installed packages, and the settings files next to them."""
         installed = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
         # Read `__dict__` directly, because accessing an attribute of a lazy module triggers an import.
         names = (getattr(sys.modules[name], "__dict__", {}).get("__file__") for name in modules)

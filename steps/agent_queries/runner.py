@@ -171,7 +171,8 @@ class Runner:
         except _JobCanceledError:
             return JobResult("runner_failed", "The call was canceled.")
         except DataUnreadableError as exc:
-            # Request a new runner, because the definitions may depend on something other than the project's files.
+            # If a project was already loaded, request a new runner. Its definitions may be stale, because they can
+            # depend on something other than the project's files.
             return JobResult("data_unreadable", str(exc), private=exc.private, worn=was_loaded)
         except UnwritableError as exc:
             return JobResult(exc.cause.code, exc.cause.describe())

@@ -85,8 +85,13 @@ def build_result_copy_sql(query: str, names: Sequence[str], sql_types: Sequence[
                 " another type"
             )
         select_list.append(
-            f"#{position}{f'::{_get_lossless_parquet_type(sql_type)}' if name in type_hints or _ARRAY.search(str(sql_type)) else ''}"
-            f" AS {quote_identifier(name)}"
+            f"#{position}"
+            + (
+                f"::{_get_lossless_parquet_type(sql_type)}"
+                if name in type_hints or _ARRAY.search(str(sql_type))
+                else ""
+            )
+            + f" AS {quote_identifier(name)}"
         )
         categories[name] = [
             leaf.children[0][1] if leaf.id == "enum" else [] for leaf in iter_leaf_types(sql_type)
@@ -95,7 +100,7 @@ def build_result_copy_sql(query: str, names: Sequence[str], sql_types: Sequence[
     options = (
         f"FORMAT parquet, USE_TMP_FILE false, KV_METADATA {{{quote_literal(RESULT_TYPES_KEY)}: {types}}}"
     )
-    # names are quoted
+    # Interpolation is safe here, because the column names are quoted.
     return f"COPY (SELECT {', '.join(select_list)} FROM {query}) TO {quote_literal(file)} ({options})"
 
 

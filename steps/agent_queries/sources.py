@@ -82,8 +82,8 @@ ContentCheck: TypeAlias = Callable[[str, int], ReadResponse]
 class PartitionLookup:
     """A request to find and read one partition of a table.
 
-    `way` selects the separate location for results that are stored apart from production data, as `get_output_folder`
-    returns it.
+    `way` is a value from `get_output_folder`. It selects the folder for results that are stored apart from production
+    data, such as those of a preview.
     """
 
     table: ExtractTableSpec
@@ -209,7 +209,7 @@ class _FolderSource:
     def iter_candidate_paths(
         self, asset: str, path: Sequence[str], partition: str, way: str = ""
     ) -> Iterator[Path]:
-        """Yield the standard paths of an asset partition, followed by the files whose sidecars identify that partition."""
+        """Yield the standard paths of an asset partition, and then the files whose sidecar records identify it."""
         asset_folder, writer = AssetFolder(self._root, shared=False), AssetName.from_id(asset).member
         for file_format in FORMATS.values():
             with contextlib.suppress(ConfigError):

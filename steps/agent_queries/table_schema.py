@@ -59,7 +59,7 @@ def infer_column_types(
     types.write_view_casts(files)
     with importlib.import_module("duckdb").connect(config={"threads": 1}) as database:
         read = f"read_parquet({quote_literal(files[0])}, hive_partitioning = false)"
-        # our own SQL
+        # Interpolation is safe here, because Comity generated this SQL.
         columns = database.execute(f"DESCRIBE SELECT {read_select_list(files)} FROM {read}").fetchall()
     return {row[0]: _strip_field_names(strip_enum_categories(row[1])) for row in columns}
 

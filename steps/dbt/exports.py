@@ -65,7 +65,7 @@ def _translate_engine_errors() -> Generator[None]:
 
 
 def record_audit_mode_columns(plan: DbtPlan, model: DbtModel) -> None:
-    """Append the columns of an export that dbt built in audit mode to the results file, without ever failing the build."""
+    """Append the columns of an export built in audit mode to the results file, without ever failing the build."""
     permitted = plan.models.get(model.id)
     if permitted is None:
         return

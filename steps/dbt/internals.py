@@ -432,7 +432,7 @@ class DbtModel:
 
     @contextmanager
     def translate_driver_errors(self) -> Generator[None]:
-        """Convert driver errors in the block to dbt errors, so that dbt doesn't treat them as its own internal faults."""
+        """Convert driver errors in the block to dbt errors, so that dbt doesn't treat them as its own bugs."""
         try:
             yield
         except _get_dbt_error_class():
@@ -477,7 +477,7 @@ class ModelEnforcer(Protocol):
         ...
 
     def explain_error(self, model: DbtModel, error: Exception) -> str:
-        """Explain how a permit caused the database to reject a model's query, or return an empty string if it didn't."""
+        """Explain how a permit made the database reject a model's query, or return an empty string if it didn't."""
         ...
 
 

@@ -63,11 +63,17 @@ def _format_class_remedy(data_class: str) -> str:
 def require_classified_older_rows(
     model: DbtModel, permitted: PermittedOutput, withheld_upstream: Collection[str]
 ) -> None:
-    """Raise `UnwritableError` if only older rows fill a column that is withheld upstream and unclassified here.
+    """Check that rows from earlier runs don't retain unclassified values in a column that is withheld upstream.
 
-    `withheld_upstream` contains the columns that this run has withheld from the model's ancestors. A permit that has a
-    column allowlist always passes. A column normally keeps the classes of the previous version, but the table may
-    predate its records.
+    A column normally keeps the classes of the previous version, but the table may predate its records. A permit that
+    has a column allowlist always passes.
+
+    Args:
+        withheld_upstream: The columns that this run has withheld from the model's ancestors.
+
+    Raises:
+        `UnwritableError`: if one of those columns has no class in this model, and has values in the existing table but
+            not in the model's current query.
     """
     if not withheld_upstream or permitted.columns or not model.will_add_to_existing_table():
         return

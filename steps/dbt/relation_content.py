@@ -1,6 +1,7 @@
 """Hashes a table or view that dbt built.
 
-A small relation is loaded and hashed as a Python asset would load it. A larger relation is hashed in its database.
+A small relation is loaded in the same way as for a Python asset, and hashed in memory. A larger relation is hashed in
+its database.
 """
 
 from __future__ import annotations

@@ -102,8 +102,8 @@ def _build_view_safe_query(
     """Return a restricted query that can be stored in a view, and the number of rows that it removes."""
     restricted_query = restrict_query(model.engine, model.subquery, permitted, for_view=True)
     if model.has_contract or model.dialect != "duckdb":
-        # Skip the casts. A contract fixes its own types, and a PostgreSQL enum isn't part of a table and doesn't accept
-        # text.
+        # Don't cast enum columns to text. A contract fixes its own types. In PostgreSQL, an enum is defined outside the
+        # table, and an enum column doesn't accept text.
         restricted_query = replace(restricted_query, casts={})
     # Count the rows now, because a query that reads its own table returns different rows once the model is built.
     return restricted_query.build_select(placeholders), restricted_query.count_removed_rows(

@@ -15,11 +15,12 @@ from itertools import pairwise
 from typing import Final
 
 MANY_VALUES: Final = 32
-"""The number of shared numbers, dates, or short codes that counts as many. A per-group maximum typically shares fewer.
+"""The threshold for treating shared numbers, dates, or short codes as many.
+
+An aggregate such as the maximum of each of a few groups shares fewer values than this with its input.
 """
 SEVERAL_VALUES: Final = 10
-"""A lower threshold than `MANY_VALUES`, which applies if the shared values are at least a tenth of the input's values.
-"""
+"""A lower threshold than `MANY_VALUES`, used if the shared values are at least a tenth of the input's values."""
 CHANCE_MAX: Final = 1e-6
 """An overlap counts as evidence of a copy if its probability of arising by chance is at most this."""
 DENSITY_MAX: Final = 0.5
@@ -27,9 +28,14 @@ DENSITY_MAX: Final = 0.5
 WORD_CHARS_MIN: Final = 20
 """The total length of shared words that counts as evidence of a copy, however common the words are in the input."""
 IDENTIFIER_CHARS: Final = 8
-"""The length from which one rare string is evidence of a copy. Integers need more digits, as counts get this large."""
+"""The minimum length for a single rare string to be evidence of a copy.
+
+An integer needs more digits, because ordinary counts can be this long.
+"""
 ORDER_BITS: Final = 16
-"""The minimum information for a row order to be evidence of a copy: one bit per change of value, plus a few per value.
+"""The minimum number of bits of information for a matching row order to be evidence of a copy.
+
+Each change of value between rows counts as one bit, and each distinct value adds a few more.
 """
 GAP_MAX: Final = 0.25
 """The maximum mean gap between filtered rows in their input, as a fraction of the gap expected by chance."""
@@ -50,7 +56,7 @@ _COMMON_WORD: Final = re.compile(
     r"|small|large|long|short|early|late|first|last|light|heavy|good|fair|poor|best|cold|warm|open|closed|cash|card|pass|fail"
     r"|child|young|adult|junior|middle|senior|minor|major)\W*"
 )
-"""Matches short codes and words that code commonly generates. Many of these words are also people's names."""
+"""Matches short codes, and words that programs often hard-code. Many of these words are also people's names."""
 _ROUND_STEP_MULTIPLE: Final = 27 * 10**18
 """A number whose divisors include the steps between round numbers, and the length of a day in seconds."""
 _WEEK_S: Final = 604_800

@@ -67,7 +67,7 @@ class TableToCheck:
         read_batches: returns all rows of the given columns, in one or more Arrow tables. `None` if the rows can't be
             inspected.
         withheld: the columns that Comity removed before the store received the table.
-        description: a phrase that identifies the table in error messages.
+        what: a phrase that identifies the table in error messages.
     """
 
     names: Sequence[str]

@@ -35,13 +35,19 @@ from comity.steps.tables.contact_values import (
 from comity.steps.tables.formats import build_unwritable_error
 
 FULL_COPY_SHARE: Final = 0.9
-"""The fraction of a column's distinct values that must come from a source for a full copy. Code may fill in gaps."""
+"""The fraction of a column's distinct values that must come from a source for the column to be a full copy.
+
+It is below 1 because a step may fill in missing values with other values.
+"""
 KNOWN_COPY_SHARE: Final = 0.5
-"""The lower fraction for a column that was a copy before. In a small table, one filled gap is a large fraction."""
+"""The threshold that replaces `FULL_COPY_SHARE` for a column that has copied the same source before.
+
+It is lower because, in a small table, a single filled-in value is a large fraction of the column.
+"""
 DISTINCT_FREQUENCIES_MIN: Final = 4
 """How many different value frequencies two columns must share. Evenly distributed values share theirs by chance."""
 PARTIAL_COPY_SHARE: Final = 0.3
-"""The fraction of a column's distinct values, or of the source's, from which shared words count as a partial copy."""
+"""The minimum fraction of a column's distinct values, or of its source's, that shared words need for a partial copy."""
 RARE_SHARE_MAX: Final = 0.05
 """A value that occurs in more than this fraction of rows, and in more than two rows, doesn't identify one person."""
 SAMPLE_VALUES: Final = 1_000
@@ -124,7 +130,7 @@ class InputColumn:
         return int(self._get_hash_counts()[1].sum())
 
     def get_row_shares(self, hashes: Any) -> Any:
-        """Return the fraction of the column's rows that have each of the given hashes, which must occur in the column."""
+        """Return the fraction of the column's rows that have each of `hashes`, which must occur in the column."""
         own_hashes, counts = self._get_hash_counts()
         return counts[own_hashes.searchsorted(hashes)] / self.row_count
 
@@ -182,7 +188,7 @@ class LoadedColumns:
                 self._retained_cells += column.rows
 
     def _enforce_memory_limit(self) -> None:
-        """Limit memory use by reducing the oldest unclassified columns to the hashes that `RETAINED_HASHES_MAX` allows."""
+        """Limit memory use by reducing the oldest unclassified columns to hashes (see `RETAINED_HASHES_MAX`)."""
         while self._retained_cells > RETAINED_CELLS_MAX:
             loaded, column, classified_hashes = self._retained.popleft()
             self._retained_cells -= column.rows
@@ -258,7 +264,10 @@ class OutputColumn:
 
     @cached_property
     def _first_row_indexes(self) -> Any:
-        """The index of the first row with each distinct value, ordered by hash. Masks and indexes refer to this order."""
+        """The index of the first row with each distinct value, ordered by the values' hashes.
+
+        The masks and indexes in this class refer to the distinct values in this order.
+        """
         # `np.unique` would use a stable sort, which takes three times as long.
         order = self.row_hashes.argsort()
         if not len(order):

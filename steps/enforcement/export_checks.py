@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 ContactFindings: TypeAlias = Mapping[str, Mapping[ContactKind, int]]
 """The number of distinct values of each kind of contact data, keyed by column."""
 REPORTED_COLUMNS_MAX: Final = 60
-"""The most columns that an export error lists, which is enough for a typical table. The review shows all of them."""
+"""The maximum number of columns that an export error lists, which is enough for a typical table.
+
+A policy review shows all of the columns.
+"""
 
 
 def get_asset_path(permitted: PermittedOutput) -> str:
@@ -135,7 +138,7 @@ def build_personal_data_error(
 
     Args:
         reasons: a phrase for each column that explains why it is personal.
-        always_searched: the columns for which the `plain` setting wouldn't help.
+        always_searched: the columns that are scanned even if the policy lists them under `plain`.
     """
     from comity.protocol.serialization.toml_values import quote_toml_string
 

@@ -57,7 +57,9 @@ _PSEUDONYM: Final = re.compile(r"p_[0-9a-f]{32}")
 _DATE: Final = re.compile(r"([0-9]{4})(?:-(0[1-9]|1[0-2])(?:-[0-3][0-9](?:[T ].*)?)?)?")
 _ZONED_TIMESTAMP: Final = re.compile(r"[0-9-]{10}[T ][0-9:.]+[+-][0-9:]+")
 _CANONICAL: Final = "^([!-*,/-~-]*|[!-~]*[!-*,/:-df-~][!-~]*)$"
-"""Matches ASCII without spaces that can't be a float, because it has neither `.` nor `+`, or has a non-float character.
+"""Matches IDs that are already canonical: ASCII strings without spaces that can't be a float.
+
+Such a string either has neither `.` nor `+`, or has a character that no float contains.
 """
 _FALSE_FLAG_VALUES: Final = frozenset({"", "0", "f", "false", "n", "no"})
 _YEARS: Final = range(1, 10_000)
@@ -510,8 +512,9 @@ def build_row_filter(obligation: ColumnObligation, values: PermitValues) -> Call
 
     Raises:
         `UnwritableError`: with the cause `obligation_unmet` if the list is unavailable, or `obligation_column_invalid`
-            if the values were masked or generalized so that the list can't match them. The lookup is also refused if an
-            agent chose the values, if only one of the list and the column has pseudonyms, or if their keys differ.
+            if the values were masked or generalized so that the list can't match them. The returned function raises
+            this error if an agent chose the values, if only one of the list and the column has pseudonyms, or if their
+            pseudonym keys differ.
     """
     if obligation.code == WITHOUT_FLAGGED:
         return lambda distinct: pa.array(list(map(_is_false_flag, distinct.to_pylist())), pa.bool_())

@@ -31,7 +31,9 @@ ERROR_COLUMNS_MAX: Final = 8
 """The maximum number of columns that an error message lists."""
 
 PASSES_MAX: Final = 64
-"""The maximum number of passes over the groups. Removing a group in one column can make a group in another too small.
+"""The maximum number of passes for removing small groups.
+
+Several passes may be needed, because removing a group in one column can make a group in another column too small.
 """
 
 MIN_GROUP_ROWS: Final = "min_group_rows"
@@ -170,8 +172,8 @@ def is_column_allowed(permitted: PermittedOutput, column: str) -> bool:
 def find_unverifiable_count_obligations(permitted: PermittedOutput) -> list[CountObligation]:
     """Return the group size and count obligations that can't be verified from the written table.
 
-    Each is narrowed to the column that is the reason: the permit withholds that column or replaces the person IDs in
-    it.
+    Each returned obligation is narrowed to the column that prevents verification, either because the permit withholds
+    that column or because it replaces the person IDs in the column.
     """
     obligations = permitted.obligations if has_person_count_obligation(permitted) else ()
     persons = map_person_id_columns(parse_count_obligations(obligations))

@@ -101,8 +101,8 @@ def drop_columns_from_dicts(
 def load_for_restriction(value: Any, permitted: PermittedOutput) -> tuple[Any, PermittedOutput]:
     """Load a value into memory for restriction, and return it with the permit to apply to it.
 
-    For a DuckDB relation, only the columns are loaded. A pandas DataFrame gets a row number column, which the returned
-    permit allows.
+    A DuckDB relation is reduced to its schema, with no rows. A pandas DataFrame gets a row number column, which the
+    returned permit allows.
 
     Raises:
         `UnwritableError`: if a DataFrame has invalid column names, no permitted column, or index data that can't be

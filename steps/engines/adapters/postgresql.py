@@ -80,8 +80,7 @@ _TEXT_FORMAT_SETTINGS: Final = {
 }
 """The session settings that affect how a value is formatted as text."""
 _JOIN_SETTINGS: Final = {"jit": "off", "work_mem": "64MB"}
-"""Settings for Comity's own statements. A million hashes fit in memory, and JIT compilation costs more than it saves.
-"""
+"""Settings for Comity's own statements. `work_mem` fits a million hashes, and JIT costs more than it saves."""
 _HASH_SETTINGS: Final = {**_JOIN_SETTINGS, "enable_hashagg": "off", "parallel_tuple_cost": "0"}
 """Settings that force a parallel sort, which halves the time needed to hash a table.
 
@@ -117,8 +116,7 @@ where old.attrelid = {table}::regclass and new.attrelid = {staged}::regclass
   and (old.atttypid, old.atttypmod) <> (new.atttypid, new.atttypmod)
   and (old.atttypmod >= 0 or typtypmod >= 0 or typcategory in ('D', 'E', 'N', 'S', 'T', 'V'))
 """
-"""The query for columns that might round or truncate staged values, because their length, precision, or domain differs.
-"""
+"""The query for columns that might round or truncate staged values due to a different length, precision, or domain."""
 _MISSING_PRIVILEGES_SQL: Final = """
 with own as (
   select to_regclass({table}) as target, coalesce({schema}, current_schema()) as space, current_database() as base

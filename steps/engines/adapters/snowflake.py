@@ -56,7 +56,10 @@ _TYPE_INFO: Final[dict[str, tuple[TypeFamily, str, str]]] = {
 The template converts a value to text that doesn't depend on any format setting or collation.
 """
 _NO_ACTIVE_WAREHOUSE: Final = "57P03"
-"""This is a configuration error in Snowflake. PostgreSQL uses the same SQLSTATE during startup, where a retry helps."""
+"""The SQLSTATE for a session without an active warehouse, which is a configuration error and is not retried.
+
+PostgreSQL uses the same SQLSTATE during startup, where a retry helps.
+"""
 
 
 class SnowflakeEngine(GenericDbApiEngine):

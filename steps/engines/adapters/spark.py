@@ -39,12 +39,18 @@ from comity.steps.storage.dataset_names import build_table_dataset_name
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 LEASE_SECONDS = 30.0
-"""A staging table with no heartbeat for this long is considered abandoned. Its writer sends six in that time."""
+"""The time without a heartbeat after which a staging table is considered abandoned.
+
+A live writer sends six heartbeats in that time.
+"""
 TASK_ROWS = 250_000
 """The number of row hashes that each task keeps in memory, which takes about 60 MB."""
 _GROUPS: Final = 16**3
 _TASKS_MIN: Final = 48
-"""Gives each task fewer than 128 groups. With more groups, Spark sorts all of a task's rows before collecting them."""
+"""The minimum number of tasks when row hashes are repartitioned, which gives each task fewer than 128 hash groups.
+
+With more groups, Spark sorts all of a task's rows before collecting them.
+"""
 _REPARTITION_THRESHOLD_TASKS: Final = 8
 """If the rows need fewer tasks than this, sorting them costs less than starting `_TASKS_MIN` tasks."""
 _FILE_FORMATS: Final = ("parquet", "orc", "avro", "json", "csv")
@@ -465,7 +471,7 @@ class SparkEngine(Engine):
 
         Returns:
             The staging table's name, and a function that stops the heartbeats and checks that this writer still owns
-                the staging table.
+            the staging table.
         """
         name_hash, writer = (
             hashlib.sha256(self.fold_case(name[-1]).encode()).hexdigest()[:16],
