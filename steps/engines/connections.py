@@ -92,7 +92,7 @@ class ConnectedTable:
     def find_matching_assets(
         self, names: Collection[TableName], tables: Mapping[str, Table]
     ) -> dict[str, TableName]:
-        """Return the assets in `tables` whose table has one of the fully qualified `names`, each mapped to that name."""
+        """Return the assets in `tables` whose fully qualified table name is in `names`, each mapped to that name."""
         engine, table_names = self.engine, {name[-1].casefold() for name in names}
         declared_names = {
             asset: table.split_name(engine.resolve_unquoted_name, asset) for asset, table in tables.items()

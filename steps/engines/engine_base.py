@@ -35,8 +35,8 @@ BATCH_ROWS: Final = 50_000
 """The number of rows or distinct values to load into Python at a time."""
 IS_VIEW: Final = "it is a view"
 HAS_ROW_SECURITY: Final = "it has row-level security"
-"""The prefixes that `Engine.find_replace_blocker` returns for tables that can hide rows. Adapters must use them,
-because checks rely on them.
+"""The prefixes of the reasons that `Engine.find_replace_blocker` returns for tables that can hide rows. Adapters must
+use these prefixes, because checks rely on them.
 """
 _TRANSIENT_STATES: Final = (
     "08",
@@ -242,7 +242,7 @@ class Engine(ABC):
         """Return the family, such as `text` or `time`, that one of the engine's type names belongs to."""
 
     def get_enum_replacement_types(self, rows: str) -> dict[str, str]:
-        """Return a replacement type for each column whose type, such as an enum, would reveal values of removed rows."""
+        """Return a replacement type for each column whose type, such as an enum, would reveal removed rows' values."""
         del rows
         return {}
 
@@ -282,7 +282,7 @@ class Engine(ABC):
         raise NotImplementedError
 
     def build_text_extraction_sql(self, value: str, type_name: str) -> str | None:
-        """Return a SQL expression for all the text in a value, without a collation, or `None` if its type has no text."""
+        """Return SQL for all the text in a value, without a collation, or `None` if its type contains no text."""
         raise NotImplementedError
 
     def build_regex_match_sql(self, text: str, pattern: str) -> str:
@@ -309,7 +309,7 @@ class Engine(ABC):
         raise NotImplementedError
 
     def load_rows(self, rows: str) -> Any:
-        """Load all rows as an Arrow table or a pandas DataFrame, whichever the engine's usual IO manager would return."""
+        """Load all rows as an Arrow table or a pandas DataFrame, whichever the engine's usual IO manager returns."""
         from comity.steps.tables.arrow import pd
 
         records = self.run(f"select * from {rows} comity_rows")
@@ -321,7 +321,7 @@ class Engine(ABC):
 
     @abstractmethod
     def find_table(self, name: TableName) -> TableName | None:
-        """Return the fully qualified name of a table or view as the catalog spells it, or `None` if it doesn't exist."""
+        """Return a table's or view's fully qualified name as the catalog spells it, or `None` if it doesn't exist."""
 
     @abstractmethod
     def list_sibling_tables(self, name: TableName) -> list[str]:
@@ -363,7 +363,7 @@ class Engine(ABC):
         """
 
     def needs_staging(self, name: TableName | None, query: str) -> bool:
-        """Check whether a query must run into a temporary table before it replaces a table's rows or creates a table."""
+        """Check whether a query's rows must be staged in a temporary table before they replace or create a table."""
         del name, query
         return self.requires_staging
 
@@ -374,7 +374,7 @@ class Engine(ABC):
         self.run(f"create table {self.quote_table_name(name)} as {query}")
 
     def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
-        """Replace the rows of a table that match `where`, or all rows if `where` is empty, with the rows of `staged`."""
+        """Replace a table's rows that match `where`, or all rows if `where` is empty, with the rows of `staged`."""
         table, column_list = self.quote_table_name(name), ", ".join(map(self.quote_identifier, columns))
         self.run(f"delete from {table}" + (f" where {where}" if where else ""))
         self.run(f"insert into {table} ({column_list}) select {column_list} from {staged}")

@@ -109,8 +109,8 @@ def propagate_withheld_classes(
         format_remedy: Returns advice on how to assign a given class to a column.
 
     Raises:
-        `UnwritableError`: if a column's record would lose a class, because the class is not withheld or because the
-            column is declared.
+        `UnwritableError`: if a column would be recorded without the class of a source column and can't be withheld
+            instead, because the permit doesn't withhold that class or the step declared the column.
     """
     withheld, newly_withheld = split_column_keys(permitted.withheld_keys), set[str]()
     classes = [

@@ -82,7 +82,7 @@ def publish_query(
     Args:
         permitted: The permit that applies to each of the partitions, or `None` if no policy covers the asset.
         subject: The column that identifies the person that each row is about.
-        report_columns: Called with the engine and the query's rows, before the permit is applied to them.
+        note: Called with the engine and the query's rows, before the permit is applied to them.
 
     Raises:
         `UnwritableError`: under the same conditions as `require_publishable`, or if the query is incompatible with the
@@ -298,8 +298,9 @@ def _stage_permitted_rows(
         old = engine.get_column_types(target.sql)
         sources = match_known_names(list(old), restricted_query.names, engine.fold_case)
         select_list = (
-            f"{f'cast(null as {type_name})' if source in restricted_query.withheld else engine.quote_identifier(source)}"
-            f" as {engine.quote_identifier(column)}"
+            f"cast(null as {type_name}) as {engine.quote_identifier(column)}"
+            if source in restricted_query.withheld
+            else f"{engine.quote_identifier(source)} as {engine.quote_identifier(column)}"
             for (column, type_name), source in zip(old.items(), sources, strict=True)
         )
         query = f"select {', '.join(select_list)} from ({query}) comity_rows"

@@ -49,8 +49,8 @@ from comity.steps.engines.engine_base import ComputedColumn, Engine, generate_te
 from comity.steps.tables.formats import build_unwritable_error
 
 VIEW_PASSES: Final = 8
-"""The number of passes over several grouping columns to add to a view at a time. Extra passes are included because the
-view's future rows may need more.
+"""The number of passes of small-group removal to add to a view at a time, if there are several grouping columns. Extra
+passes are included because the view's future rows may need more.
 """
 _PSEUDONYM_CHARS: Final = 34
 
@@ -104,7 +104,7 @@ def restrict_query(
 
     Args:
         for_view: Whether the result has to work without temporary tables, as a view's query does. The permit must then
-            have no obligations about values, and must not count people.
+            have no masks or row filters, and no group size that counts distinct people.
         replaces: The table that the result will be written to, if that table exists.
 
     Raises:
@@ -257,8 +257,8 @@ def _filter_and_mask_rows(
 ) -> str:
     """Return SQL for the rows that pass all row filters, with their values masked.
 
-    No function ever sees a row that was filtered out. For each of the `map_person_id_columns` of `groups`, an
-    additional column of person IDs is computed from the original values.
+    Later filters and masks never receive a row that was filtered out. If `groups` count distinct people, a column of
+    person IDs is added for each entry of `map_person_id_columns`, computed from the original values.
     """
     persons = map_person_id_columns(groups)
     if not changes and not persons:
@@ -404,7 +404,7 @@ def count_rows_below_minimum(
 def _require_numeric_counts(
     engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[CountObligation]
 ) -> None:
-    """Reject count columns that aren't numeric, because engines differ in which strings and times they cast to numbers."""
+    """Reject count columns that aren't numeric, because engines differ in how they cast strings and times."""
     for name in (obligation.column for obligation in obligations if obligation.code == MIN_COUNT):
         if (kind := engine.get_type_family(types[name])) == "text":
             from comity.steps.enforcement.restriction import cast_to_floats

@@ -73,8 +73,8 @@ def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> 
     """Check that compliance with a permit can be verified just by inspecting the table that the step writes.
 
     Raises:
-        `UnwritableError`: if the permit has obligations about values, counts by a withheld column or by masked person
-            IDs, or withholds one of the step's `declared` columns.
+        `UnwritableError`: if the permit has masks or row filters, has a minimum that is counted by a withheld column or
+            by masked person IDs, or withholds one of the step's `declared` columns.
     """
     require_allowlist(permitted, list(declared))
     fix = "Give Comity a comity.Query or a DataFrame to write instead"
@@ -106,7 +106,7 @@ def inspect_table_before_step(
     """Check the existing table against the permit before the step runs, and return the table's state.
 
     Args:
-        other_tables: The table names of other assets, without their schemas. They are never treated as child tables,
+        others: The table names of other assets, without their schemas. They are never treated as child tables,
             whatever their names.
         extra_partitions: Additional partitions that the step writes, which are inspected separately.
 
@@ -433,7 +433,7 @@ def _format_column_cleanup_advice(stored: Iterable[_WrittenRows], permitted: Per
 
 
 def _find_hidden_rows_reason(engine: Engine, table: TableName) -> str:
-    """Return why a table may have values that Comity can't see: `view`, `row-level`, or an empty string if it can't.
+    """Return why a table may have values that Comity can't see (`view` or `row-level`), or else an empty string.
 
     A view can gain values at any time, and row-level security can hide rows.
     """

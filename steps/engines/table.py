@@ -75,7 +75,7 @@ class Table:
         """Split the table's name into its exact parts, or return an empty tuple if the name is malformed.
 
         Args:
-            resolve_unquoted: Returns the name that the engine resolves an unquoted identifier to.
+            unquoted: Returns the name that the engine resolves an unquoted identifier to.
             asset: The asset's name, whose last segment replaces the `{name}` placeholder.
         """
         last = split_asset_name(asset)[-1]

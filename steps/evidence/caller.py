@@ -120,7 +120,8 @@ def _list_running_files(caller: FrameType) -> set[str]:
 def list_calling_files(caller: FrameType, *, past_libraries: bool = False) -> list[Path | None]:
     """List the caller's file and the project files above it on the stack, up to the first module-level frame.
 
-    An entry of `None` stands for code that has no file.
+    An entry of `None` stands for code that has no file. Unless `past_libraries` is set, the list ends at the first
+    library frame.
     """
     files: list[Path | None] = []
     package = find_code_root(Path(str(caller.f_globals.get("__file__"))))

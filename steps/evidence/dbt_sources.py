@@ -191,7 +191,7 @@ class DbtSources:
         return project["name"]
 
     def _add_shared_files(self, project_path: str, seen: set[str]) -> None:
-        """Add a project's configuration files, and all code of its local packages, to the files shared by all models."""
+        """Add a project's configuration files and its local packages' code to the files that all models share."""
         seen.add(project_path)
         folder = self.root / project_path
         if not (folder / DBT_PROJECT_FILE).is_file():
@@ -266,7 +266,7 @@ def _collect_settings(level: Any, names: list[str]) -> str:
 
 
 def _strip_docs_and_tests(entry: Any) -> dict[str, Any]:
-    """Return a dbt YAML entry without its documentation and tests, or the columns listed only for those purposes."""
+    """Return a dbt YAML entry without its documentation, its tests, and any columns listed only for them."""
     code = {key: value for key, value in entry.items() if key not in _DOC_AND_TEST_KEYS and value is not None}
     for key in {"columns", "versions"} & code.keys():
         code[key] = [item for item in map(_strip_docs_and_tests, code[key]) if item.keys() != {"name"}]

@@ -125,7 +125,7 @@ def try_hash_file(path: str) -> bytes:
 def add_project_modules(
     code: CodeMeasurement, loaded_files: Iterable[str], cells: list[str]
 ) -> CodeMeasurement:
-    """Extend a code measurement with the project modules in `loaded_files` and all project files that it imports.
+    """Extend a code measurement with the project modules in `loaded_files` and the project files the code imports.
 
     Files outside the code location are included. Imports are found by scanning the source, so a module that is imported
     inside a function counts both before and after that function's first call.

@@ -535,7 +535,7 @@ def _resolve_folder(folder: str) -> str:
     The result is cached, because a loaded module stays the same even if a symlink changes.
     """
     parent, _, name = folder.rpartition(os.sep)
-    if not parent or name in ("", ".", "..") or os.path.islink(folder):  # noqa: PTH114  # runs for hundreds of directories
+    if not parent or name in ("", ".", "..") or os.path.islink(folder):  # noqa: PTH114  # hundreds of calls
         return os.path.realpath(folder)
     return f"{_resolve_folder(parent).rstrip(os.sep)}{os.sep}{name}"
 

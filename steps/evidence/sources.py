@@ -181,7 +181,7 @@ class ProjectCode:
         return modules.union(path for path in self.discovered if not path.endswith(".py")) - self.shared_files
 
     def get_source_for_functions(self, functions: Collection[tuple[str, str]]) -> AssetSource:
-        """Return the source files of an asset definition that runs `functions`, given as (file, qualified name) pairs."""
+        """Return the source files of an asset that runs `functions`, given as (file, qualified name) pairs."""
         resolved_functions = [
             (self._paths_by_real_path.get(os.path.realpath(file), file), name) for file, name in functions
         ]

@@ -65,7 +65,7 @@ def _iter_differences(
             yield name not in mutable_names
     with contextlib.suppress(OSError, EOFError, ValueError):
         cache = Path(str(module_globals.get("__cached__")))
-        if marshal.loads(cache.read_bytes()[_HEADER_BYTES:]) != module:  # noqa: S302  this is Python's own bytecode cache
+        if marshal.loads(cache.read_bytes()[_HEADER_BYTES:]) != module:  # noqa: S302  Python's own bytecode cache
             # Importing the current source would have replaced the cached bytecode, if the cache is writable.
             yield not sys.dont_write_bytecode and os.access(cache.parent, os.W_OK)
 

@@ -34,7 +34,9 @@ _COPY_TO: Final = re.compile(
     r"(?:^|;)\s*(?:COPY\b.*\bTO\b|(?i:copy\b.*\bto\s+(?:'|stdout\b)|copy\s+into\s+[@']|export\s+database\s+'))",
     re.DOTALL | re.MULTILINE,
 )
-"""In lowercase, a file must follow the keywords, because "copy the rows to the partner" is only a message."""
+"""Matches SQL that writes a file. Lowercase keywords must be followed by a file, because a string such as "copy the
+rows to the partner" is only a message.
+"""
 
 
 def identify_write_call(call: ast.Call, name: str, describe_origin: Callable[[ast.expr], str]) -> str:

@@ -122,7 +122,7 @@ def run_process(intent: TomlDocument, say: NotifyCallback) -> ExecReport:
 
     Args:
         intent: the intent file, merged with the values from the command line (see `ProcessPlan`).
-        notify: called with a message whenever the process starts waiting.
+        say: called with a message whenever the process starts waiting.
 
     Raises:
         `ConfigError`: if the plan is invalid, or the program or the node isn't found.
@@ -584,7 +584,7 @@ def _read_input_table(path: Path) -> object:
 def _describe_changes(
     restricted: RestrictedTable, permitted: PermittedOutput, planned: PlannedOutput
 ) -> list[str]:
-    """Return a message for each change that Comity made to a table, with the reason. No message contains data values."""
+    """Describe each change that Comity made to a table, with the reason. No message contains data values."""
     asset, unlisted = planned.asset, find_undecided_columns(restricted.columns_withheld, permitted)
     dropped = [name for name in restricted.columns_withheld if name not in unlisted]
     undeclared = [name for name in dropped if planned.columns is not None and name not in planned.columns]

@@ -35,7 +35,7 @@ def iter_permit_violations(
 ) -> Iterator[tuple[FileColumn, UnwritableError]]:
     """Yield each file column whose values violate the permit, together with the error.
 
-    Minimum group sizes aren't checked.
+    Minimum group sizes and minimum counts aren't checked.
     """
     value_obligations = [
         obligation for obligation in permitted.obligations if obligation.code in VALUE_OBLIGATIONS

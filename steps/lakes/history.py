@@ -170,7 +170,7 @@ class TableHistory(ABC):
         return sorted(name for name in unlinked if not self.lake.is_file_missing(name))
 
     def describe_unsearched_locations(self) -> list[str]:
-        """Return descriptions of other locations that may contain the table's old values. Comity doesn't search them."""
+        """Describe the other locations that may contain the table's old values. Comity doesn't search them."""
         folders = (self.to_relative_name(f"{folder.rstrip('/')}/_") for folder in self.extra_folders)
         locations = [f"the directory {name.removesuffix('/_')}" for name in folders if _is_absolute(name)]
         scheme, _, path = self.lake.location.partition("://")
@@ -260,7 +260,7 @@ def _to_local_path(location: str) -> Path | None:
 
 
 def _clean_up_after_delete(folder: Path, deleted: Path) -> None:
-    """Remove a deleted file's Hadoop checksum and its empty parent directories, whose names contain partition values."""
+    """Remove a deleted file's Hadoop checksum and empty parent directories, whose names contain partition values."""
     with contextlib.suppress(OSError):
         (folder / deleted.with_name(f".{deleted.name}.crc")).unlink(missing_ok=True)
         for parent in deleted.parents[:-1]:

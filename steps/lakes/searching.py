@@ -98,7 +98,7 @@ class WithheldDataSearch:
         return findings
 
     def list_unsearched_files(self) -> list[str]:
-        """Return the paths that weren't searched: symlinks, other tables, and files that are neither Parquet nor logs."""
+        """Return the unsearched paths: symlinks, other tables, and files that are neither readable Parquet nor logs."""
         current = {
             self.history.to_relative_name(data_file.file.name) for data_file in self.history.lake.files
         }

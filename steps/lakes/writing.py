@@ -86,7 +86,7 @@ class WriteMode:
 class LakeOutput:
     """The permit checks for one partition of a Delta or Iceberg output that a step has started to write.
 
-    The partitions in `sibling_partitions` are written from one shared value, and `where` selects this partition's rows.
+    Several sibling partitions may be written from one shared value, from which `where` selects this partition's rows.
     Methods raise `UnwritableError` if a check fails.
     """
 
@@ -318,7 +318,7 @@ class LakeOutput:
 
     @redact_errors
     def validate_partition_rows(self, value: Any) -> None:
-        """Check before a write that some rows belong to the run's partitions, and that no group becomes too small.
+        """Check before a write that at least one row is in the run's partitions, and that no group gets too small.
 
         A group can shrink when its rows are split across partitions.
         """
@@ -373,7 +373,7 @@ class LakeOutput:
     def _build_group_size_permit(self) -> PermittedOutput:
         """Return a copy of the output's permit with only the obligations that the group size check needs.
 
-        If groups count people, replacements are included, because the check must know whether their IDs are replaced.
+        If group sizes count distinct people, masks are included, because the check must know if person IDs are masked.
         """
         permitted = self._output.permitted
         codes = (MIN_GROUP_ROWS, *(REPLACEMENTS if has_person_count_obligation(permitted) else ()))
@@ -496,7 +496,7 @@ class LakeOutput:
         return verify_stored_table(measurement, view or lake.as_table_view(lake.files), output, summary)
 
     def _require_existing_rows_permitted(self, lake: LakeSnapshot, *, has_same_restrictions: bool) -> None:
-        """Check that the existing rows satisfy the permit, or are a compaction of a version with the same restrictions."""
+        """Check that existing rows satisfy the permit, or are a compaction of a version with the same restrictions."""
         try:
             self._check_all_rows(UNBOUND, lake)
         except UnwritableError:
@@ -551,7 +551,7 @@ class LakeOutput:
             )
 
     def _compute_restrictions_tag(self, lake: LakeSnapshot) -> str:
-        """Return the media type parameter that hashes the permit's restrictions, including the entries of filter lists."""
+        """Return a media type parameter with a hash of the permit's restrictions, including filter list entries."""
         permitted = self._output.permitted
         allowed = find_allowed_columns(lake.schema.names, permitted, fold_case)
         obligations = sorted(
@@ -601,7 +601,7 @@ class LakeOutput:
 
     @redact_errors
     def _require_group_sizes_after_merge(self, lake: LakeSnapshot, value: Any, keys: list[str]) -> None:
-        """Check before a merge that no group will fall below the minimum size, as a merge can move rows between groups."""
+        """Check that a pending merge, which can move rows between groups, leaves no group below the minimum size."""
         view, permitted = (
             inspect_table_value(value),
             replace(self._output.permitted, obligations=self._get_group_size_obligations()),

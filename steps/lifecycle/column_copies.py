@@ -176,7 +176,7 @@ class ColumnCopyDetector:
             return sources
 
         def find_previously_copied_sources(name: str) -> list[InputColumn]:
-            """Return the input columns that recent runs copied in full into this column and that voters haven't seen.
+            """Return the input columns that recent runs copied in full into this column, unless voters considered them.
 
             This history is needed because a small table has too few values to reveal a copy.
             """
@@ -252,7 +252,7 @@ def _is_copy_source_candidate(
 
 
 def _compute_matching_keys(name: str) -> set[str]:
-    """Return the hex lookup keys for a column's name, for that name without a join suffix, and for matching wildcards."""
+    """Return the hex lookup keys for a column's name, that name without a join suffix, and matching wildcards."""
     return {key.hex() for key in compute_matching_keys(escape_column_name(name))}
 
 

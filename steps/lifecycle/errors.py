@@ -193,7 +193,7 @@ def build_store_error(error_class: type[StepRefused], what: str, error: ComityEr
 def translate_store_errors(
     error_class: type[StepRefused], what: str, response: StepResponse | None
 ) -> Generator[None]:
-    """Convert table and store errors in the block to `error_class`, prefixing the message with `what` failed."""
+    """Convert table and store errors in the block to `error_class`. `what` describes the action that failed."""
     what = unescape_asset_names(what)
     try:
         yield

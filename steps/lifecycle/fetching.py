@@ -111,7 +111,7 @@ class SharedInput:
     def prefetch(self, partition: str) -> None:
         """Fetch the first byte range of a partition, together with the small partitions that follow it.
 
-        Raises the same errors as `find`.
+        Raises the same errors as `read_current`.
         """
         if partition in self._prefetched or partition not in self._files:
             return

@@ -71,7 +71,7 @@ class Keyring:
     ) -> KeysByHeader:
         """Request keys from the node, add them to `keys`, and return the keys that this request obtained.
 
-        `decision` is the response that permits the read. Its permit is renewed if it expires while the step waits for a
+        `under` is the decision that permits the read. Its permit is renewed if it expires while the step waits for a
         writer. The other arguments are described in `KeysRequest`.
 
         Raises:

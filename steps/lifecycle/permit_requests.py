@@ -40,7 +40,7 @@ PAUSE_S_MAX: Final = 5.0
 waiting.
 """
 _NEEDS_PREVIEW: Final = "tier"
-"""The need that waiting can't resolve, because the step's code has to pass a preview first."""
+"""The code of the deferral requirement that waiting can't meet, because the step's code must pass a preview first."""
 
 
 def validate_wait_max(wait_max_s: float) -> None:
@@ -149,7 +149,7 @@ def describe_pending_needs(response: StepResponse) -> str:
 
 
 def format_reasons(reasons: Sequence[CodedReason]) -> str:
-    """Join the messages of several causes or needs into one semicolon-separated string."""
+    """Join the messages of several causes or unmet requirements into one semicolon-separated string."""
     return "; ".join(reason.describe().removesuffix(".") for reason in reasons) or "no reason given"
 
 

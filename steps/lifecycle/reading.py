@@ -34,7 +34,7 @@ def read_verified_version(
 
     Args:
         client: Returns the node client. It is called only once there is a version to verify.
-        response: The decision for the reading step, or `None` for a read outside of any step.
+        answer: The decision for the reading step, or `None` for a read outside of any step.
         to_check: Whether only a data check reads the version. A check may read a version that has failed a check.
 
     Raises:

@@ -118,8 +118,8 @@ def request_second_permit(
 def _is_less_restrictive(output: PermittedOutput, before: PermittedOutput) -> bool:
     """Check whether a new permit allows a column that `before` withheld, or drops or changes an obligation.
 
-    Even tightening an obligation counts as a change. However, an obligation about values may be extended to additional
-    columns or keys.
+    Even tightening an obligation counts as a change. However, a mask or a row filter may be extended to additional
+    columns or column keys.
     """
     from comity.steps.engines.lost_classes import split_column_keys
 
@@ -140,7 +140,7 @@ def _is_less_restrictive(output: PermittedOutput, before: PermittedOutput) -> bo
 def _split_obligations(output: PermittedOutput) -> set[tuple[object, ...]]:
     """Return a permitted output's obligations and their parameters as a set, for comparison.
 
-    An obligation about values gets one entry for each of its columns or keys.
+    A mask or a row filter gets one entry for each of its columns or column keys (hashed column names).
     """
     from comity.steps.engines.lost_classes import split_column_keys
 

@@ -69,8 +69,8 @@ class StagedOutput(OutputWriter):
         """Set a version's data to the permitted part of `table`, in the store's format, without writing anything.
 
         If the step directly wrote a table that violates the permit, the store either restricts the table or sets
-        `beyond` so that it is rejected. A sampled run restricts a sample instead. With `checks_whole_table`, the entire
-        written table has to pass first.
+        `permit_violation` so that the table is rejected. A sampled run restricts a sample instead. With
+        `checks_whole_table`, the entire written table has to pass first.
         """
         permitted = self.remaining_permit or version.permitted
         version.declared = self._declared(version.slot)
@@ -126,7 +126,7 @@ class StagedOutput(OutputWriter):
                 self._upload_shared_file(version)
 
     def _upload_shared_file(self, version: NewVersion) -> None:
-        """Upload a checked version's file to the node for partners. If the node rejects it, the version is discarded."""
+        """Upload a checked version's file to the node for partners. A rejected upload discards the version."""
         from comity.steps.lifecycle import sharing
 
         stored = version.measured

@@ -67,7 +67,7 @@ def start_outputs(
     recorded before the expiry remain valid, unless the intent is new.
 
     Args:
-        has_read: Whether inputs were read under `response`. If so, a new intent is rejected, because it may list newer
+        reads: Whether inputs were read under `response`. If so, a new intent is rejected, because it may list newer
             versions.
         is_continuation: Whether an earlier part of the step may already have started these outputs.
         exchange_copy_assets: The assets in stores from which only Comity gives copies to partners.
@@ -235,7 +235,7 @@ def _permits_same_work(
 ) -> bool:
     """Check whether a new decision permits `outputs` unchanged and in the same location as the old decision.
 
-    `has_read` indicates that inputs were already read under `old`.
+    `reads` indicates that inputs were already read under `old`, in which case the intent must also be the same.
     """
     if reads and new.intent != old.intent:
         # The new intent may list newer versions than the step read, and the record would then state a false lineage.

@@ -425,7 +425,8 @@ class StepLifecycle:
     def _select_code_to_check(self, code: CodeMeasurement) -> CodeMeasurement:
         """Return the part of the measured code that must not change while the step runs.
 
-        Unless the permit relies on a code review, a step may write to a YAML or SQL file that it lists as a source.
+        Unless the permit relies on code authorship or reviews, a step may write to a YAML or SQL file that its code
+        mentions.
         """
         return code if self.response.holds_sources else replace(code, source_checks=())
 
