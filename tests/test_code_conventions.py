@@ -117,7 +117,7 @@ def sleeps(nodes: Nodes) -> Iterator[str]:
 def vague_names(nodes: Nodes) -> Iterator[str]:
     for node in nodes:
         # Their parameters are released.
-        if getattr(node, "name", "") in ("parsed", "copy_if_due", "shown_intent"):
+        if getattr(node, "name", "") in ("parse_version", "retry_pending_copies", "build_intent_for_display"):
             continue
         for part in ast.walk(node) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) else ():
             if getattr(part, "id", getattr(part, "arg", "")) in ("each", "said", "found"):

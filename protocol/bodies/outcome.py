@@ -3,7 +3,7 @@
 An outcome specifies what a step may write for one partition group. Outcomes form a lattice and are combined with its
 meet operation, which takes the less permissive kind, the intersection of the extents (the allowed partitions and
 columns), and the union of the obligations. The meet is commutative, associative, and idempotent, so the order in which
-rules, policies, and scopes are evaluated never matters (law 6). An outcome *supports* a permit's claim if it allows at
+rules, policies, and scopes are evaluated never matters. An outcome *supports* a permit's claim if it allows at
 least as much as the claim.
 
 Spec: docs/spec/outcome.md.

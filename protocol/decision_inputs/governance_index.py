@@ -1,7 +1,7 @@
 """An in-memory index of a coalition's verified governance records.
 
 `GovernanceIndex` finds adverse records (such as revocations), conflicting records, and newer versions of a record. The
-index depends only on the set of records (law 5): adding a record is commutative and idempotent, nothing is ever
+index depends only on the set of records: adding a record is commutative and idempotent, nothing is ever
 overwritten, and no query depends on the order of arrival.
 """
 

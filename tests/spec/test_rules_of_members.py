@@ -166,7 +166,7 @@ def test_signed_successor_is_persisted_before_signature_is_written(
         write_coalition_file(file, value, replace=replace)
 
     for module in (coalition_file, coalition_sign):
-        monkeypatch.setattr(module, "write_coalition", write)
+        monkeypatch.setattr(module, "write_coalition_file", write)
     south.signed_successors.mkdir()
     refused = run_comity(*arguments, "--home", south.path, "--out", out, "--json", status=2)
     assert "signed-successors.json" in refused.json["error"]["message"]

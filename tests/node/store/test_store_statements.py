@@ -26,7 +26,7 @@ def all_statements(store: Store) -> list[str]:
     written = [text for name, text in vars(sql_statements).items() if name.isupper() and name[0] != "_"]
     asked: list[str] = []
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(store, "_rows", lambda query, **_: asked.append(query) or [])
+        patched.setattr(store, "_fetch_rows", lambda query, **_: asked.append(query) or [])
         store.find_by_subject(X)
         store.find_by_subject(X, "vote")
         store.find_by_subject(X, member="north", execution=True)
