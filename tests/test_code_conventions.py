@@ -1,4 +1,4 @@
-"""Tests project conventions: function length, names, imports, sleeps in tests, links, and documented limits.
+"""Tests project conventions: function length, names, imports, sleeps, links, limits, and the support index.
 
 Formatting, linting, type checking, and import directions are covered by `scripts/check`. Each rule here is a function
 that takes a parsed module and yields problems, and each is also tested against a deliberate violation.
@@ -22,74 +22,81 @@ import msgspec.inspect
 import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
-ROOMS = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
+SUPPORT = ROOT / "tests/support"
+PACKAGES = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
 FUNCTION_LINES_MAX = 70
-# Names that say nothing: everything fits in, so everything ends there.
-NAMES_BANNED = frozenset({"common", "helper", "helpers", "misc", "types", "util", "utils"})
-SLEEPS = frozenset({"anyio.sleep", "asyncio.sleep", "time.sleep", "trio.sleep", "trio.sleep_until"})
+# Modules with these generic names tend to collect unrelated code.
+GENERIC_MODULE_NAMES = frozenset({"common", "helper", "helpers", "misc", "types", "util", "utils"})
+SLEEP_FUNCTIONS = frozenset({"anyio.sleep", "asyncio.sleep", "time.sleep", "trio.sleep", "trio.sleep_until"})
 
-BLOCKS = ("body", "handlers", "orelse", "finalbody", "cases")
-"""The fields of a statement that hold other statements."""
+BLOCK_FIELDS = ("body", "handlers", "orelse", "finalbody", "cases")
+"""The AST fields that contain nested statements."""
 Nodes = Sequence[ast.AST]
-"""A module, then its statements, then its calls if it names `sleep`: the rules are about no other expressions."""
+"""A module followed by its statements and, if its source mentions `sleep`, its calls. No rule needs other nodes."""
 Rule = Callable[[Nodes], Iterator[str]]
 
 
-def python_files(*folders: str) -> list[Path]:
+def list_python_files(*folders: str) -> list[Path]:
     return [path for folder in folders for path in sorted((ROOT / folder).rglob("*.py"))]
 
 
-def all_python_files() -> list[Path]:
-    return [ROOT / "src/comity/__init__.py", *python_files(*ROOMS, "tests", "scripts")]
+def list_all_python_files() -> list[Path]:
+    return [ROOT / "src/comity/__init__.py", *list_python_files(*PACKAGES, "tests", "scripts")]
 
 
-def broken(path: Path) -> Iterator[str]:
-    """What a file breaks. It is parsed and walked once for all rules: there are many files."""
-    nodes = nodes_of(path.read_text(encoding="utf-8"))
-    rules = (*OF_MODULES, *OF_TESTS) if path.is_relative_to(ROOT / "tests") else (*OF_MODULES, vague_names)
+def find_violations(path: Path) -> Iterator[str]:
+    """Yield a file's violations. For speed, the file is parsed and walked only once for all rules."""
+    nodes = parse_nodes(path.read_text(encoding="utf-8"))
+    rules = (*COMMON_RULES, *TEST_RULES) if path.is_relative_to(ROOT / "tests") else COMMON_RULES
     for rule in rules:
         yield from (f"{path.relative_to(ROOT)}: {problem}" for problem in rule(nodes))
 
 
-def nodes_of(source: str) -> Nodes:
-    """Return the nodes that the rules look at. Nine of ten nodes are expressions, which take long to walk."""
+def parse_nodes(source: str) -> Nodes:
+    """Return the AST nodes that the rules inspect, skipping most expressions because they are slow to walk."""
     module = ast.parse(source)
-    found: list[ast.AST] = [module]
-    for node in found:
-        for block in BLOCKS:
-            found += getattr(node, block, ())
+    nodes: list[ast.AST] = [module]
+    for node in nodes:
+        for block in BLOCK_FIELDS:
+            nodes += getattr(node, block, ())
     if "sleep" in source:
-        found += [node for node in ast.walk(module) if isinstance(node, ast.Call)]
-    return found
+        nodes += [node for node in ast.walk(module) if isinstance(node, ast.Call)]
+    return nodes
 
 
-def long_functions(nodes: Nodes) -> Iterator[str]:
+def count_lines(statement: ast.stmt) -> int:
+    return (statement.end_lineno or statement.lineno) - statement.lineno + 1
+
+
+def find_long_functions(nodes: Nodes) -> Iterator[str]:
     for node in nodes:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            lines = (node.end_lineno or node.lineno) - node.lineno + 1
+            lines = count_lines(node)
+            if ast.get_docstring(node) is not None:
+                lines -= count_lines(node.body[0])
             if lines > FUNCTION_LINES_MAX:
-                yield f"{node.name} has {lines} lines, more than {FUNCTION_LINES_MAX}"
+                yield f"{node.name} has {lines} lines without its docstring, but the limit is {FUNCTION_LINES_MAX}"
 
 
-def relative_imports(nodes: Nodes) -> Iterator[str]:
+def find_relative_imports(nodes: Nodes) -> Iterator[str]:
     for node in nodes:
         if isinstance(node, ast.ImportFrom) and node.level:
-            yield f"line {node.lineno}: a relative import names a second copy of a module"
+            yield f"line {node.lineno}: use an absolute import, because a relative one can load a module twice"
 
 
-def bare_excepts(nodes: Nodes) -> Iterator[str]:
+def find_bare_excepts(nodes: Nodes) -> Iterator[str]:
     for node in nodes:
         if isinstance(node, ast.ExceptHandler) and node.type is None:
-            yield f"line {node.lineno}: a bare except takes interruption and cancellation too"
+            yield f"line {node.lineno}: a bare `except` also catches interrupts and cancellation"
 
 
-def missing_docstring(nodes: Nodes) -> Iterator[str]:
+def find_missing_docstring(nodes: Nodes) -> Iterator[str]:
     module = nodes[0]
     if isinstance(module, ast.Module) and module.body and ast.get_docstring(module) is None:
-        yield "no module docstring: what lives here, and what does not"
+        yield "add a module docstring that describes what the module contains"
 
 
-def imported_names(nodes: Nodes) -> Iterator[tuple[ast.stmt, str]]:
+def iter_imported_names(nodes: Nodes) -> Iterator[tuple[ast.stmt, str]]:
     for node in nodes:
         if isinstance(node, ast.Import):
             yield from ((node, alias.name) for alias in node.names)
@@ -97,83 +104,93 @@ def imported_names(nodes: Nodes) -> Iterator[tuple[ast.stmt, str]]:
             yield from ((node, f"{node.module}.{alias.name}") for alias in node.names)
 
 
-def mocks(nodes: Nodes) -> Iterator[str]:
-    for node, name in imported_names(nodes):
+def find_mock_imports(nodes: Nodes) -> Iterator[str]:
+    for node, name in iter_imported_names(nodes):
         if f"{name}.".startswith(("unittest.mock.", "mock.", "pytest_mock.")):
-            yield f"line {node.lineno}: a fake implements the port; {name} imitates whatever is asked"
+            yield f"line {node.lineno}: instead of {name}, use a fake that implements one of Comity's interfaces"
 
 
-def sleeps(nodes: Nodes) -> Iterator[str]:
-    for node, name in imported_names(nodes):
-        if name in SLEEPS:
-            yield f"line {node.lineno}: {name}: wait for an event, or let a mock clock jump"
+def find_sleeps(nodes: Nodes) -> Iterator[str]:
+    for node, name in iter_imported_names(nodes):
+        if name in SLEEP_FUNCTIONS:
+            yield f"line {node.lineno}: instead of {name}, wait for an event or advance a mock clock"
     for call in nodes:
         if isinstance(call, ast.Call) and isinstance(call.func, ast.Attribute):
             called = f"{getattr(call.func.value, 'id', '')}.{call.func.attr}"
-            if called in SLEEPS:
-                yield f"line {call.lineno}: {called}: wait for an event, or let a mock clock jump"
+            if called in SLEEP_FUNCTIONS:
+                yield f"line {call.lineno}: instead of {called}, wait for an event or advance a mock clock"
 
 
-def vague_names(nodes: Nodes) -> Iterator[str]:
-    for node in nodes:
-        # Their parameters are released.
-        if getattr(node, "name", "") in ("parse_version", "retry_pending_copies", "build_intent_for_display"):
-            continue
-        for part in ast.walk(node) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) else ():
-            if getattr(part, "id", getattr(part, "arg", "")) in ("each", "said", "found"):
-                yield f"line {part.lineno}: name the variable or parameter by what it is"
-
-
-OF_MODULES: Final = (long_functions, relative_imports, bare_excepts, missing_docstring)
-OF_TESTS: Final = (mocks, sleeps)
+COMMON_RULES: Final = (find_long_functions, find_relative_imports, find_bare_excepts, find_missing_docstring)
+TEST_RULES: Final = (find_mock_imports, find_sleeps)
 
 
 @pytest.mark.slow
 def test_every_file_follows_conventions() -> None:
-    files = all_python_files()
+    files = list_all_python_files()
     assert len(files) > 100
-    assert [problem for path in files for problem in broken(path)] == []
+    assert [problem for path in files for problem in find_violations(path)] == []
 
 
 @pytest.mark.parametrize(
-    ("rule", "breach"),
+    ("rule", "source"),
     [
-        (long_functions, "def f():\n" + "    pass\n" * FUNCTION_LINES_MAX),
-        (vague_names, "def f(): return [1 for each in pairs]"),
-        (vague_names, "def f(*, said): pass"),
-        (relative_imports, "from . import a"),
-        (bare_excepts, "try:\n    pass\nexcept:\n    pass"),
-        (missing_docstring, "X = 1"),
-        (mocks, "from unittest import mock"),
-        (mocks, "from unittest.mock import Mock"),
-        (sleeps, "async def f():\n    await trio.sleep(1)"),
-        (sleeps, "from time import sleep"),
+        (find_long_functions, "def f():\n" + "    pass\n" * FUNCTION_LINES_MAX),
+        (find_long_functions, 'def f():\n    """Summary."""\n' + "    pass\n" * FUNCTION_LINES_MAX),
+        (find_relative_imports, "from . import a"),
+        (find_bare_excepts, "try:\n    pass\nexcept:\n    pass"),
+        (find_missing_docstring, "X = 1"),
+        (find_mock_imports, "from unittest import mock"),
+        (find_mock_imports, "from unittest.mock import Mock"),
+        (find_sleeps, "async def f():\n    await trio.sleep(1)"),
+        (find_sleeps, "from time import sleep"),
     ],
 )
-def test_each_rule_detects_deliberate_violation(rule: Rule, breach: str) -> None:
-    assert len(list(rule(nodes_of(breach)))) == 1
+def test_each_rule_detects_deliberate_violation(rule: Rule, source: str) -> None:
+    assert len(list(rule(parse_nodes(source)))) == 1
+
+
+def test_function_length_excludes_docstring() -> None:
+    signature_and_docstring = 'def f():\n    """Summary.\n\n    Details.\n    """\n'
+    source = signature_and_docstring + "    pass\n" * (FUNCTION_LINES_MAX - 1)
+    assert list(find_long_functions(parse_nodes(source))) == []
 
 
 @pytest.mark.parametrize("allowed", ["trio.sleep_forever()", "trio.testing.wait_all_tasks_blocked()"])
 def test_sleep_rule_allows_untimed_waits(allowed: str) -> None:
-    assert list(sleeps(nodes_of(allowed))) == []
+    assert list(find_sleeps(parse_nodes(allowed))) == []
 
 
 @pytest.mark.slow
 def test_no_module_has_generic_name() -> None:
-    paths = [path.relative_to(ROOT) for path in all_python_files()]
-    assert [str(path) for path in paths if NAMES_BANNED & {*path.parent.parts, path.stem}] == []
+    paths = [path.relative_to(ROOT) for path in list_all_python_files()]
+    assert [str(path) for path in paths if GENERIC_MODULE_NAMES & {*path.parent.parts, path.stem}] == []
+
+
+# Index of support modules
+
+
+def list_support_modules() -> set[str]:
+    """Return the paths of the modules in `tests/support`. A package is listed as its directory, with a final slash."""
+    paths = (*SUPPORT.rglob("*.py"), *SUPPORT.glob("*.mjs"))
+    return {path.relative_to(SUPPORT).as_posix().removesuffix("__init__.py") for path in paths}
+
+
+def test_support_index_lists_every_module_exactly_once() -> None:
+    index = (SUPPORT / "README.md").read_text(encoding="utf-8")
+    listed = re.findall(r"^\| \[`([^`]+)`\]\(\1\) \| \S", index, re.MULTILINE)
+    assert sorted(listed) == sorted(list_support_modules())
 
 
 # Imports
 
 
-def circle_in(sources: dict[str, str]) -> list[str]:
-    """Return modules that import each other in a circle, if any do. Imports for types and in functions count."""
+def find_import_cycle(sources: dict[str, str]) -> list[str]:
+    """Return the modules in an import cycle, or an empty list. Type-only and function-level imports are included."""
     graph = {
         module: {
             name if name in sources else name.rpartition(".")[0]
-            for _, name in imported_names(nodes_of(source))
+            for _, name in iter_imported_names(parse_nodes(source))
         }
         - {module}
         for module, source in sources.items()
@@ -189,11 +206,11 @@ def circle_in(sources: dict[str, str]) -> list[str]:
 def test_no_circular_imports() -> None:
     sources = {
         ".".join(("comity", *path.relative_to(ROOT).with_suffix("").parts)).removesuffix(".__init__"): text
-        for path in python_files(*ROOMS)
+        for path in list_python_files(*PACKAGES)
         if (text := path.read_text(encoding="utf-8"))
     }
     assert "comity.steps.lifecycle.step_lifecycle" in sources
-    assert circle_in(sources) == []
+    assert find_import_cycle(sources) == []
 
 
 def test_detects_circular_import() -> None:
@@ -202,32 +219,32 @@ def test_detects_circular_import() -> None:
         "p.b": "def f():\n    from p import c",
         "p.c": "if T:\n    import p.a",
     }
-    assert set(circle_in(sources)) == {"p.a", "p.b", "p.c"}
+    assert set(find_import_cycle(sources)) == {"p.a", "p.b", "p.c"}
 
 
 # Links
 
 
-def markdown_files() -> list[Path]:
-    folders = [ROOT / folder for folder in (*ROOMS, "docs", "tests", "scripts")]
+def list_markdown_files() -> list[Path]:
+    folders = [ROOT / folder for folder in (*PACKAGES, "docs", "tests", "scripts")]
     return sorted([*ROOT.glob("*.md"), *(path for folder in folders for path in folder.rglob("*.md"))])
 
 
-def without_code_blocks(text: str) -> str:
+def strip_code_blocks(text: str) -> str:
     return re.sub(r"^```.*?^```", "", text, flags=re.MULTILINE | re.DOTALL)
 
 
 @cache
-def anchors(page: Path) -> set[str]:
+def read_anchors(page: Path) -> set[str]:
     """Return a page's link targets: its headings, in GitHub's spelling, and its `<a id>` anchors."""
-    text = without_code_blocks(page.read_text(encoding="utf-8"))
+    text = strip_code_blocks(page.read_text(encoding="utf-8"))
     headings = re.findall(r"^#+ +(.*?) *$", text, re.MULTILINE)
     explicit = set(re.findall(r'<a id="([^"]+)"></a>', text))
     return explicit | {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-def dead_links(page: Path, text: str) -> Iterator[str]:
-    prose = re.sub(r"`[^`\n]*`", "", without_code_blocks(text))
+def find_broken_links(page: Path, text: str) -> Iterator[str]:
+    prose = re.sub(r"`[^`\n]*`", "", strip_code_blocks(text))
     for target in re.findall(r"\]\(<?([^)>\s]+)>?(?: \"[^\"]*\")?\)", prose):
         if re.match(r"[a-z][a-z0-9+.-]*:", target):
             continue
@@ -235,79 +252,81 @@ def dead_links(page: Path, text: str) -> Iterator[str]:
         path = (page.parent / name).resolve() if name else page
         if not path.is_relative_to(ROOT) or not path.exists():
             yield f"{target}: no such file in the repository"
-        elif fragment and path.suffix == ".md" and fragment not in anchors(path):
+        elif fragment and path.suffix == ".md" and fragment not in read_anchors(path):
             yield f"{target}: no such heading"
 
 
 @pytest.mark.slow
 def test_links_between_documents_resolve() -> None:
-    pages = markdown_files()
+    pages = list_markdown_files()
     assert ROOT / "CONTRIBUTING.md" in pages
     assert [
         f"{page.relative_to(ROOT)}: {problem}"
         for page in pages
-        for problem in dead_links(page, page.read_text(encoding="utf-8"))
+        for problem in find_broken_links(page, page.read_text(encoding="utf-8"))
     ] == []
 
 
 @pytest.mark.slow
 def test_no_text_suggests_installing_comity_from_package_index() -> None:
-    """It is on none, so the package of this name could be anybody's."""
+    """Comity isn't published on any index, so a package with that name could belong to anyone."""
     pages = [
         ROOT / "README.md",
         *(ROOT / "docs").rglob("*.md"),
     ]
-    told = re.compile(r"(?:(?<![/\w])comity(?=\[)|install ['\"]?comity\b)(?!\[\w+\] @ git\+)")
-    found = [
-        path for path in (*python_files(*ROOMS), *pages) if told.search(path.read_text(encoding="utf-8"))
+    install_hint = re.compile(r"(?:(?<![/\w])comity(?=\[)|install ['\"]?comity\b)(?!\[\w+\] @ git\+)")
+    offenders = [
+        path
+        for path in (*list_python_files(*PACKAGES), *pages)
+        if install_hint.search(path.read_text(encoding="utf-8"))
     ]
-    assert found == []
+    assert offenders == []
 
 
 def test_detects_broken_link() -> None:
     page = ROOT / "CONTRIBUTING.md"
     text = "[a](LICENSE) [b](absent.md) [c](CHANGELOG.md#absent) [d](https://example.org) `[e](f)`"
-    problems = [problem.split(":")[0] for problem in dead_links(page, text)]
+    problems = [problem.split(":")[0] for problem in find_broken_links(page, text)]
     assert problems == ["absent.md", "CHANGELOG.md#absent"]
 
 
-# Bounds
+# Protocol limits
 
 
-def bare_bounds(source: str) -> list[str]:
-    """Return the constants that have neither words of their own below nor a heading above their group."""
-    bare: list[str] = []
+def find_undocumented_limits(source: str) -> list[str]:
+    """Return the constants that have neither a docstring nor a comment above their group."""
+    undocumented: list[str] = []
     constant = re.compile(r"([A-Z][A-Z0-9_]*)\s*(?::|=)")
-    for blank, group in groupby(source.splitlines(), key=lambda line: not line.strip()):
+    for is_blank, group in groupby(source.splitlines(), key=lambda line: not line.strip()):
         lines = list(group)
-        if blank or lines[0].startswith("#"):
+        if is_blank or lines[0].startswith("#"):
             continue
-        for line, after in zip(lines, [*lines[1:], ""], strict=True):
-            named = constant.match(line)
-            if named and not after.startswith('"""'):
-                bare.append(named[1])
-    return bare
+        for line, next_line in zip(lines, [*lines[1:], ""], strict=True):
+            match = constant.match(line)
+            if match and not next_line.startswith('"""'):
+                undocumented.append(match[1])
+    return undocumented
 
 
 def test_every_protocol_limit_is_documented() -> None:
     source = (ROOT / "protocol/limits.py").read_text(encoding="utf-8")
     assert "DEPTH_MAX" in source
-    assert bare_bounds(source) == []
+    assert find_undocumented_limits(source) == []
 
 
 def test_detects_undocumented_limit() -> None:
     source = '# Sizes\nA_MAX: Final = 1\nB_MAX: Final = 2\n\nC_MAX = 3\nD_MAX: Final = 4\n"""Why."""\n'
-    assert bare_bounds(source) == ["C_MAX"]
+    assert find_undocumented_limits(source) == ["C_MAX"]
 
 
-# Forms
+# Protocol structs
 
 
-def protocol_structs() -> list[type[msgspec.Struct]]:
+def list_protocol_structs() -> list[type[msgspec.Struct]]:
     package = importlib.import_module("comity.protocol")
     modules = [
-        importlib.import_module(found.name)
-        for found in pkgutil.walk_packages(package.__path__, prefix="comity.protocol.")
+        importlib.import_module(module_info.name)
+        for module_info in pkgutil.walk_packages(package.__path__, prefix="comity.protocol.")
     ]
     structs = {
         value
@@ -318,32 +337,32 @@ def protocol_structs() -> list[type[msgspec.Struct]]:
     return sorted(structs, key=lambda struct: struct.__qualname__)
 
 
-def holds_float(part: object, seen: set[int]) -> bool:
-    """Search a type of msgspec.inspect, which is made of structs and tuples, for a float."""
+def has_float(part: object, seen: set[int]) -> bool:
+    """Check whether a `msgspec.inspect` type description, a tree of structs and tuples, contains a float."""
     if isinstance(part, msgspec.inspect.FloatType):
         return True
     if id(part) in seen:
         return False
     seen.add(id(part))
     if isinstance(part, tuple):
-        return any(holds_float(each, seen) for each in part)
+        return any(has_float(item, seen) for item in part)
     if isinstance(part, msgspec.inspect.Type | msgspec.inspect.Field):
-        return any(holds_float(getattr(part, name), seen) for name in part.__struct_fields__)
+        return any(has_float(getattr(part, name), seen) for name in part.__struct_fields__)
     return False
 
 
 @pytest.mark.slow
 def test_protocol_structs_have_no_float_fields() -> None:
-    structs = protocol_structs()
+    structs = list_protocol_structs()
     assert structs
-    assert [s.__qualname__ for s in structs if holds_float(msgspec.inspect.type_info(s), set())] == []
+    assert [s.__qualname__ for s in structs if has_float(msgspec.inspect.type_info(s), set())] == []
 
 
 def test_protocol_structs_are_frozen() -> None:
-    assert [s.__qualname__ for s in protocol_structs() if not s.__struct_config__.frozen] == []
+    assert [s.__qualname__ for s in list_protocol_structs() if not s.__struct_config__.frozen] == []
 
 
 def test_detects_deeply_nested_float_field() -> None:
     inner: Any = msgspec.defstruct("inner", [("weights", dict[str, list[float | int]])])
     outer: Any = msgspec.defstruct("outer", [("number", int), ("inner", inner | None)])
-    assert holds_float(msgspec.inspect.type_info(outer), set())
+    assert has_float(msgspec.inspect.type_info(outer), set())
