@@ -318,7 +318,7 @@ class Clinic:
     def dbt(self, case, name):
         log = self.dbt_log
         try:
-            self.node.version(f"out/{name}")
+            self.node.get_latest_version(f"out/{name}")
         except NotFoundError:
             raise RefusedError(*re.findall(rf"out/{name}\b.*", log)) from None
         return read_rows(self.folder / "dbt/study.duckdb", name)
@@ -372,7 +372,7 @@ class Clinic:
         except (comity.StepError, RefusedError) as exc:
             refusal = str(exc)
         else:
-            version = self.node.version(f"out/{name}")
+            version = self.node.get_latest_version(f"out/{name}")
             rows = [{column: cell for column, cell in row.items() if cell is not None} for row in rows]
             assert version["rows"] == len(rows)
             self.check_withheld(case, version)
@@ -387,7 +387,7 @@ class Clinic:
             return sorted(rows, key=str), {column: named for column, named in classes.items() if named}
         assert SECRET not in refusal
         with pytest.raises(NotFoundError):
-            self.node.version(f"out/{name}")
+            self.node.get_latest_version(f"out/{name}")
         return next(
             (kind for kind, sentence in REFUSALS.items() if re.search(sentence, refusal)), refusal
         ), {}

@@ -51,7 +51,8 @@ class AccessGrant(Generic[U_co]):
     def __init__(self, request: AccessRequest[U_co], seal: _ConstructorToken) -> None:
         if seal is not _CONSTRUCTOR_TOKEN:
             raise LocalProtocolError(
-                "an access grant can be created only by `authorize_access`, the function that checks whether an operation"
+                "an access grant can be created only by `authorize_access`,"
+                " the function that checks whether an operation"
                 " is allowed"
             )
         self._request, self._call = request, get_current_call_token()

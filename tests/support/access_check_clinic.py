@@ -329,7 +329,7 @@ class AccessCheckClinic:
         self.values_under = self.permit
 
     def _build_voucher_subject(self, core):
-        (head,) = core.store.heads(f"{NORTH}/regional", "", coalition=core.coalition)
+        (head,) = core.store.list_heads(f"{NORTH}/regional", "", coalition=core.coalition)
         record = core.record_set.get(head.actuation)
         state = build_vouched_state(
             core.record_set, core.record_set.get_governance(), VerifiedInput(record, record.header.governance)
@@ -427,7 +427,7 @@ class AccessCheckClinic:
     def voucher(self):
         """Request this clinic's voucher signature as the other clinic, and check whether the signature is returned."""
         service = self.services[SOUTH, "region"]
-        epoch, entries = service.core.record_set.epoch, (self.crossed.entry(OTHER_COALITION_ID),)
+        epoch, entries = service.core.record_set.epoch, (self.crossed.compute_entry_digest(OTHER_COALITION_ID),)
         expires_at = service.core.clock.now() + 3_600
         statement = VoucherStatement(
             epoch.coalition, epoch.id, OTHER_COALITION_ID, SOUTH, entries, expires_at, ()

@@ -89,7 +89,7 @@ def test_table_with_forbidden_column_is_refused_until_column_is_cleared(node, wa
     said = get_materialization_metadata(run(node, warehouse, mended))["listed/much"]
     assert said["comity/enforcement"] == "checked"
     assert "comity/columns_withheld" not in said
-    version = node.version("listed/much")
+    version = node.get_latest_version("listed/much")
     assert (version["columns"], version["rows"], version["bound"]) == (["id", "ward", "days"], 4, True)
 
 
@@ -125,7 +125,7 @@ def test_aggregate_passes_and_other_assets_table_is_not_treated_as_child(node, w
     every = patients, sums, sibling, reader
     for selected in (["patients", "own/sums__raw"], ["out/sums"]):
         assert run(node, warehouse, *every, select=selected).success
-    assert node.version("out/sums")["columns"] == ["ward", "people"]
+    assert node.get_latest_version("out/sums")["columns"] == ["ward", "people"]
     warehouse.run("delete from {s}.sums__raw")
     assert run(node, warehouse, *every, select=["own/reader"]).success
 
@@ -135,7 +135,7 @@ def test_empty_view_with_forbidden_column_is_refused(node, warehouse):
     warehouse.run(*cure(refusal(run(node, warehouse, view))[1]))
     view, _ = writing(warehouse, "listed/seen", f"create view {{s}}.seen as {WITHOUT}")
     assert run(node, warehouse, view).success
-    assert node.version("listed/seen")["rows"] == 3
+    assert node.get_latest_version("listed/seen")["rows"] == 3
 
 
 @pytest.mark.parametrize("dialect", parametrize_engines("postgresql"))

@@ -95,7 +95,7 @@ def test_dlt_load_is_refused_until_withheld_column_is_removed(
         warehouse.run(*message.partition("clear these columns with: ")[2].partition("\n")[0].split("; "))
     assert set(get_materialization_metadata(run([assets(has_logins=False)]))) == set(tables)
 
-    version = node.version("dlt_desk_tickets")
+    version = node.get_latest_version("dlt_desk_tickets")
     assert {"id", "votes__v_text", "author__team", "comments__text", "_dlt_id"} <= set(version["columns"])
     assert not [name for name in version["columns"] if "login" in name]
     assert ("older-rows" in version["media_type"]) == (disposition == "append")

@@ -58,7 +58,7 @@ def test_permit_is_applied_to_query_in_database(node, warehouse):
     said = get_materialization_metadata(result)
     assert said["out/export"]["comity/columns_withheld"] == ["email"]
     assert said["own/groups"]["comity/rows_withheld"] == 1
-    assert node.version("out/export")["columns"] == ["id", "ward", "days"]
+    assert node.get_latest_version("out/export")["columns"] == ["id", "ward", "days"]
 
 
 def test_modified_input_table_is_refused(node, warehouse):

@@ -153,7 +153,7 @@ def test_append_over_withheld_values_is_refused_and_overwrite_nulls_column(proje
         "email"
     ]
     assert here.stored.read_sorted_column("email") == [None, None]
-    version = here.node.version(here.stored.asset)
+    version = here.node.get_latest_version(here.stored.asset)
     assert (version["rows"], version["columns"]) == (2, ["id", "ward", "days", "born", "out"])
     assert here.read() == [2, 3]
 

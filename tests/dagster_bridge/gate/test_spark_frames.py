@@ -106,7 +106,7 @@ def test_dataframe_drops_withheld_column_and_is_verified_in_spark(node, spark, t
     assert isinstance(manager.got[1], DataFrame)
     assert stored(tmp_path / "long_stays") == [(1, "A", 13), (2, "A", 27)]
     assert get_materialization_metadata(result)["out/long_stays"]["comity/columns_withheld"] == ["email"]
-    version = node.version("out/long_stays")
+    version = node.get_latest_version("out/long_stays")
     assert (version["columns"], version["rows"]) == (["id", "ward", "days"], 2)
     assert "dialect=spark; permit=applied" in version["media_type"]
 
@@ -184,7 +184,7 @@ def test_write_only_io_manager_records_columns_without_content_hash(node, spark,
 
     result = run(node, OnlyWrites(tmp_path), made(spark, "listed/written"))
     assert get_materialization_metadata(result)["listed/written"]["comity/content"] == "not bound"
-    assert node.version("listed/written")["columns"] == ["id", "ward", "days"]
+    assert node.get_latest_version("listed/written")["columns"] == ["id", "ward", "days"]
 
 
 def test_partition_files_are_restricted_and_hashed(node, spark, tmp_path):

@@ -108,7 +108,7 @@ def test_matrix_covers_every_condition_and_use():
 def test_recipient_receives_only_what_access_checks_allow(clinic, scene):
     clinic.prepare()
     with contextmanager(globals()[scene])(clinic):
-        received = {use: "-+"[clinic.tries(use)] for use in ORDER}
+        received = {use: "-+"[clinic.attempt_use(use)] for use in ORDER}
     wrong = {
         use: clinic.refusals.get(use, sign) for use, sign in received.items() if sign != EXPECTED[scene][use]
     }
@@ -138,18 +138,18 @@ def check_no_failed_asset_checks(clinic):
 
 
 def check_not_out_of_date(clinic):
-    clinic.withdraw("p9")
+    clinic.write_withdrawal_list("p9")
     wait_until_truthy(lambda: "spare" in str(clinic.north.bridge.list_out_of_date_versions("store")))
     yield
-    clinic.withdraw()
+    clinic.write_withdrawal_list()
 
 
 def _under_other_rules(clinic, text, rules):
     """The partner's permits are of the alliance, and stay in force. The clinic's own steps ask again."""
-    clinic.change("home", [clinic.north], text, rules)
+    clinic.change_policy("home", [clinic.north], text, rules)
     clinic.request_permits()
     yield
-    clinic.change("home", [clinic.north], build_clinic_policy(), HOME_RULES)
+    clinic.change_policy("home", [clinic.north], build_clinic_policy(), HOME_RULES)
 
 
 def check_current_rules_not_stricter(clinic):
@@ -165,16 +165,16 @@ def check_no_coalition_skipped(clinic):
         [clinic.north],
         build_policy_toml({"*/regional": "kept", "*/result": "kept"}, more=build_release_entry("kept")),
     )
-    clinic.meet()
+    clinic.wait_for_peers()
     yield
-    clinic.change("later", [clinic.north], build_policy_toml({"*/other": "kept"}))
+    clinic.change_policy("later", [clinic.north], build_policy_toml({"*/other": "kept"}))
 
 
 def check_applied_filter_lists_current(clinic):
     clinic.north.comity("observe", "start", "people")
     yield
     clinic.north.comity("observe", "end", "people")
-    clinic.withdraw()
+    clinic.write_withdrawal_list()
 
 
 def check_sealed_if_required(clinic):
@@ -201,15 +201,15 @@ def check_lineage_is_valid(clinic):
 
 def check_result_not_declined(clinic):
     for version in (clinic.versions.copied_result, clinic.versions.waiting_result):
-        clinic.decline(version)
+        clinic.decline_release(version)
     yield
 
 
 def check_result_is_current(clinic):
     """The list has other content, and excludes nobody else."""
-    clinic.withdraw("nobody")
+    clinic.write_withdrawal_list("nobody")
     yield
-    clinic.withdraw()
+    clinic.write_withdrawal_list()
 
 
 def check_result_was_copied(clinic):
@@ -237,14 +237,14 @@ def check_asset_is_approved(clinic):
 
 def check_owner_consent(clinic):
     for agreement in clinic.agreements.values():
-        clinic.knows(clinic.south.comity("release", "withdraw", agreement)["record"])
+        clinic.wait_for_record(clinic.south.comity("release", "withdraw", agreement)["record"])
     clinic.agreements.clear()
     yield
 
 
 def check_cross_coalition_consent(clinic):
     """The results still go, because the institute has a copy of their input."""
-    clinic.knows(clinic.south.comity("transition", "withdraw", clinic.crossing)["record"])
+    clinic.wait_for_record(clinic.south.comity("transition", "withdraw", clinic.crossing)["record"])
     yield
     clinic.consent_to_transfer()
 
@@ -257,9 +257,9 @@ def check_receiver_is_member(clinic):
 
 
 def check_asset_is_shared(clinic):
-    clinic.share("--stop")
+    clinic.share_assets("--stop")
     yield
-    clinic.share()
+    clinic.share_assets()
 
 
 # The node
@@ -292,7 +292,7 @@ def check_restore_is_confirmed(clinic):
     data = clinic.store.base.rename(clinic.here.place / "data")
     restore_node(clinic.here, clinic.north, back_up_node(clinic.north))
     data.rename(clinic.store.base)
-    clinic.meet()
+    clinic.wait_for_peers()
     yield
     clinic.north.comity("node", "restore", "--confirm")
 
@@ -351,7 +351,7 @@ def check_no_adverse_records(clinic):
         for row in credentials:
             if row["member"] == member.name and row["state"] == "in force":
                 revoked = member.comity("credential", "revoke", row["credential"], "--coalition", "alliance")
-    clinic.knows(revoked["record"], "alliance")
+    clinic.wait_for_record(revoked["record"], "alliance")
     yield
     automation = (
         "--kind",

@@ -86,7 +86,7 @@ def test_dropped_or_renamed_withheld_column_is_refused_until_rewrite(node, table
     ]
     problem, _, statement = refusal(node, stored).partition("rewrite the files: ")
     assert "'email'" in problem
-    stored.run(statement)
+    stored.run_suggested_statement(statement)
     rows = (
         build_visits_table(2).rename_columns({"email": "contact"})
         if "to" in change
@@ -129,7 +129,7 @@ def test_soft_deleted_rows_are_checked(node, table_in, rules, why):
     problem, _, statement = refusal(node, stored).partition("rewrite the files: ")
     assert why in problem
     assert any(finding["remedy"].endswith(statement) for finding in prune(node, stored, 1)["findings"])
-    stored.run(statement)
+    stored.run_suggested_statement(statement)
     write_governed_table(node, stored, build_visits_table(3, 4))
     stored.soft_delete_first_row()
     assert write_governed_table(node, stored, build_visits_table(5)).rows == 3
@@ -239,7 +239,7 @@ def test_prune_removes_old_values_and_keeps_record_valid(node, table_in):
     write_governed_table(node, stored, build_visits_table(), save=lambda _: None)
     before = find_paths_containing(stored.path, MARKER)
     assert any(name.endswith((".avro", ".json")) for name in before)
-    assert "add --yes" in node.says(*words(stored))
+    assert "add --yes" in node.run_for_output(*words(stored))
     assert find_paths_containing(stored.path, MARKER) == before
 
     announced, answer = node.comity(*words(stored)), prune(node, stored)
@@ -277,8 +277,8 @@ def test_prune_reports_current_files_without_rewriting_them(node, table_in):
     assert sorted(finding["file"] for finding in findings) == find_paths_containing(stored.path, MARKER)
     assert files == {file: file.read_bytes() for file in files}
     (statement,) = (finding["remedy"] for finding in findings if finding["current"])
-    assert statement in node.says(*words(stored), status=1)
-    stored.run(statement)
+    assert statement in node.run_for_output(*words(stored), status=1)
+    stored.run_suggested_statement(statement)
     prune(node, stored)
     assert (find_paths_containing(stored.path, MARKER), stored.read_sorted_column("id")) == ([], [1, 2])
 
@@ -317,7 +317,7 @@ def test_prune_keeps_files_referenced_by_another_table(node, table_in):
         with clone.load().open_transaction() as change:
             change.update_snapshot().fast_append().append_data_file(task.file).commit()
     else:
-        clone.commit_delta_actions({"add": stored.last("add") | {"path": f"file:{file}"}})
+        clone.commit_delta_actions({"add": stored.read_last_delta_action("add") | {"path": f"file:{file}"}})
     stored.write(blank(2), "overwrite")
     (finding,) = prune(node, stored, 1)["findings"]
     assert (clone.name in finding["remedy"], find_paths_containing(stored.path, MARKER)) == (
@@ -333,7 +333,7 @@ def test_prune_keeps_branches_and_removes_files_of_expired_snapshots(node, table
     first = stored.load().current_snapshot().snapshot_id
     stored.load().manage_snapshots().create_branch(first, "audit").commit()
     stored.write(blank(2), "overwrite")
-    assert "the branch audit" in node.says(*words(stored), "--yes", status=1)
+    assert "the branch audit" in node.run_for_output(*words(stored), "--yes", status=1)
     assert stored.load().scan(snapshot_id=first).to_arrow()["id"].to_pylist() == [1]
     stored.load().manage_snapshots().remove_branch("audit").commit()
     stored.load().maintenance.expire_snapshots().by_id(first).commit()
@@ -349,7 +349,7 @@ def test_prune_aborts_on_record_mismatch_or_concurrent_change(node, table_in):
     stored.write(stored.read_table(), "overwrite")
     with pytest.raises(comity.ConfigError, match="changed while the command was running"):
         history.prune_snapshots(print)
-    assert "does not match the recorded version" in node.says(*words(stored), "--yes", status=1)
+    assert "does not match the recorded version" in node.run_for_output(*words(stored), "--yes", status=1)
     assert len(stored.list_data_files()) == 2
 
 
@@ -367,7 +367,7 @@ def test_prune_prompts_for_confirmation_and_uses_declared_classes(node, table_in
         classes={"ward": "identifier"},
     )
     monkeypatch.setattr(CommonOptions, "is_interactive", True)
-    assert ("Delete them?" in node.says(*words(stored), status=None), len(stored.list_data_files())) == (
+    assert ("Delete them?" in node.run_for_output(*words(stored), status=None), len(stored.list_data_files())) == (
         True,
         3,
     )
@@ -376,11 +376,11 @@ def test_prune_prompts_for_confirmation_and_uses_declared_classes(node, table_in
 
 def test_prune_explains_invalid_table_catalog_or_asset(node, table_in):
     stored = table_in("withheld")
-    assert "NAMESPACE.TABLE" in node.says(*words(stored), status=2)
+    assert "NAMESPACE.TABLE" in node.run_for_output(*words(stored), status=2)
     assert not stored.path.exists()
-    assert ".pyiceberg.yaml" in node.says(*words(stored), "--catalog", "other", status=2)
-    assert "not permitted by any policy" in node.says(*words(stored), "--asset", "unknown", status=2)
-    assert "requires --asset" in node.says("node", "prune", "--snapshots", "lake", status=2)
+    assert ".pyiceberg.yaml" in node.run_for_output(*words(stored), "--catalog", "other", status=2)
+    assert "not permitted by any policy" in node.run_for_output(*words(stored), "--asset", "unknown", status=2)
+    assert "requires --asset" in node.run_for_output("node", "prune", "--snapshots", "lake", status=2)
 
 
 def test_spark_int96_timestamps_preserve_year_9999(tmp_path):

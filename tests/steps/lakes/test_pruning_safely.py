@@ -73,7 +73,7 @@ def describe_catalog(monkeypatch, properties):
 def prune(node, stored, status=0):
     table = (stored.path,) if stored.format == "delta" else (f"lake.{stored.name}", "--catalog", "clinic")
     words = ("node", "prune", "--asset", stored.asset, "--yes", "--snapshots", *table)
-    return " ".join(node.says(*words, status=status).split())
+    return " ".join(node.run_for_output(*words, status=status).split())
 
 
 def partitioned(stored, rows, *columns):
@@ -189,7 +189,7 @@ def test_keeps_file_that_clone_references_in_different_case(node, stored, tmp_pa
     partitioned(clone, blank(), "ward")
     (file,) = stored.list_data_files()
     clone.commit_delta_actions(
-        {"add": stored.last("add") | {"path": f"file:{file}".replace("Paris", "paris")}}
+        {"add": stored.read_last_delta_action("add") | {"path": f"file:{file}".replace("Paris", "paris")}}
     )
     stored.write(blank(2), "overwrite")
     prune(node, stored)

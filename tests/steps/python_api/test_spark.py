@@ -57,7 +57,7 @@ def test_spark_dataframe_is_saved_and_loaded_natively(node, source, tmp_path):
     with open_step(node, outputs=[asset]) as block:
         block.write(asset.name, source)
     assert block.versions[0].rows == 3
-    assert "dialect=spark; permit=applied" in node.version(asset.name)["media_type"]
+    assert "dialect=spark; permit=applied" in node.get_latest_version(asset.name)["media_type"]
     with open_step(node, inputs=[asset], outputs=["own/other"], store=tmp_path) as block:
         assert {each[:2] for (each,) in block.read(asset.name, DataFrame, columns=["email"]).collect()} == {
             "p_"

@@ -808,7 +808,7 @@ class Operations:
         """
         folder, expect = self.place / f"last-{coalition}", self.oracle.expect
         self.at.comity("audit", "--out", folder, "--coalition", coalition, status=None)
-        result = run_comity("verify", folder, "--witness", self.at.witness.key(), "--json", status=None).json
+        result = run_comity("verify", folder, "--witness", self.at.witness.format_verifier_key(), "--json", status=None).json
         expect(not result["missing"], "a log is not whole", coalition, result["missing"])
         witnesses = {each["name"].partition(".")[0] for each in result["log"]["witnesses"]}
         is_witnessed = witnesses == {"witness", *self.at.members[1:]} and not result["log"]["unwitnessed"]
@@ -825,7 +825,7 @@ class Operations:
             "audit", "--after", folder, "--since", "2020-01-01", "--out", short, "--coalition", coalition
         )
         later = run_comity(
-            "verify", short, "--after", folder, "--witness", self.at.witness.key(), "--json"
+            "verify", short, "--after", folder, "--witness", self.at.witness.format_verifier_key(), "--json"
         ).json
         is_same = (later["continues"], later["totals"]) == (True, result["totals"])
         expect(is_same and later["headline"]["witnessed"], "a short report differs", coalition, later)
