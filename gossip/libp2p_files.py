@@ -159,11 +159,11 @@ class FileRequestClient:
         self,
         peer: PeerName,
         coalition: bytes,
-        bounds: ConnectionLimits,
+        limits: ConnectionLimits,
         nursery: trio.Nursery,
         route: Callable[[], Awaitable[tuple[INetConn | None, PeerName]]],
     ) -> None:
-        self._peer, self._coalition, self._limits = peer, coalition, bounds
+        self._peer, self._coalition, self._limits = peer, coalition, limits
         self._nursery, self._route = nursery, route
         self._in_flight_slots = trio.Semaphore(FILE_REQUESTS_MAX)
         self._streams: dict[bool, _FileStreamState] = {}

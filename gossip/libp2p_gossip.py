@@ -189,7 +189,7 @@ class OneTopicPubsub(Pubsub):
         swarm: MembersSwarm,
         router: OneTopicRouter,
         topic: str,
-        next_number: Callable[[], int],
+        next_sequence_number: Callable[[], int],
         admission: MessageAdmission,
         deliver: Callable[[PeerId, bytes], None],
     ) -> None:
@@ -206,7 +206,7 @@ class OneTopicPubsub(Pubsub):
             # Otherwise, every new connection would wait for pubsub to handle it, even after pubsub has failed.
             if notifee not in existing_notifees:
                 swarm.remove_notifee(notifee)
-        self._next_sequence_number = next_number
+        self._next_sequence_number = next_sequence_number
         self._admission = admission
         self._deliver = deliver
         self._inbound: set[INetStream] = set()

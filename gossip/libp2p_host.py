@@ -215,9 +215,9 @@ class RateLimitedListener(TCPListener):
     libp2p's own listener starts a task for every connection.
     """
 
-    def __init__(self, handler: THandler, gate: HandshakeRateLimiter) -> None:
+    def __init__(self, handler: THandler, handshake_limiter: HandshakeRateLimiter) -> None:
         super().__init__(handler)
-        self._handshake_limiter = gate
+        self._handshake_limiter = handshake_limiter
 
     async def listen(self, maddr: Multiaddr) -> None:
         kind, host, port = parse_address(str(maddr))
@@ -263,9 +263,9 @@ class RateLimitedListener(TCPListener):
 class BufferedTcpTransport(TCP):
     """A TCP transport that uses buffered sockets and leaves hostname resolution to the system or a proxy."""
 
-    def __init__(self, connect: TcpConnector, gate: HandshakeRateLimiter) -> None:
+    def __init__(self, connect: TcpConnector, handshake_limiter: HandshakeRateLimiter) -> None:
         super().__init__()
-        self._connect, self._handshake_limiter = connect, gate
+        self._connect, self._handshake_limiter = connect, handshake_limiter
 
     def create_listener(self, handler_function: THandler) -> TCPListener:
         return RateLimitedListener(handler_function, self._handshake_limiter)

@@ -79,12 +79,12 @@ _log = logging.getLogger(__name__)
 
 
 class _SecuredConnection:
-    """An encrypted connection that awaits `turn` once per message and raises `TransportError` once closed."""
+    """An encrypted connection that awaits `throttle` once per message and raises `TransportError` once closed."""
 
     def __init__(
-        self, conn: ISecureConn, turn: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        self, conn: ISecureConn, throttle: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
     ) -> None:
-        self._conn, self._throttle = conn, turn
+        self._conn, self._throttle = conn, throttle
 
     async def read(self) -> bytes:
         with translate_libp2p_errors("the connection was closed"):

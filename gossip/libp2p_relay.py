@@ -130,11 +130,11 @@ class FileRelayConsents:
     A peer's response is cached for the lifetime of the connection.
     """
 
-    def __init__(self, host: BasicHost, swarm: MembersSwarm, *, agrees: bool) -> None:
+    def __init__(self, host: BasicHost, swarm: MembersSwarm, *, relays_files: bool) -> None:
         self._swarm = swarm
         self._consent_by_connection = WeakKeyDictionary[INetConn, bool]()
         self._query_locks = defaultdict[PeerId, trio.Lock](trio.Lock)
-        if agrees:
+        if relays_files:
             host.set_stream_handler(RELAYS_FILES_PROTOCOL, self._accept_consent_query)
 
     def has_refused(self, relay: PeerId) -> bool:
@@ -320,14 +320,14 @@ class CircuitManager:
     """The manager of a host's relayed connections (circuits), whether the host is their relay or an endpoint.
 
     Args:
-        together: Returns whether two peers are both active in one of this node's coalitions.
+        share_coalition: Returns whether two peers are both active in one of this node's coalitions.
     """
 
     def __init__(
-        self, host: BasicHost, swarm: MembersSwarm, together: Callable[[PeerId, PeerId], bool]
+        self, host: BasicHost, swarm: MembersSwarm, share_coalition: Callable[[PeerId, PeerId], bool]
     ) -> None:
         self._swarm = swarm
-        self._share_coalition = together
+        self._share_coalition = share_coalition
         self._circuits: dict[tuple[TProtocol | None, PeerId, PeerId], Circuit] = {}
         self._open_locks = defaultdict[PeerId, trio.Lock](trio.Lock)
         for protocol in (RELAY_PROTOCOL, RELAYED_PROTOCOL):

@@ -195,7 +195,7 @@ class _SharedHost:
         self.circuits = CircuitManager(
             host, network, lambda a, b: any(t.has_active_peers(a, b) for t in self.transports)
         )
-        self.consents = FileRelayConsents(host, network, agrees=relays_files)
+        self.consents = FileRelayConsents(host, network, relays_files=relays_files)
         network.on_inbound = self._on_inbound_connection
         # The peer may relay to every other node in the shared coalitions, and this node may do the same for the peer.
         network.count_circuit_streams = lambda peer_id: sum(
@@ -292,7 +292,7 @@ class Libp2pTransport:
         seed: The 32-byte seed of the Ed25519 transport key, never of a key that signs records. `with_coalition` passes
             another transport's host instead.
         listen: The addresses to listen on, such as `/ip4/0.0.0.0/tcp/4001`. Port 0 picks a free port. May be empty.
-        handler: Handles incoming requests, with at most `bounds.in_flight` concurrent requests from each peer.
+        handler: Handles incoming requests, with at most `limits.in_flight` concurrent requests from each peer.
         rng: Randomizes the timing of reconnection attempts and the order in which equally suitable relays are tried.
         gossip: The gossip settings, or `None` to disable gossip.
         coalition: The coalition ID. If it is `None`, streams have no coalition ID.
@@ -311,7 +311,7 @@ class Libp2pTransport:
         rng: Random,
         *,
         security: Security = "noise",
-        bounds: ConnectionLimits | None = None,
+        limits: ConnectionLimits | None = None,
         gossip: GossipSettings | None = None,
         coalition: bytes | None = None,
         proxy: TcpConnector = trio.open_tcp_stream,
@@ -327,7 +327,7 @@ class Libp2pTransport:
         self._listen = tuple(listen)
         self._handler = handler
         self._rng = rng
-        self._limits = bounds if bounds is not None else ConnectionLimits()
+        self._limits = limits if limits is not None else ConnectionLimits()
         self._peer_states: dict[PeerName, _PeerState] = {}
         self._by_id: dict[PeerId, _PeerState] = {}
         self._presence = PresenceTracker()
@@ -344,7 +344,7 @@ class Libp2pTransport:
         """
         gossip = None if self.gossip is None else self.gossip.build_coalition_settings(coalition)
         return Libp2pTransport(
-            self._shared, (), handler, self._rng, bounds=self._limits, gossip=gossip, coalition=coalition
+            self._shared, (), handler, self._rng, limits=self._limits, gossip=gossip, coalition=coalition
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -589,7 +589,7 @@ class Libp2pTransport:
         with trio.CancelScope() as peer_state.file_server_scopes[relayed]:
             await pipe.write(ACCEPTED)
             await ResponseStream(
-                peer_state.peer.name, pipe, self._handle_file_request, limits, waits=True
+                peer_state.peer.name, pipe, self._handle_file_request, limits, wait_when_busy=True
             ).run()
 
     async def _handle_file_request(self, peer: PeerName, payload: bytes) -> bytes:

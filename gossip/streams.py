@@ -141,14 +141,14 @@ class RequestStream:
             underlying connection is probably broken too.
     """
 
-    def __init__(self, peer: PeerName, stream: ByteStream, bounds: ConnectionLimits) -> None:
+    def __init__(self, peer: PeerName, stream: ByteStream, limits: ConnectionLimits) -> None:
         self.is_unresponsive = False
         self._peer = peer
         self._stream = stream
-        self._limits = bounds
+        self._limits = limits
         self._outbox = _Outbox(stream)
         self._pending: dict[int, _PendingRequest] = {}
-        self._in_flight_slots = trio.Semaphore(bounds.in_flight, max_value=bounds.in_flight)
+        self._in_flight_slots = trio.Semaphore(limits.in_flight, max_value=limits.in_flight)
         self._next_id = 0
         self._silent_timeouts = 0
         self._silent_since = 0.0
@@ -243,7 +243,7 @@ class ResponseStream:
     """The server side of a stream, which reads a peer's requests and writes the responses.
 
     Args:
-        waits: If true, a request beyond `bounds.in_flight` pauses reading until a response has been written,
+        wait_when_busy: If true, a request beyond `limits.in_flight` pauses reading until a response has been written,
             instead of being refused.
     """
 
@@ -252,15 +252,15 @@ class ResponseStream:
         peer: PeerName,
         stream: ByteStream,
         handler: RequestHandler,
-        bounds: ConnectionLimits,
+        limits: ConnectionLimits,
         *,
-        waits: bool = False,
+        wait_when_busy: bool = False,
     ) -> None:
-        self._wait_when_busy = waits
+        self._wait_when_busy = wait_when_busy
         self._peer = peer
         self._stream = stream
         self._handler = handler
-        self._limits = bounds
+        self._limits = limits
         self._outbox = _Outbox(stream)
         self._active_handlers = 0
         self._scope = trio.CancelScope()

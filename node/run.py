@@ -135,7 +135,7 @@ def open_sqlite_store(readiness: SystemdNotifier, path: Path) -> Store:
         log.info("store_upgrading", store=str(path), percent=percent)
         readiness.extend_startup_timeout(f"upgrading {path.name}: {percent}%")
 
-    return Store(path, upgrading=report_upgrade_progress)
+    return Store(path, on_upgrade_progress=report_upgrade_progress)
 
 
 async def run_node(
@@ -587,10 +587,10 @@ class _Node:
             self.first_service,
             stores=lambda: [home.resolve_store_path(self.directory.config.store) for home in self._services],
             queue=lambda: self.worker.pending_count,
-            known=lambda: sum(
+            known_peers=lambda: sum(
                 components.transport.known_peer_count for components in self._components.values()
             ),
-            seen=lambda service: (
+            connections=lambda service: (
                 components.peer_tracker.get_connections()
                 if (components := self._components.get(service))
                 else {}

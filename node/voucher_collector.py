@@ -92,7 +92,7 @@ class _VoucherCollector:
     """The number of seconds until the next attempt if a voucher could not be collected, or 0 otherwise."""
 
     @property
-    def _carrier(self) -> VoucherPlanner:
+    def _planner(self) -> VoucherPlanner:
         return VoucherPlanner(
             self.lower.core.record_set, self.upper.core.record_set, self.upper.core.identity.signing_identity
         )
@@ -207,7 +207,7 @@ class _VoucherCollector:
         checks: dict[bytes, CrossingCheck] = {}
         for at in range(0, len(crossings), BATCH_SIZE):
             checks |= await upper.call(
-                self._carrier.check_crossings, crossings[at : at + BATCH_SIZE], core.clock.now()
+                self._planner.check_crossings, crossings[at : at + BATCH_SIZE], core.clock.now()
             )
         collections = await upper.call(self._plan_round, checks, pre_restore_vouchers)
         denied = await self._find_denied_entries(
@@ -216,7 +216,7 @@ class _VoucherCollector:
         if denied:
             # Plan again without the denied inputs, so that they don't block the other inputs in the same statement.
             allowed_checks = {entry: checks[entry] for entry in checks.keys() - denied}
-            collections = await upper.call(self._carrier.plan_vouchers, allowed_checks, core.clock.now())
+            collections = await upper.call(self._planner.plan_vouchers, allowed_checks, core.clock.now())
         is_complete = not denied
         for collection in collections:
             await self._collect_signatures(collection)
@@ -233,7 +233,7 @@ class _VoucherCollector:
         self, checks: dict[bytes, CrossingCheck], pre_restore_vouchers: frozenset[bytes]
     ) -> list[PendingVoucher]:
         """Record objections, publish newer epochs and voucher withdrawals, and return the vouchers that are due."""
-        core, carrier, now = self.upper.core, self._carrier, self.upper.core.clock.now()
+        core, carrier, now = self.upper.core, self._planner, self.upper.core.clock.now()
         for entry, check in checks.items():
             if check.objection is not None:
                 self._record_missing_voucher_cause([entry], check.objection)
@@ -323,7 +323,7 @@ class _VoucherCollector:
         self, grant: AccessGrant[Literal["voucher"]], collection: PendingVoucher
     ) -> None:
         self._record_missing_voucher_cause(collection.request.statement.entries, None)
-        self.upper.core.publish(self._carrier.assemble_voucher(collection, grant.request.core.clock.now()))
+        self.upper.core.publish(self._planner.assemble_voucher(collection, grant.request.core.clock.now()))
 
     def _record_missing_voucher_cause(self, entries: Sequence[bytes], cause: Cause | None) -> None:
         """Store the reason that the given cross-coalition inputs have no voucher, and log the reason if it is new."""

@@ -112,7 +112,7 @@ def test_invitation_files_keep_their_names(tmp_path):
         invitation_messages.Invitation: "invitation",
         invitation_messages.InvitationOffer: "offer",
         invitation_messages.Founders: "founders",
-        invitation_messages.SignedDraftNote: "signed",
+        invitation_messages.SignedDraftState: "signed",
     } == invitation_messages._FILE_NAMES
 
 

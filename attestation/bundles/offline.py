@@ -356,7 +356,7 @@ def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> RecordSet:
 
     Raise `VerificationError` if a record is rejected, or if the certificate or credential for its key is missing.
     """
-    record_set = RecordSet({b"": max(Edition)}, examines=False)
+    record_set = RecordSet({b"": max(Edition)}, validates=False)
     for state in epochs:
         record_set.adopt_epoch(state.verified.record, commits=state.commits)
     # Add certificates and credentials first, so that no record has to wait for the record that authorizes its key.

@@ -303,10 +303,10 @@ class _ConflictIndex:
     policy name. Each key can have only one valid record.
     """
 
-    def __init__(self, relied: Iterable[AnyRecord]) -> None:
+    def __init__(self, dependency_records: Iterable[AnyRecord]) -> None:
         self._by_unique_key: dict[object, list[AnyRecord]] = {}
         self._policies: dict[tuple[str, str], list[AnyRecord]] = {}
-        for record in relied:
+        for record in dependency_records:
             for key in (_get_governance_sequence_key(record), get_version_slot(record)):
                 if key is not None:
                     self._by_unique_key.setdefault(key, []).append(record)

@@ -59,11 +59,11 @@ class CrossingSource:
 class ValidVouchers:
     """The vouchers that are valid for one evaluation of a vote request."""
 
-    def __init__(self, case: EvaluationContext, relied: Mapping[bytes, AnyRecord]) -> None:
-        self._context, t = case, case.vote_request.body.t
-        self.recognitions = case.governance.get_active_recognitions(t)
+    def __init__(self, context: EvaluationContext, dependency_records: Mapping[bytes, AnyRecord]) -> None:
+        self._context, t = context, context.vote_request.body.t
+        self.recognitions = context.governance.get_active_recognitions(t)
         self.covered_keys = (
-            index_valid_vouchers(relied, case.governance, t).keys()
+            index_valid_vouchers(dependency_records, context.governance, t).keys()
             if self.recognitions
             else frozenset[VoucherKey]()
         )

@@ -43,7 +43,9 @@ def compute_output_classes(
     if not context.governance.list_exports(group.asset):
         return inherited_classes
     settings = _ExportSettings(
-        context, group, has_ruling_owner=_has_other_owner_with_rules(context, sources, dependency_records)
+        context,
+        group,
+        has_other_owner_with_rules=_has_other_owner_with_rules(context, sources, dependency_records),
     )
     return (
         settings.apply_to_declared_columns(inherited_classes)
@@ -67,13 +69,15 @@ def _has_other_owner_with_rules(
 class _ExportSettings:
     """The export settings, such as `plain` and masked columns, that all policies define for one output."""
 
-    def __init__(self, case: EvaluationContext, group: PartitionGroup, *, has_ruling_owner: bool) -> None:
+    def __init__(
+        self, context: EvaluationContext, group: PartitionGroup, *, has_other_owner_with_rules: bool
+    ) -> None:
         self._governance, self._group, self._has_other_owner_with_rules = (
-            case.governance,
+            context.governance,
             group,
-            has_ruling_owner,
+            has_other_owner_with_rules,
         )
-        self._exports = [bundle.find_export(group.asset) for bundle in case.governance.policies]
+        self._exports = [bundle.find_export(group.asset) for bundle in context.governance.policies]
         self._settings = [get_export_settings(export) for export in self._exports if export is not None]
         self._copies = [note for note in group.column_notes if note.copy_of]
 
@@ -111,7 +115,7 @@ class _ExportSettings:
         (masked), because they may select that column by class.
         """
         listed = get_listed_column_classes(self._governance, self._group.asset)
-        evaluated, recorded, stopping = (dict[str, tuple[Label, ...]]() for _ in range(3))
+        evaluated, recorded, withheld_labels = (dict[str, tuple[Label, ...]]() for _ in range(3))
         for column in self._group.columns:
             labels = [
                 label
@@ -129,8 +133,10 @@ class _ExportSettings:
             if not all(
                 settings.allows_classified_column(column, classes, self._copies) for settings in allowlists
             ):
-                stopping[column] = tuple(sorted(label for label in with_listed if label[0] == PERSONAL))
-        return InheritedClasses(columns=evaluated, recorded=recorded, withheld_labels=stopping)
+                withheld_labels[column] = tuple(
+                    sorted(label for label in with_listed if label[0] == PERSONAL)
+                )
+        return InheritedClasses(columns=evaluated, recorded=recorded, withheld_labels=withheld_labels)
 
     def apply_to_undeclared_columns(self, inherited_classes: InheritedClasses) -> InheritedClasses:
         """Apply the export settings to the inherited classes of an output that declares no columns.

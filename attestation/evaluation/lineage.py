@@ -83,8 +83,8 @@ class PermitCheckCache:
     One permit may cover thousands of versions.
     """
 
-    def __init__(self, held: DependencyRecords) -> None:
-        self.records = held
+    def __init__(self, records: DependencyRecords) -> None:
+        self.records = records
         self._results: dict[tuple[bytes, bytes], Finding | None] = {}
 
     def check_permit(

@@ -74,10 +74,10 @@ class _UnblockingSearch:
     results.
     """
 
-    def __init__(self, case: EvaluationContext, deferred: tuple[int, ...]) -> None:
+    def __init__(self, context: EvaluationContext, deferred: tuple[int, ...]) -> None:
         self.unblocking_sets: list[tuple[Need, ...]] = []
         self.exhausted = False
-        self._context = case
+        self._context = context
         self._deferred_groups = deferred
         self._known_needs: tuple[Need, ...] = ()
         self._tried: set[frozenset[bytes]] = set()

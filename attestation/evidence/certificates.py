@@ -224,10 +224,10 @@ def parse_certificates(data: bytes) -> list[Certificate]:
 class CertificatePool:
     """The distinct certificates and revocation lists in a set of files, sorted independently of file order."""
 
-    def __init__(self, files: Iterable[bytes], more: Iterable[SignedX509] = ()) -> None:
+    def __init__(self, files: Iterable[bytes], extra_documents: Iterable[SignedX509] = ()) -> None:
         unique = {
             document.der: document
-            for documents in (*map(parse_x509_file, files), more)
+            for documents in (*map(parse_x509_file, files), extra_documents)
             for document in documents
         }
         ordered = [unique[der] for der in sorted(unique)]

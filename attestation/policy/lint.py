@@ -243,12 +243,12 @@ class _NameReference:
 class _RuleLinter:
     """A linter that finds likely mistakes in one valid Cedar rule."""
 
-    def __init__(self, written: ParsedRule, positions: LineIndex, known: _LintAssumptions) -> None:
-        self._parsed_rule = written
+    def __init__(self, parsed_rule: ParsedRule, positions: LineIndex, assumptions: _LintAssumptions) -> None:
+        self._parsed_rule = parsed_rule
         self._positions = positions
-        self._assumptions = known
-        self._names = known.names
-        self._tokens = ExpressionTokens(written)
+        self._assumptions = assumptions
+        self._names = assumptions.names
+        self._tokens = ExpressionTokens(parsed_rule)
         self._problems: list[LintProblem] = []
 
     def find_problems(self) -> list[LintProblem]:

@@ -50,17 +50,17 @@ class IntegerDomain:
     def maximum(self) -> int:
         return self.intervals[-1][1]
 
-    def narrow_to_range(self, least: int | None = None, most: int | None = None) -> IntegerDomain | None:
+    def narrow_to_range(self, minimum: int | None = None, maximum: int | None = None) -> IntegerDomain | None:
         remaining = tuple(
             (low, high)
             for start, end in self.intervals
-            if (low := start if least is None else max(start, least))
-            <= (high := end if most is None else min(end, most))
+            if (low := start if minimum is None else max(start, minimum))
+            <= (high := end if maximum is None else min(end, maximum))
         )
         return IntegerDomain(remaining) if remaining else None
 
     def exclude_value(self, value: int) -> IntegerDomain | None:
-        below, above = self.narrow_to_range(most=value - 1), self.narrow_to_range(least=value + 1)
+        below, above = self.narrow_to_range(maximum=value - 1), self.narrow_to_range(minimum=value + 1)
         remaining = (*(below.intervals if below else ()), *(above.intervals if above else ()))
         return IntegerDomain(remaining) if remaining else None
 

@@ -30,7 +30,7 @@ from comity.attestation.policy.nesting_guard import (
     split_rule_statements,
 )
 from comity.protocol.decision_inputs.editions import Edition
-from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, PERIOD
+from comity.protocol.decision_inputs.value_obligations import GRACE_PERIOD_PARAMETER, LIST_FILTERS
 from comity.protocol.errors import DecodeError
 
 _cedarpy: Any = cedarpy
@@ -160,8 +160,8 @@ def describe_unsupported_rule(text: str, edition: Edition) -> str:
             return f"the rule {rule.id} reads context.{min(new)}"
         if ("min_group_rows", "distinct") in used:
             return f"the rule {rule.id} uses `distinct`"
-        if any((code, PERIOD) in used for code in LIST_FILTERS):
-            return f"the rule {rule.id} uses `{PERIOD}`"
+        if any((code, GRACE_PERIOD_PARAMETER) in used for code in LIST_FILTERS):
+            return f"the rule {rule.id} uses `{GRACE_PERIOD_PARAMETER}`"
     return ""
 
 

@@ -165,7 +165,7 @@ def is_satisfiable_in_state(
     narrowed_state: DomainState | None = state
     for scope in iter_scope_entities(policy):
         narrowed_state = (
-            walker.narrow_by_scope(narrowed_state, *scope, wanted=True)
+            walker.narrow_by_scope(narrowed_state, *scope, expected=True)
             if narrowed_state is not None
             else None
         )
@@ -201,7 +201,7 @@ def is_always_satisfied_in_state(
     """
     walker = _ConditionWalker(assumptions)
     return all(
-        walker.narrow_by_scope(state, variable, operator, entity, wanted=False) is None
+        walker.narrow_by_scope(state, variable, operator, entity, expected=False) is None
         for variable, operator, entity in iter_scope_entities(policy)
     ) and all(
         walker.narrow_by_condition(state, condition["body"], condition["kind"] != "when") is None
@@ -221,15 +221,15 @@ def iter_scope_entities(policy: Mapping[str, Any]) -> Iterator[tuple[str, str, M
 class _ConditionWalker:
     """A single pass over a Cedar rule's conditions that narrows down the possible values of each attribute."""
 
-    def __init__(self, premises: RequestAssumptions) -> None:
-        self._assumptions = premises
+    def __init__(self, assumptions: RequestAssumptions) -> None:
+        self._assumptions = assumptions
         self._steps_left = STEPS_MAX
 
     def narrow_by_scope(
-        self, state: DomainState, variable: str, operator: str, entity: Mapping[str, str], *, wanted: bool
+        self, state: DomainState, variable: str, operator: str, entity: Mapping[str, str], *, expected: bool
     ) -> DomainState | None:
-        """Narrow `state` to requests that match an entity in a rule's scope, or that don't if `wanted` is false."""
-        return self._narrow_by_entities(state, {"Var": variable}, [entity], operator, wanted)
+        """Narrow `state` to requests that match an entity in a rule's scope, or that don't if `expected` is false."""
+        return self._narrow_by_entities(state, {"Var": variable}, [entity], operator, expected)
 
     def narrow_by_condition(
         self,
@@ -609,8 +609,10 @@ def _narrow_integer_domain(
     if operator == "==":
         return domain.narrow_to_range(value, value) if expected else domain.exclude_value(value)
     if is_left:
-        return domain.narrow_to_range(most=value - 1) if expected else domain.narrow_to_range(least=value)
-    return domain.narrow_to_range(least=value + 1) if expected else domain.narrow_to_range(most=value)
+        return (
+            domain.narrow_to_range(maximum=value - 1) if expected else domain.narrow_to_range(minimum=value)
+        )
+    return domain.narrow_to_range(minimum=value + 1) if expected else domain.narrow_to_range(maximum=value)
 
 
 def _extract_string_literals(expression: Expression) -> list[str] | None:

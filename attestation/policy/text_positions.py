@@ -46,11 +46,11 @@ def iter_subexpressions(expression: Expression) -> Iterator[Expression]:
 class ExpressionTokens:
     """A mapping from the expressions in one Cedar rule to their tokens in the source text."""
 
-    def __init__(self, written: ParsedRule) -> None:
-        self.effect = written.statement.effect
-        scope, conditions = _split_scope_and_condition_tokens(written.statement)
+    def __init__(self, parsed_rule: ParsedRule) -> None:
+        self.effect = parsed_rule.statement.effect
+        scope, conditions = _split_scope_and_condition_tokens(parsed_rule.statement)
         self._scope = [token for token in scope if token.text.startswith('"')]
-        bodies = [condition["body"] for condition in written.policy["conditions"]]
+        bodies = [condition["body"] for condition in parsed_rule.policy["conditions"]]
         parts_with_tokens = [
             part for body in bodies for part in iter_subexpressions(body) if _has_own_token(part)
         ]

@@ -111,15 +111,17 @@ class EpochDrafts:
     """The drafts of the next epoch, and this node's participation in the ballots on them.
 
     Args:
-        author: the node's signing identity. The node takes part in ballots if the epoch lists its key, or the key
+        identity: the node's signing identity. The node takes part in ballots if the epoch lists its key, or the key
             that its key replaced.
         earlier: the node's earlier keys, in case the epoch lists one of them.
     """
 
-    def __init__(self, author: SigningIdentity, holdings: RecordSet, earlier: Iterable[Signer] = ()) -> None:
-        self._identity, self._certificate = replace(author, authority=None), author.authority
-        self._signers = {signer.key_id: signer for signer in (author.signer, *earlier)}
-        self._record_set = holdings
+    def __init__(
+        self, identity: SigningIdentity, record_set: RecordSet, earlier: Iterable[Signer] = ()
+    ) -> None:
+        self._identity, self._certificate = replace(identity, authority=None), identity.authority
+        self._signers = {signer.key_id: signer for signer in (identity.signer, *earlier)}
+        self._record_set = record_set
         self._drafts: dict[bytes, EpochDraft] = {}
 
     @property

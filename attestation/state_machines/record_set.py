@@ -130,7 +130,7 @@ class RecordSet:
         load_about: a function that loads the stored execution log records that refer to a subject.
         load_slot: a function that loads the stored, committed materialization records of a version slot.
         load_launches: a function that loads the stored intents under a launch ticket, one for each of the first runs.
-        examines: whether to compile rules and detect contradictions as records arrive. A bundle reader does both
+        validates: whether to compile rules and detect contradictions as records arrive. A bundle reader does both
             later, for the records that it retains.
     """
 
@@ -142,7 +142,7 @@ class RecordSet:
         load_slot: Callable[[VersionSlot], Iterable[SignedRecord]] | None = None,
         load_launches: Callable[[MemberTicket], Iterable[SignedRecord]] | None = None,
         *,
-        examines: bool = True,
+        validates: bool = True,
     ) -> None:
         self.directory = KeyDirectory()
         self.state = GovernanceIndex(read=self._read_stored)
@@ -150,7 +150,7 @@ class RecordSet:
         self._load = load
         self._load_about = load_about
         self._load_slot = load_slot
-        self._validates = examines
+        self._validates = validates
         self._epochs: list[EpochState] = []
         self._future_epochs: list[EpochState] = []
         self.domains: set[str] = set()
@@ -171,7 +171,7 @@ class RecordSet:
         self.launches = TicketRunIndex(load_launches)
         self.accusations = AccusationIndex()
         self.acknowledgments = AcknowledgmentIndex()
-        self.is_set_aside: Callable[[bytes], bool] = lambda _: False
+        self.is_distrusted_after_restore: Callable[[bytes], bool] = lambda _: False
         """A predicate for whether this member temporarily distrusts one of its own credentials, because its node was
         restored from a backup. It doesn't affect evaluations.
         """

@@ -496,7 +496,7 @@ def _is_approval_valid(record_set: RecordSet, record: VerifiedRecord[Observation
     """
     if not record.header.at <= t < record.body.not_after:
         return False
-    is_set_aside = record.authority is not None and record_set.is_set_aside(record.authority)
+    is_set_aside = record.authority is not None and record_set.is_distrusted_after_restore(record.authority)
     return not is_set_aside and _is_not_revoked_or_suspended(record_set, record, t)
 
 

@@ -253,7 +253,7 @@ class Requester:
     """The state machine that collects votes on one organization's intents in one coalition.
 
     Args:
-        author: the node's signing identity.
+        identity: the node's signing identity.
         started: when this process started, in whole seconds. Every request time `t` is later than this by more than the
             margin by which `t` may be ahead of the clock, so no request can contradict a request that was lost in a
             crash.
@@ -263,13 +263,13 @@ class Requester:
 
     def __init__(
         self,
-        author: SigningIdentity,
-        holdings: RecordSet,
+        identity: SigningIdentity,
+        record_set: RecordSet,
         started: int,
         load: Callable[[bytes], TrackedIntent | None] | None = None,
     ) -> None:
-        self._identity = author
-        self._record_set = holdings
+        self._identity = identity
+        self._record_set = record_set
         self._started = started
         self._load = load
         self._active: dict[bytes, TrackedIntent] = {}

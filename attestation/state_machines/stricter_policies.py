@@ -38,7 +38,7 @@ from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.decision_inputs.value_obligations import (
     FIXED,
-    PERIOD,
+    GRACE_PERIOD_PARAMETER,
     REPLACEMENTS,
     resolve_obligation_columns,
 )
@@ -209,7 +209,9 @@ def _split_obligations_by_column(outcome: Outcome, version: VersionRecord) -> It
     """
     present = {unescape_column_name(name).casefold() for name in version.body.content.columns}
     for obligation in outcome.obligations:
-        parameters = {name: value for name, value in obligation.parameters.items() if name != PERIOD}
+        parameters = {
+            name: value for name, value in obligation.parameters.items() if name != GRACE_PERIOD_PARAMETER
+        }
         if obligation.code not in REPLACEMENTS or not present:
             yield Obligation(obligation.code, parameters)
             continue

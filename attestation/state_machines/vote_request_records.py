@@ -118,7 +118,7 @@ def gather_supporting_records(
         if record is not None and len(chosen) < DEPENDENCY_RECORDS_MAX and not record.is_adverse():
             chosen.setdefault(record.id, record)
 
-    is_set_aside = record_set.is_set_aside(intent.body.credential)
+    is_set_aside = record_set.is_distrusted_after_restore(intent.body.credential)
     links = [] if is_set_aside else get_credential_chain(intent.body.credential, record_set)
     for link in links:
         include_record(link)
@@ -151,7 +151,11 @@ def gather_supporting_records(
     epochs = {epoch.id: epoch for epoch in record_set.get_all(set(epoch_ids), RecognizedEpoch)}
     watched.update(coalition for _, coalition, _ in needed)
     candidates = _list_candidate_records(intent, inputs, owners, chosen, record_set, t)
-    usable = (r for r in candidates if r.authority is None or not record_set.is_set_aside(r.authority))
+    usable = (
+        r
+        for r in candidates
+        if r.authority is None or not record_set.is_distrusted_after_restore(r.authority)
+    )
     within_budget = _limit_to_adverse_budget(usable, intent, record_set, t)
     for record in _order_by_fair_share(within_budget, len(chosen), record_set):
         include_record(record)
@@ -231,7 +235,7 @@ def _select_code_statements(intent: VerifiedRecord[Intent], record_set: RecordSe
         already_covered = assets_by_statement.setdefault(
             (record.authority, record.body.claim, get_review_authors(record.body)), set()
         )
-        if covered[record.id] <= already_covered or record_set.is_set_aside(record.id):
+        if covered[record.id] <= already_covered or record_set.is_distrusted_after_restore(record.id):
             continue
         if not _count_adverse_records(record, intent, record_set, t):
             already_covered |= covered[record.id]
@@ -355,7 +359,10 @@ def has_approval_set_aside(records: Iterable[SignedRecord], record_set: RecordSe
     A member distrusts some of its own credentials after its node is restored from a backup.
     """
     credentials = (record.header.authority for record in records if record.header.outcome == "approved")
-    return any(credential is not None and record_set.is_set_aside(credential) for credential in credentials)
+    return any(
+        credential is not None and record_set.is_distrusted_after_restore(credential)
+        for credential in credentials
+    )
 
 
 def list_intent_transitions(record_set: RecordSet, intent: Intent) -> list[VerifiedRecord[Transition]]:

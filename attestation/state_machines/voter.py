@@ -107,20 +107,20 @@ class Voter:
     """The state machine that casts one organization's votes in one coalition.
 
     Args:
-        author: the node's signing identity.
-        holdings: this member's records. Records that arrive with vote requests are added to it.
+        identity: the node's signing identity.
+        record_set: this member's records. Records that arrive with vote requests are added to it.
         started: when this process started, in whole seconds.
-        catches_up: whether the voter must sync other members' records before voting (see `mark_synced`), so that it
+        sync_first: whether the voter must sync other members' records before voting (see `mark_synced`), so that it
             knows the records that were written while it was offline.
     """
 
     def __init__(
-        self, author: SigningIdentity, holdings: RecordSet, started: int, *, catches_up: bool = False
+        self, identity: SigningIdentity, record_set: RecordSet, started: int, *, sync_first: bool = False
     ) -> None:
-        self._identity = author
-        self._record_set = holdings
+        self._identity = identity
+        self._record_set = record_set
         self._started = started
-        self._synced_members: set[str] | None = set() if catches_up else None
+        self._synced_members: set[str] | None = set() if sync_first else None
         self._votes: OrderedDict[tuple[bytes, int], tuple[bytes, SignedRecord]] = OrderedDict()
 
     def update_certificate(self, identity: SigningIdentity) -> None:

@@ -76,8 +76,8 @@ class VoucherChecker:
         vouchers: the vouchers from upstream coalitions that the checks have relied on, by ID.
     """
 
-    def __init__(self, holdings: RecordSet, governance: Governance, carrier: str, t: int) -> None:
-        self._record_set, self._governance, self._carrier, self._t = holdings, governance, carrier, t
+    def __init__(self, record_set: RecordSet, governance: Governance, carrier: str, t: int) -> None:
+        self._record_set, self._governance, self._carrier, self._t = record_set, governance, carrier, t
         self.missing: set[bytes] = set()
         self.vouchers: dict[bytes, SignedRecord] = {}
         self._consent_cache: dict[tuple[str, Destination], bool] = {}

@@ -60,7 +60,7 @@ from comity.steps.evidence.measurement import (
     inherit_distributions_from_env,
     measure_context,
 )
-from comity.steps.evidence.sources import build_sources_spec
+from comity.steps.evidence.sources import build_source_manifest
 from comity.steps.node_access.attesting_client import get_configured_device, with_device_kind
 from comity.steps.node_access.launch_tickets import Requester, resolve_requester
 from comity.steps.node_access.node_location import NodeLocation, resolve_project_node
@@ -202,7 +202,7 @@ def _build_launcher_facts(definitions: dg.Definitions, gate: Gate) -> GateFacts:
         stores=dict(sorted(options.stores.items())),
         unseen=tuple(sorted(options.uncheckable)),
         purposes=dict(sorted(options.purpose.by_asset.items())),
-        sources=build_sources_spec({name: source.file_lists for name, source in sources.items()}),
+        sources=build_source_manifest({name: source.file_lists for name, source in sources.items()}),
         pooled=tuple(sorted(iter_pooled_asset_ids(definitions))),
     )
 

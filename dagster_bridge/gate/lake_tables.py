@@ -81,8 +81,8 @@ class LakeInput:
     `load` works for any input, but checks only these tables for changes afterward.
     """
 
-    def __init__(self, course: StepLifecycle, name: str, manager: Any, context: dg.InputContext) -> None:
-        self._lifecycle, self._name, self._manager, self._context = course, name, manager, context
+    def __init__(self, lifecycle: StepLifecycle, name: str, manager: Any, context: dg.InputContext) -> None:
+        self._lifecycle, self._name, self._manager, self._context = lifecycle, name, manager, context
         self._hashed_tables: dict[str, LakeSnapshot] = {}
 
     def measure_partition(self, partition: str) -> MeasuredVersion | None:

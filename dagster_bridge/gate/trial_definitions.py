@@ -156,11 +156,11 @@ def _build_external_metadata(external_domain: str, key: dg.AssetKey) -> dict[str
 class SampleIOManager(dg.IOManager):
     """An IO manager that reads sample data for a partner's asset from `<folder>/<member>/<path>.csv` or `.parquet`.
 
-    If `lacking` describes something that the user must do first, every read fails with that advice.
+    If `prerequisite` describes something that the user must do first, every read fails with that advice.
     """
 
-    def __init__(self, folder: Path, lacking: str = "") -> None:
-        self._folder, self._prerequisite = folder, lacking
+    def __init__(self, folder: Path, prerequisite: str = "") -> None:
+        self._folder, self._prerequisite = folder, prerequisite
 
     def handle_output(self, context: dg.OutputContext, obj: object) -> None:
         raise NotImplementedError

@@ -17,7 +17,7 @@ import msgspec
 from comity.node.client import SourceManifest, StepMeasurement
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
-from comity.steps.evidence.sources import build_sources_spec
+from comity.steps.evidence.sources import build_source_manifest
 from comity.steps.storage.interfaces import Reversibility
 
 GATE_PREFIX: Final = "comity/gate/"
@@ -115,7 +115,7 @@ def read_gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
         purposes=purposes,
         unseen=unseen,
         pooled=tuple(sorted({name for facts in gates for name in facts.pooled})),
-        sources=build_sources_spec(sources),
+        sources=build_source_manifest(sources),
         # If two files governed the same asset, only the asset's step knows which of them came last.
         asks_at_step=first.asks_at_step or any(sources[name] != lists for name, lists in pairs),
     )

@@ -451,8 +451,8 @@ def patch_function(owner: Any, name: str) -> Callable[[Callable[..., Any]], None
             return
 
         @functools.wraps(original)
-        def call_wrapper(*args: Any, **others: Any) -> Any:
-            return wrapper(original, *args, **others)
+        def call_wrapper(*args: Any, **kwargs: Any) -> Any:
+            return wrapper(original, *args, **kwargs)
 
         setattr(call_wrapper, _GATE_ATTRIBUTE, True)
         setattr(owner, name, call_wrapper)
@@ -568,8 +568,8 @@ def install_dbt_hook() -> None:
         return
 
     @functools.wraps(run.__func__)
-    def run_governed_command(cls: Any, args: Sequence[str], **others: Any) -> Any:
-        return run.__func__(cls, _rewrite_dbt_command(args), **others)
+    def run_governed_command(cls: Any, args: Sequence[str], **kwargs: Any) -> Any:
+        return run.__func__(cls, _rewrite_dbt_command(args), **kwargs)
 
     setattr(run_governed_command, _GATE_ATTRIBUTE, True)
     invocation: Any = DbtCliInvocation

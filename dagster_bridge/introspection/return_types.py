@@ -133,8 +133,8 @@ def _get_source(code: Any) -> str:
 class _FunctionBody:
     """The AST nodes of a function's body, excluding nested functions, used to infer what the function returns."""
 
-    def __init__(self, origin: AssetProducer, text: str) -> None:
-        self._producer = origin
+    def __init__(self, producer: AssetProducer, text: str) -> None:
+        self._producer = producer
         self._uses_pipes = "pipes" in text.lower()
         self._nodes: list[ast.AST] = []
         self._assigned_elsewhere: set[str] = set()

@@ -59,7 +59,7 @@ class RunDecision:
             everything downstream of them.
         steps: The node's decision on each unit of work.
         causes: The causes that apply to the run as a whole, if no unit reports them.
-        held_already: The ID of a held run that is waiting for the same thing, if this run shouldn't be held as well.
+        duplicate_run_id: The ID of a held run that is waiting for the same thing, if this run shouldn't be held as well.
         facts: The run's facts, if they were submitted to the node.
     """
 
@@ -68,7 +68,7 @@ class RunDecision:
     slots: frozenset[AssetPartitionKey] = frozenset()
     waiting: frozenset[AssetPartitionKey] = frozenset()
     causes: tuple[CodedReason, ...] = ()
-    held_already: str = ""
+    duplicate_run_id: str = ""
     facts: LaunchFacts | None = None
 
     @property
@@ -124,7 +124,7 @@ def decide_run(facts: LaunchFacts, response: LaunchResponse) -> RunDecision:
     replies: dict[str, StepResponse | ExplainResponse] = {**later, **now}
     steps = tuple(StepDecision(unit.name, replies[unit.name]) for unit in facts.steps if unit.name in replies)
     if any(reply.outcome in UNDECIDED_OUTCOMES for reply in now.values()):
-        return RunDecision("hold", steps, held_already=response.held_already)
+        return RunDecision("hold", steps, duplicate_run_id=response.held_already)
     all_slots = {slot for unit in facts.steps for slot in unit.output_partitions}
     permitted: set[AssetPartitionKey] = set()
     waiting: set[AssetPartitionKey] = set()

@@ -404,7 +404,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         if gate.asks_at_step or not facts.ready_steps:
             return PROCEED
         try:
-            request = _build_launch_request(self._instance, run, gate, facts, holds=self._can_hold_runs())
+            request = _build_launch_request(self._instance, run, gate, facts, can_hold=self._can_hold_runs())
         except ConfigError as exc:
             return build_refusal_decision("facts_invalid", str(exc))
         return replace(self._request_decision(request, facts), facts=facts)
@@ -467,14 +467,14 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
                 f"{describe_run_decision(decision)} Launch the run again once these requirements are met.",
             )
             return
-        if decision.held_already:
-            other = self._instance.get_run_by_id(decision.held_already)
+        if decision.duplicate_run_id:
+            other = self._instance.get_run_by_id(decision.duplicate_run_id)
             if other is not None and not other.is_finished:
                 self._cancel_as_duplicate(run, decision, other)
                 return
             # The other run finished or was deleted without the node being notified. On the next request, the node
             # tracks this run instead.
-            self.notify_run_ended(decision.held_already)
+            self.notify_run_ended(decision.duplicate_run_id)
         now = int(time.time())
         held_since = parse_time_tag(run.tags, HELD_SINCE_TAG, now, now)
         self._instance.add_run_tags(
@@ -554,13 +554,13 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         )
 
     def _log_decision(
-        self, run: dg.DagsterRun, decision: RunDecision, more: Mapping[str, Any] | None = None
+        self, run: dg.DagsterRun, decision: RunDecision, extra_metadata: Mapping[str, Any] | None = None
     ) -> None:
         log_run_event(
             self._instance,
             run,
             describe_run_decision(decision),
-            build_run_decision_metadata(decision) | dict(more or {}),
+            build_run_decision_metadata(decision) | dict(extra_metadata or {}),
             type(self),
         )
 
@@ -580,7 +580,7 @@ def _describe_replacement_runs(permitted: list[str], waiting: list[str]) -> str:
 
 
 def _build_launch_request(
-    instance: dg.DagsterInstance, run: dg.DagsterRun, gate: GateFacts, facts: LaunchFacts, *, holds: bool
+    instance: dg.DagsterInstance, run: dg.DagsterRun, gate: GateFacts, facts: LaunchFacts, *, can_hold: bool
 ) -> LaunchRequest:
     preview = resolve_preview(run, gate.credential if gate.credential.startswith(PREVIEW_PREFIX) else "")
     credential, ticket = select_credential_or_ticket(
@@ -609,7 +609,7 @@ def _build_launch_request(
             if run_id != run.run_id
         ],
         recurring=_is_automated_run(run),
-        holds=holds,
+        holds=can_hold,
         wait_s=DECISION_WAIT_S,
         sources=gate.sources.select_assets(sorted(facts.output_assets)),
     )

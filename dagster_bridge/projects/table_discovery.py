@@ -84,7 +84,7 @@ def discover_tables(
                 describe_io_manager(manager_key, manager),
                 sorted("/".join(parent.path) for parent in node.parent_keys),
                 bool(_extract_sql_identifiers(node.metadata)) or COLUMN_LINEAGE in node.metadata,
-                _is_non_tabular_output(assets, output, node.metadata),
+                _has_no_traceable_table(assets, output, node.metadata),
                 get_dbt_folder(node.metadata),
                 get_dbt_schema(node.metadata),
                 [write.call for write in find_dbt_writes(node.metadata)],
@@ -177,7 +177,7 @@ def _extract_sql_identifiers(metadata: Mapping[str, Any]) -> set[str]:
     return set(re.findall(r"[^\W\d]\w*", _NOT_COLUMNS.sub(" ", code)))
 
 
-def _is_non_tabular_output(assets: dg.AssetsDefinition, output: str, metadata: Mapping[str, Any]) -> bool:
+def _has_no_traceable_table(assets: dg.AssetsDefinition, output: str, metadata: Mapping[str, Any]) -> bool:
     """Check whether an asset's type or code shows that it returns no table, or it is a dbt seed or Python model."""
     if DBT_ID in metadata:
         model = get_dbt_node(metadata)

@@ -48,8 +48,8 @@ class AccessGrant(Generic[U_co]):
     A grant is valid only during the worker-thread call that created it.
     """
 
-    def __init__(self, request: AccessRequest[U_co], seal: _ConstructorToken) -> None:
-        if seal is not _CONSTRUCTOR_TOKEN:
+    def __init__(self, request: AccessRequest[U_co], token: _ConstructorToken) -> None:
+        if token is not _CONSTRUCTOR_TOKEN:
             raise LocalProtocolError(
                 "an access grant can be created only by `authorize_access`,"
                 " the function that checks whether an operation"

@@ -75,12 +75,12 @@ class AccessControlMiddleware:
         tokens: Mapping[str, bytes],
         count: Callable[[str, int], None] = lambda _role, _status: None,
         *,
-        body_s: float = BODY_TIMEOUT_S,
+        body_timeout_s: float = BODY_TIMEOUT_S,
     ) -> None:
         self._app = app
         self._count_request = count
         self._tokens = dict(tokens)
-        self._body_timeout_s = body_s
+        self._body_timeout_s = body_timeout_s
         self._active_requests = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:

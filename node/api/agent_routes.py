@@ -43,7 +43,7 @@ async def list_agent_credentials(at: NodeContextParam, key: RecordId) -> Respons
 
 
 @routes.post("/agent-calls", QueryToolResponse | AssetsToolResponse | WhyToolResponse | LineageToolResponse)
-async def call_agent_tool(at: NodeContextParam, form: ToolCallRequest, request: Request) -> Response:
+async def call_agent_tool(at: NodeContextParam, body: ToolCallRequest, request: Request) -> Response:
     """Call a tool on behalf of an agent."""
     result: object = RequestRefusedError("cancelled", "The caller closed the connection.")
 
@@ -55,7 +55,7 @@ async def call_agent_tool(at: NodeContextParam, form: ToolCallRequest, request: 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cancel_on_disconnect)
         try:
-            result = await call_tool(at, form)
+            result = await call_tool(at, body)
         except Exception as exc:  # noqa: BLE001  # re-raised below, because no handler matches an exception group
             result = exc
         nursery.cancel_scope.cancel()

@@ -83,9 +83,9 @@ _DECLINED_HINT: Final = (
 
 
 class _JobError(RequestRefusedError):
-    def __init__(self, done: JobResult, hint: str = "") -> None:
-        super().__init__(done.code, done.message, hint=hint)
-        self.job_result = done
+    def __init__(self, job_result: JobResult, hint: str = "") -> None:
+        super().__init__(job_result.code, job_result.message, hint=hint)
+        self.job_result = job_result
 
 
 async def call_tool(at: RequestContext, tool_request: ToolCallRequest) -> ToolResponse:

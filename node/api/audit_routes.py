@@ -73,9 +73,9 @@ async def list_missing_intents(
 
 
 @routes.post("/fetches", FetchRecordsResponse)
-async def fetch_records(at: CoalitionContextParam, form: FetchRecordsRequest) -> Response:
+async def fetch_records(at: CoalitionContextParam, body: FetchRecordsRequest) -> Response:
     """Fetch records and their dependencies from other members."""
-    ids, missing = [parse_record_id(text) for text in form.ids], 0
+    ids, missing = [parse_record_id(text) for text in body.ids], 0
     deadline = trio.current_time() + FETCH_TIMEOUT_S
     for first in range(0, len(ids), FETCH_BATCH_SIZE):
         batch, remaining_s = ids[first : first + FETCH_BATCH_SIZE], max(0.0, deadline - trio.current_time())

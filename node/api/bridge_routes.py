@@ -94,7 +94,7 @@ from comity.node.intents.execution import (
     withdrawal_periods,
 )
 from comity.node.intents.execution.permit_values import build_permit_values
-from comity.node.intents.runs.audit_mode_counting import record_contact_columns
+from comity.node.intents.runs.audit_mode_counting import record_likely_personal_columns
 from comity.node.maintenance.audit_mode_signing import sync_audit_mode
 from comity.node.node_dir.subject_indexes import require_index_uploaded
 from comity.node.notify import lineage_outbox
@@ -110,34 +110,34 @@ routes = create_role_routes("bridge")
 
 
 @routes.post("/steps", StepResponse)
-async def submit_step(at: NodeContextParam, form: StepRequest) -> Response:
+async def submit_step(at: NodeContextParam, body: StepRequest) -> Response:
     """Submit a step's intent, or return the matching existing intent."""
-    await at.authorize_request(form)
-    if form.follows:
-        await at.authorize_request(parse_hex_id(form.follows, "follows"))
+    await at.authorize_request(body)
+    if body.follows:
+        await at.authorize_request(parse_hex_id(body.follows, "follows"))
 
     config = at.dependencies.config
 
     def run_pre_submit_checks() -> tuple[bool, list[str], list[CodedReason]]:
         sync_audit_mode(at.core)
-        is_audit_mode = is_step_in_audit_mode(at.core, form)
+        is_audit_mode = is_step_in_audit_mode(at.core, body)
         is_strict = config.require_published_rules and not is_audit_mode
-        warnings, causes = at.project_rules.check_step(at.core, form, is_strict=is_strict)
-        if form.follows:
+        warnings, causes = at.project_rules.check_step(at.core, body, is_strict=is_strict)
+        if body.follows:
             return is_audit_mode, warnings, causes
-        record_downstream_readers(at.core, form)
-        warnings += iter_open_export_warnings(at.core, form)
+        record_downstream_readers(at.core, body)
+        warnings += iter_open_export_warnings(at.core, body)
         return (
             is_audit_mode,
             warnings,
-            causes if is_audit_mode or causes else block_ungoverned_exports(at.core, form),
+            causes if is_audit_mode or causes else block_ungoverned_exports(at.core, body),
         )
 
     is_audit_mode, warnings, causes = await at.service.call(run_pre_submit_checks)
-    form = replace(form, policies=[])
+    body = replace(body, policies=[])
     if causes:
-        assets, cause = sorted({output.asset for output in form.outputs}), causes[0]
-        refusal_report = RefusalRequest(form.run, form.step, assets, f"Comity: {cause.message}", [cause.code])
+        assets, cause = sorted({output.asset for output in body.outputs}), causes[0]
+        refusal_report = RefusalRequest(body.run, body.step, assets, f"Comity: {cause.message}", [cause.code])
         await at.service.call(
             reported_refusals.remember_refusal_in_coalitions,
             at.core,
@@ -146,12 +146,12 @@ async def submit_step(at: NodeContextParam, form: StepRequest) -> Response:
         )
         response = StepResponse(intent="", outcome="refuse", causes=causes)
     elif is_audit_mode:
-        response = await _evaluate_in_audit_mode(at, form)
+        response = await _evaluate_in_audit_mode(at, body)
     else:
-        response = await api_steps.submit_and_wait(at.service, config, form)
+        response = await api_steps.submit_and_wait(at.service, config, body)
         warnings += await at.service.call(list_expiry_warnings, at.core, response.intent, at.worker)
     if at.retry_age_s is None:
-        warnings = at.project_rules.filter_new_warnings(form, warnings)
+        warnings = at.project_rules.filter_new_warnings(body, warnings)
     return build_json_response(replace(response, warnings=warnings))
 
 
@@ -204,64 +204,64 @@ async def get_compared_columns(at: NodeContextParam, intent: RecordId) -> Respon
 
 
 @routes.post("/contact-columns", ContactColumns)
-async def report_contact_columns(at: NodeContextParam, form: ContactColumns) -> Response:
+async def report_contact_columns(at: NodeContextParam, body: ContactColumns) -> Response:
     """Report which columns of an output in audit mode appear to contain personal data."""
     # A worker's token must cover the asset, just as it must when reporting a refusal.
-    await at.authorize_request(RefusalRequest("", "", [form.asset], ""))
-    return await at.call_and_respond(record_contact_columns, at.core, form)
+    await at.authorize_request(RefusalRequest("", "", [body.asset], ""))
+    return await at.call_and_respond(record_likely_personal_columns, at.core, body)
 
 
 @routes.post("/returned-columns", ReturnedColumns)
-async def report_returned_columns(at: NodeContextParam, form: ReturnedColumns) -> Response:
+async def report_returned_columns(at: NodeContextParam, body: ReturnedColumns) -> Response:
     """Report the columns that a step returned for an export."""
-    await at.authorize_request(RefusalRequest("", "", [form.asset], ""))
-    return await at.call_and_respond(record_returned_columns, at.core, form)
+    await at.authorize_request(RefusalRequest("", "", [body.asset], ""))
+    return await at.call_and_respond(record_returned_columns, at.core, body)
 
 
 @routes.post("/reads", ReadResponse)
-async def verify_input_read(at: NodeContextParam, form: ReadRequest) -> Response:
+async def verify_input_read(at: NodeContextParam, body: ReadRequest) -> Response:
     """Check whether an input's bytes may be used."""
-    await at.authorize_request(form)
-    return build_json_response(await api_steps.verify_read(at.service, form))
+    await at.authorize_request(body)
+    return build_json_response(await api_steps.verify_read(at.service, body))
 
 
 @routes.post("/table-reads", TableReadResponse)
-async def check_undeclared_table_read(at: NodeContextParam, form: TableReadRequest) -> Response:
+async def check_undeclared_table_read(at: NodeContextParam, body: TableReadRequest) -> Response:
     """Find the governed assets stored in a table that a step reads without declaring it."""
-    return await at.call_and_respond(find_undeclared_assets, at.core, form)
+    return await at.call_and_respond(find_undeclared_assets, at.core, body)
 
 
 @routes.post("/starts", StartResponse)
-async def start_output(at: NodeContextParam, form: StartRequest) -> Response:
+async def start_output(at: NodeContextParam, body: StartRequest) -> Response:
     """Start work on an output."""
-    await at.authorize_request(form)
+    await at.authorize_request(body)
     return await at.call_and_respond(
-        lambda: sealing_keys.start_output(at.core, at.dependencies.home, form, at.compute_first_sent_time())
+        lambda: sealing_keys.start_output(at.core, at.dependencies.home, body, at.compute_first_sent_time())
     )
 
 
 @routes.post("/actuations", MaterializationResponse)
-async def record_materialization(at: NodeContextParam, form: MaterializationRequest) -> Response:
+async def record_materialization(at: NodeContextParam, body: MaterializationRequest) -> Response:
     """Record a materialized output."""
-    await at.authorize_request(form)
+    await at.authorize_request(body)
     home, sharing, asset = (
         at.dependencies.home,
         at.dependencies.sharing,
-        resolve_asset_id(at.core, form.asset),
+        resolve_asset_id(at.core, body.asset),
     )
 
     def is_shared() -> bool:
         return any(asset in service.core.shares for service in at.service.list_all_services())
 
     def record_and_share_versions() -> MaterializationResponse:
-        for output in (form, *form.also):
+        for output in (body, *body.also):
             if output.subjects:
                 salts = withdrawal_periods.list_index_salts(at.core, home, output.start, output.partition)
                 require_index_uploaded(home, output.subjects, salts)
-        response = materializations.record_materialization(at.core, form, is_retry=at.retry_age_s is not None)
+        response = materializations.record_materialization(at.core, body, is_retry=at.retry_age_s is not None)
         # Do this even without an OpenLineage endpoint, because an input that is ever reported without its location
         # remains a separate dataset.
-        lineage_outbox.save_dataset_locations(at.core, form, response)
+        lineage_outbox.save_dataset_locations(at.core, body, response)
         response = replace(
             response, warnings=check_new_version_classified(at.core, asset, bytes.fromhex(response.actuation))
         )
@@ -271,7 +271,7 @@ async def record_materialization(at: NodeContextParam, form: MaterializationRequ
         try:
             for core in list_sharing_coalitions(at.core, asset):
                 shares.save_partitioning(
-                    core, at.with_core(core).dependencies.home, versions[0], form.partitioning
+                    core, at.with_core(core).dependencies.home, versions[0], body.partitioning
                 )
             return replace(response, not_shared=shares.offer_new_versions(at.core, sharing.files, versions))
         except RequestRefusedError as refusal:
@@ -281,57 +281,57 @@ async def record_materialization(at: NodeContextParam, form: MaterializationRequ
 
     response = await at.call_and_respond(record_and_share_versions)
     if is_shared():
-        partitions = [output.partition for output in (form, *form.also)]
+        partitions = [output.partition for output in (body, *body.also)]
         await at.service.run_and_log_errors(
             "this node", partial(sharing.reconcile_partitions, at.service, asset, partitions)
         )
-    if form.subjects and not form.partition:
+    if body.subjects and not body.partition:
         # The version may be a filter list whose withdrawal period is 0.
         await expire_withdrawal_periods(at.service, home)
     return response
 
 
 @routes.post("/failures", FailureResponse)
-async def report_step_failure(at: NodeContextParam, form: FailureRequest) -> Response:
+async def report_step_failure(at: NodeContextParam, body: FailureRequest) -> Response:
     """Report that a step failed."""
-    await at.authorize_request(form)
+    await at.authorize_request(body)
     if not at.dependencies.config.openlineage_url:
         return build_json_response(FailureResponse(0))
-    return await at.call_and_respond(lineage_outbox.record_step_failure, at.core, form)
+    return await at.call_and_respond(lineage_outbox.record_step_failure, at.core, body)
 
 
 @routes.post("/discards", DiscardResponse)
-async def record_discarded_result(at: NodeContextParam, form: DiscardRequest) -> Response:
+async def record_discarded_result(at: NodeContextParam, body: DiscardRequest) -> Response:
     """Record a staged result that was discarded instead of committed."""
-    await at.authorize_request(form)
+    await at.authorize_request(body)
     return await at.call_and_respond(
-        materializations.record_discard, at.core, form, is_retry=at.retry_age_s is not None
+        materializations.record_discard, at.core, body, is_retry=at.retry_age_s is not None
     )
 
 
 @routes.post("/refusals", RefusalResponse)
-async def report_step_refusal(at: NodeContextParam, form: RefusalRequest) -> Response:
+async def report_step_refusal(at: NodeContextParam, body: RefusalRequest) -> Response:
     """Report why the pipeline integration refused a step."""
-    await at.authorize_request(form)
+    await at.authorize_request(body)
     return await at.call_and_respond(
-        reported_refusals.remember_refusal_in_coalitions, at.core, form, at.compute_first_sent_time()
+        reported_refusals.remember_refusal_in_coalitions, at.core, body, at.compute_first_sent_time()
     )
 
 
 @routes.post("/publications", GovernanceSummary)
-async def record_publication(at: NodeContextParam, form: PublicationRequest) -> Response:
+async def record_publication(at: NodeContextParam, body: PublicationRequest) -> Response:
     """Record that a version is being copied to partners."""
-    await at.authorize_request(form)
+    await at.authorize_request(body)
     return await at.call_and_respond(
-        copies.update_wildcard_copy, at.core, at.dependencies.home, parse_record_id(form.actuation), form
+        copies.update_wildcard_copy, at.core, at.dependencies.home, parse_record_id(body.actuation), body
     )
 
 
 @routes.post("/releases", ReleaseResponse)
-async def check_release(at: NodeContextParam, form: ReleaseRequest) -> Response:
+async def check_release(at: NodeContextParam, body: ReleaseRequest) -> Response:
     """Check whether a member may receive a copy of a version."""
-    await at.authorize_request(form)
-    return await at.call_and_respond(copies.authorize_copy, at.core, parse_record_id(form.actuation), form)
+    await at.authorize_request(body)
+    return await at.call_and_respond(copies.authorize_copy, at.core, parse_record_id(body.actuation), body)
 
 
 @routes.get("/kept-results", list[RetainedVersions])
@@ -358,30 +358,30 @@ async def list_out_of_date_versions(
 
 
 @routes.post("/deletions", DeletionResponse)
-async def record_version_deletion(at: NodeContextParam, form: DeletionRequest) -> Response:
+async def record_version_deletion(at: NodeContextParam, body: DeletionRequest) -> Response:
     """Record that a store has deleted all files of an out-of-date version."""
-    if at.worker is not None and form.place == "store":
+    if at.worker is not None and body.place == "store":
         raise RequestRefusedError(
             "outside_of_token", "Only the operator can confirm that your organization's files were deleted."
         )
-    await at.authorize_request(form)
-    if form.place == "store":
+    await at.authorize_request(body)
+    if body.place == "store":
         at.dependencies.runners.delete_extracts()
-    return await at.call_and_respond(out_of_date_versions.record_deletion, at.core, form)
+    return await at.call_and_respond(out_of_date_versions.record_deletion, at.core, body)
 
 
 @routes.post("/explanations", ExplainResponse)
 async def predict_step_decision(
-    at: NodeContextParam, form: StepRequest, tier: Tier | None = None
+    at: NodeContextParam, body: StepRequest, tier: Tier | None = None
 ) -> Response:
     """Predict the decision on a step without submitting it."""
-    await at.authorize_request(form)
-    await api_steps.prefetch_step_inputs(at.service, add_candidate_input_partitions(form))
+    await at.authorize_request(body)
+    await api_steps.prefetch_step_inputs(at.service, add_candidate_input_partitions(body))
     reachable = at.service.get_reachable_members()
 
     def build_explanation() -> ExplainResponse:
         defaults = api_steps.get_step_defaults(at.core, at.dependencies.config)
-        return explain_step(at.core, form, defaults, reachable, tier)
+        return explain_step(at.core, body, defaults, reachable, tier)
 
     return await at.call_and_respond(build_explanation)
 
@@ -405,17 +405,17 @@ async def get_partner_assets(
 
 
 @routes.post("/checks", CheckResponse)
-async def record_check_result(at: NodeContextParam, form: CheckRequest) -> Response:
+async def record_check_result(at: NodeContextParam, body: CheckRequest) -> Response:
     """Record the result of a check on a version."""
-    await at.authorize_request(form)
+    await at.authorize_request(body)
     return await at.call_and_respond(
-        lambda: verifications.record_check_in_coalitions(at.core, form, at.compute_first_sent_time())
+        lambda: verifications.record_check_in_coalitions(at.core, body, at.compute_first_sent_time())
     )
 
 
 @routes.post("/values", PermitValues)
-async def get_obligation_keys_and_lists(at: NodeContextParam, form: PermitValuesRequest) -> Response:
+async def get_obligation_keys_and_lists(at: NodeContextParam, body: PermitValuesRequest) -> Response:
     """Get the keys and lists that a permit's obligations require."""
-    intent = parse_hex_id(form.intent, "intent")
+    intent = parse_hex_id(body.intent, "intent")
     await at.authorize_request(intent)
     return await at.call_and_respond(build_permit_values, at.core, at.dependencies.home, intent)

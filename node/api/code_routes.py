@@ -19,12 +19,12 @@ async def list_recent_code_statements(at: CoalitionContextParam) -> Response:
 
 
 @routes.post("/code", list[AssetCodeDetails])
-async def get_code_review_status(at: CoalitionContextParam, form: CodeRequest) -> Response:
+async def get_code_review_status(at: CoalitionContextParam, body: CodeRequest) -> Response:
     """Get the authors and reviews of an asset's code, and the files changed since its last review."""
-    return await at.call_and_respond(inspect_code, at.core, form)
+    return await at.call_and_respond(inspect_code, at.core, body)
 
 
 @operator_routes.post("/code/files", list[AssetCodeDetails])
-async def store_code_file_lists(at: CoalitionContextParam, form: CodeRequest) -> Response:
+async def store_code_file_lists(at: CoalitionContextParam, body: CodeRequest) -> Response:
     """Store the file lists of a reviewed checkout, so that later responses can show what changed."""
-    return await at.call_and_respond(save_and_inspect_code, at.core, form)
+    return await at.call_and_respond(save_and_inspect_code, at.core, body)

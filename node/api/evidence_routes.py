@@ -24,9 +24,9 @@ routes = create_role_routes("bridge")
 
 
 @routes.post("/challenges", list[CoalitionChallenges])
-async def get_step_challenges(at: NodeContextParam, form: ChallengesRequest) -> Response:
+async def get_step_challenges(at: NodeContextParam, body: ChallengesRequest) -> Response:
     """Get the challenges that a step's evidence must respond to."""
-    intent = parse_hex_id(form.intent, "intent")
+    intent = parse_hex_id(body.intent, "intent")
     await at.authorize_request(intent)
     await at.service.call(
         lambda: get_tracked_intent(at.core.coalitions.find_core_with_record(intent, at.core), intent)
@@ -39,8 +39,8 @@ async def get_step_challenges(at: NodeContextParam, form: ChallengesRequest) -> 
             at.service.get_service_for_core(core),
             core.identity.signing_identity.signer.key_id.hex(),
         )
-        if form.certificate:
-            records = await request_challenges(service, ChallengeRequestFrame(form.certificate, form.key))
+        if body.certificate:
+            records = await request_challenges(service, ChallengeRequestFrame(body.certificate, body.key))
             ids, wrapped = [record.id for record in records], [record.body.wrapped for record in records]
         else:
             ids, wrapped = await ensure_recent_challenges(service), []
@@ -55,9 +55,9 @@ async def get_step_challenges(at: NodeContextParam, form: ChallengesRequest) -> 
 
 
 @routes.post("/evidence", EvidenceResponse)
-async def submit_evidence(at: NodeContextParam, form: EvidenceRequest) -> Response:
+async def submit_evidence(at: NodeContextParam, body: EvidenceRequest) -> Response:
     """Submit new evidence for an intent."""
-    intent = parse_hex_id(form.intent, "intent")
+    intent = parse_hex_id(body.intent, "intent")
     await at.authorize_request(intent)
 
     def record_evidence() -> EvidenceResponse:
@@ -65,10 +65,10 @@ async def submit_evidence(at: NodeContextParam, form: EvidenceRequest) -> Respon
         declared_sources = evidence.collect_source_digests(
             get_tracked_intent(core, intent).intent.body.classes
         )
-        sources = declared_sources.intersection(parse_hex_id(text, "sources") for text in form.sources)
-        challenge_ids = [parse_hex_id(text, "challenges") for text in form.challenges]
+        sources = declared_sources.intersection(parse_hex_id(text, "sources") for text in body.sources)
+        challenge_ids = [parse_hex_id(text, "challenges") for text in body.challenges]
         attestation_record = attestations.sign_attestation(
-            core, intent, form.context, sources, challenge_ids, form.context_key, form.quoted
+            core, intent, body.context, sources, challenge_ids, body.context_key, body.quoted
         )
         attestations.replace_evidence(
             core, intent, attestation_record, lapsed=intent_submission.has_lapsed_permit(core, intent)

@@ -221,9 +221,9 @@ class _Connection(TCPServer):
 class _OpenConnections:
     """A listener's open connections, oldest first, and the number of connections that are waiting for a free slot."""
 
-    def __init__(self, most: int, answer_s: float) -> None:
-        self._connections_max = most
-        self.send_timeout_s = answer_s
+    def __init__(self, connections_max: int, send_timeout_s: float) -> None:
+        self._connections_max = connections_max
+        self.send_timeout_s = send_timeout_s
         self._open: dict[_Connection, None] = {}
         self._slot_freed = trio.Event()
         self._waiting_count = 0

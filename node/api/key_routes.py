@@ -39,21 +39,21 @@ reader_routes = create_role_routes("reader")
 
 
 @routes.post("/keys", KeysResponse)
-async def get_input_keys(at: NodeContextParam, form: KeysRequest) -> Response:
+async def get_input_keys(at: NodeContextParam, body: KeysRequest) -> Response:
     """Get the keys for sealed inputs from the members that wrote them."""
     # A worker can get keys only under its own intents, and can check only versions that it could copy.
     await at.authorize_request(
-        ReleaseRequest(form.to_check, "") if form.to_check else parse_hex_id(form.intent, "intent")
+        ReleaseRequest(body.to_check, "") if body.to_check else parse_hex_id(body.intent, "intent")
     )
     home = at.dependencies.home
-    if form.to_check:
+    if body.to_check:
         worker = at.worker.name if at.worker is not None else ""
         return build_json_response(
             KeysResponse(
-                [await at.service.call(sealing_keys.release_key_for_check, at.core, home, form, worker)]
+                [await at.service.call(sealing_keys.release_key_for_check, at.core, home, body, worker)]
             )
         )
-    required_keys = await at.service.call(sealing_keys.prepare_input_keys, at.core, home, form)
+    required_keys = await at.service.call(sealing_keys.prepare_input_keys, at.core, home, body)
     response = KeysResponse(required_keys.wrapped)
     for core, writer, request in required_keys.requests:
         if writer in response.waits_for:
@@ -91,7 +91,7 @@ async def _fetch_keys_from_writer(service: CoalitionService, writer: str, reques
 
 
 @reader_routes.post("/sealed-versions", SealedVersions)
-async def check_sealed_versions(at: NodeContextParam, form: SealedVersions) -> Response:
+async def check_sealed_versions(at: NodeContextParam, body: SealedVersions) -> Response:
     """Check which of the given versions from your organization must be sealed."""
 
     def is_sealed(version: bytes) -> bool | None:
@@ -101,6 +101,6 @@ async def check_sealed_versions(at: NodeContextParam, form: SealedVersions) -> R
             return None
         return record.member == core.identity.member and must_be_sealed(core, record)
 
-    sealed = {id_: await at.service.call(is_sealed, parse_hex_id(id_, "versions")) for id_ in form.versions}
+    sealed = {id_: await at.service.call(is_sealed, parse_hex_id(id_, "versions")) for id_ in body.versions}
     unknown = [id_ for id_ in sealed if sealed[id_] is None]
     return build_json_response(SealedVersions([id_ for id_ in sealed if sealed[id_]], unknown))

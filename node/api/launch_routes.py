@@ -31,51 +31,51 @@ routes = create_role_routes("bridge")
 
 
 @routes.post("/launches", LaunchResponse)
-async def request_launch_decisions(at: NodeContextParam, form: LaunchRequest) -> Response:
+async def request_launch_decisions(at: NodeContextParam, body: LaunchRequest) -> Response:
     """Request decisions on a run's steps before the run is launched."""
-    await at.authorize_request(form)
-    launches.validate_launch_size(form)
+    await at.authorize_request(body)
+    launches.validate_launch_size(body)
     service, core, config, repeats = at.service, at.core, at.dependencies.config, at.refused_repeats
     try:
         await prefetch_step_inputs(
-            service, *(launches.build_step_request(form, unit) for unit in (*form.steps, *form.later))
+            service, *(launches.build_step_request(body, unit) for unit in (*body.steps, *body.later))
         )
     except RequestRefusedError as exc:
         if exc.code != "governance_missing":
             raise
     defaults = await service.call(get_step_defaults, core, config)
     responses = [
-        await service.call(launches.submit_launched_step, core, form, unit, defaults, repeats)
-        for unit in form.steps
+        await service.call(launches.submit_launched_step, core, body, unit, defaults, repeats)
+        for unit in body.steps
     ]
-    settled = await _wait_for_decisions(service, responses, min(form.wait_s, config.wait_max_s))
+    settled = await _wait_for_decisions(service, responses, min(body.wait_s, config.wait_max_s))
     decided = await service.call(
         lambda: [
             held_run_updates.adjust_response_for_launch(
-                core, response, has_device=any(has_device_evidence(c, form.context) for c in core.coalitions)
+                core, response, has_device=any(has_device_evidence(c, body.context) for c in core.coalitions)
             )
             for response in settled
         ]
     )
-    pairs = list(zip(form.steps, decided, strict=True))
-    await service.call(launches.record_recurring_refusals, core, form, pairs, defaults, repeats)
-    held_already = await service.call(held_run_updates.update_held_run, core, form, pairs)
+    pairs = list(zip(body.steps, decided, strict=True))
+    await service.call(launches.record_recurring_refusals, core, body, pairs, defaults, repeats)
+    held_already = await service.call(held_run_updates.update_held_run, core, body, pairs)
     reachable = service.get_reachable_members()
     later = [
-        await service.call(launches.explain_launched_step, core, form, unit, defaults, reachable)
-        for unit in form.later
+        await service.call(launches.explain_launched_step, core, body, unit, defaults, reachable)
+        for unit in body.later
     ]
     return build_json_response(LaunchResponse(decided, later, held_already))
 
 
 @routes.post("/launches/standings", list[HeldRunStatus])
-async def get_run_statuses(at: NodeContextParam, form: RunStatusRequest) -> Response:
+async def get_run_statuses(at: NodeContextParam, body: RunStatusRequest) -> Response:
     """Get the status of held runs."""
-    if len(form.runs) > RUNS_PER_REQUEST_MAX:
+    if len(body.runs) > RUNS_PER_REQUEST_MAX:
         raise RequestRefusedError(
             "form_invalid", f"The request field `runs` can have at most {RUNS_PER_REQUEST_MAX} entries.", 422
         )
-    return build_json_response([await at.service.call(_get_run_status, at, run) for run in form.runs])
+    return build_json_response([await at.service.call(_get_run_status, at, run) for run in body.runs])
 
 
 @routes.get("/launches/held", list[str])
@@ -85,10 +85,10 @@ async def list_held_runs(at: NodeContextParam) -> Response:
 
 
 @routes.post("/launches/ended", AbandonRunResponse)
-async def abandon_held_run(at: NodeContextParam, form: AbandonRunRequest) -> Response:
+async def abandon_held_run(at: NodeContextParam, body: AbandonRunRequest) -> Response:
     """End a held run, and withdraw any of its intents that no other run is waiting for."""
-    await at.authorize_request(form)
-    return await at.call_and_respond(held_run_updates.cancel_held_run, at.core, form.run)
+    await at.authorize_request(body)
+    return await at.call_and_respond(held_run_updates.cancel_held_run, at.core, body.run)
 
 
 def _get_run_status(at: RequestContext, run: str) -> HeldRunStatus:

@@ -25,8 +25,8 @@ CONNECTIONS_MAX: Final = 16
 class MetricsApp:
     """An ASGI application that serves only `GET /metrics`."""
 
-    def __init__(self, facts: MetricsExporter) -> None:
-        self._metrics_collector = facts
+    def __init__(self, metrics_collector: MetricsExporter) -> None:
+        self._metrics_collector = metrics_collector
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         del receive

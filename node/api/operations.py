@@ -57,7 +57,7 @@ class BodyContent(NamedTuple):
 class HandlerParameters:
     """A route handler's parameters, grouped by the part of the request that provides their values."""
 
-    def __init__(self, function: Function, in_path: Iterable[str]) -> None:
+    def __init__(self, function: Function, path_parameter_names: Iterable[str]) -> None:
         self._function = function
         self._request_parameter_names: list[str] = []
         self.resolved_parameters: dict[str, HandlerParameters] = {}
@@ -73,10 +73,10 @@ class HandlerParameters:
                 if isinstance(annotation, FromRequest)
             ]
             if markers:
-                self.resolved_parameters[name] = HandlerParameters(markers[0].resolver, in_path)
+                self.resolved_parameters[name] = HandlerParameters(markers[0].resolver, path_parameter_names)
             elif hint is Request:
                 self._request_parameter_names.append(name)
-            elif name in in_path:
+            elif name in path_parameter_names:
                 path.append((name, hint))
             elif is_dataclass(hint):
                 self.body_parameter = name, cast("type", hint)

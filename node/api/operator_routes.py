@@ -51,10 +51,10 @@ class SubmitRecordRequest:
 
 
 @routes.post("/records", SubmitRecordResponse)
-async def submit_signed_record(at: NodeContextParam, form: SubmitRecordRequest) -> Response:
+async def submit_signed_record(at: NodeContextParam, body: SubmitRecordRequest) -> Response:
     """Submit a signed record, such as an approval, credential, or revocation."""
     try:
-        data = base64.b64decode(form.record, validate=True)
+        data = base64.b64decode(body.record, validate=True)
     except ValueError as exc:
         raise RequestRefusedError(
             "form_invalid", "The request field `record` is not valid base64.", 422
@@ -77,9 +77,9 @@ async def _select_record_coalition(at: RequestContext, data: bytes) -> RequestCo
 
 
 @routes.post("/looks", list[ResultPreviewSection])
-async def preview_result_rows(at: CoalitionContextParam, form: ResultPreviewRequest) -> Response:
+async def preview_result_rows(at: CoalitionContextParam, body: ResultPreviewRequest) -> Response:
     """Show a result's rows to a person who can approve it, and record the preview."""
-    response = build_json_response(await preview_result(at.service, at.dependencies.runners, form))
+    response = build_json_response(await preview_result(at.service, at.dependencies.runners, body))
     response.headers["cache-control"] = "no-store"
     return response
 
@@ -92,30 +92,30 @@ async def list_withheld_rows(at: CoalitionContextParam, asset: str = "", skip: U
 
 
 @routes.post("/intents/withdrawals", WithdrawalResponse)
-async def withdraw_intent(at: NodeContextParam, form: WithdrawalRequest) -> Response:
+async def withdraw_intent(at: NodeContextParam, body: WithdrawalRequest) -> Response:
     """Withdraw an undecided intent."""
-    at = await at.select_coalition_by_subject(form.record)
-    return await at.call_and_respond(steps.withdraw_intent, at.core, parse_record_id(form.record))
+    at = await at.select_coalition_by_subject(body.record)
+    return await at.call_and_respond(steps.withdraw_intent, at.core, parse_record_id(body.record))
 
 
 @routes.post("/verifications", VerificationResponse)
-async def publish_verification(at: NodeContextParam, form: VerificationRequest, request: Request) -> Response:
+async def publish_verification(at: NodeContextParam, body: VerificationRequest, request: Request) -> Response:
     """Publish your organization's verification result for a version."""
     # A failure in one coalition is also reported in the others, but partners see the reason only in their own.
     matching_cores = (
-        await at.service.call(find_cores_with_subject, at.core, form.name)
+        await at.service.call(find_cores_with_subject, at.core, body.name)
         if at.service.other_services
         else []
     )
-    if form.outcome == "failed" and matching_cores and COALITION_HEADER not in request.headers:
+    if body.outcome == "failed" and matching_cores and COALITION_HEADER not in request.headers:
         at = at.with_core(min(matching_cores, key=lambda core: not core.is_sole_member))
     else:
-        at = await at.select_request_coalition(request, form.name)
-    return await at.call_and_respond(verifications.record_verification, at.core, form)
+        at = await at.select_request_coalition(request, body.name)
+    return await at.call_and_respond(verifications.record_verification, at.core, body)
 
 
 @routes.post("/verifications/withdrawals", WithdrawalResponse)
-async def withdraw_verification(at: NodeContextParam, form: WithdrawalRequest) -> Response:
+async def withdraw_verification(at: NodeContextParam, body: WithdrawalRequest) -> Response:
     """Withdraw a report that this node published about a version."""
-    at = await at.select_coalition_by_subject(form.record)
-    return await at.call_and_respond(verifications.withdraw_report, at.core, parse_record_id(form.record))
+    at = await at.select_coalition_by_subject(body.record)
+    return await at.call_and_respond(verifications.withdraw_report, at.core, parse_record_id(body.record))

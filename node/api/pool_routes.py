@@ -102,40 +102,40 @@ async def list_offered_tables(at: NodeContextParam, request: Request) -> Respons
 
 
 @routes.post("/questions", PooledQueryEntry)
-async def create_pooled_query(at: NodeContextParam, form: PooledQueryRequest, request: Request) -> Response:
+async def create_pooled_query(at: NodeContextParam, body: PooledQueryRequest, request: Request) -> Response:
     """Sign a pooled query for the sites. Each site compiles the SQL itself."""
-    await at.authorize_request(form)
-    core, config = (await _select_table_coalition(at, request, form.table)).core, at.dependencies.config
+    await at.authorize_request(body)
+    core, config = (await _select_table_coalition(at, request, body.table)).core, at.dependencies.config
     return await at.call_and_respond(
         lambda: listings.build_query_entry(
-            core, requester.submit_query(core, form, get_step_defaults(core, config))
+            core, requester.submit_query(core, body, get_step_defaults(core, config))
         )
     )
 
 
 @routes.post("/site-answers", CollectResponse)
-async def request_site_response(at: NodeContextParam, form: CollectRequest) -> Response:
+async def request_site_response(at: NodeContextParam, body: CollectRequest) -> Response:
     """Request a site's response to a pooled query."""
     at = at.with_core(
         await at.service.call(
-            at.core.coalitions.find_core_with_record, parse_record_id(form.question), at.core
+            at.core.coalitions.find_core_with_record, parse_record_id(body.question), at.core
         )
     )
-    pooled_query = await at.service.call(requester.require_own_query, at.core, form.question)
+    pooled_query = await at.service.call(requester.require_own_query, at.core, body.question)
     await at.authorize_request(PooledQueryRequest(pooled_query.body.table, pooled_query.body.sql))
-    if form.intent:
-        await at.authorize_request(parse_record_id(form.intent))
+    if body.intent:
+        await at.authorize_request(parse_record_id(body.intent))
     return build_json_response(
-        await requester.fetch_site_response(at.service, at.dependencies.site, pooled_query, form)
+        await requester.fetch_site_response(at.service, at.dependencies.site, pooled_query, body)
     )
 
 
 @routes.post("/pooled", PooledResultResponse)
-async def store_pooled_result(at: NodeContextParam, form: PooledResultRequest) -> Response:
+async def store_pooled_result(at: NodeContextParam, body: PooledResultRequest) -> Response:
     """Store the result of a pooled query, and get the records for its proof."""
-    await at.authorize_request(ReleaseRequest(form.version, ""))
-    core, version = await at.service.call(requester.save_pooled_result, at.core, at.dependencies.home, form)
-    if not form.with_bundle:
+    await at.authorize_request(ReleaseRequest(body.version, ""))
+    core, version = await at.service.call(requester.save_pooled_result, at.core, at.dependencies.home, body)
+    if not body.with_bundle:
         return build_json_response(PooledResultResponse())
     await fetch_lineage(at.with_core(core).service, version.id.hex())
     return await at.call_and_respond(
@@ -144,17 +144,17 @@ async def store_pooled_result(at: NodeContextParam, form: PooledResultRequest) -
 
 
 @operator_routes.post("/offers", OwnOffer)
-async def offer_table(at: NodeContextParam, form: OfferRequest, request: Request) -> Response:
+async def offer_table(at: NodeContextParam, body: OfferRequest, request: Request) -> Response:
     """Offer a table for pooled queries, if it matches the table definition."""
-    at = await _select_table_coalition(at, request, form.table)
-    return build_json_response(await at.dependencies.site.create_offer(at.service, form))
+    at = await _select_table_coalition(at, request, body.table)
+    return build_json_response(await at.dependencies.site.create_offer(at.service, body))
 
 
 @operator_routes.post("/offer-changes", OwnOffer)
-async def update_offer(at: NodeContextParam, form: OfferChangeRequest, request: Request) -> Response:
+async def update_offer(at: NodeContextParam, body: OfferChangeRequest, request: Request) -> Response:
     """Withdraw an offer, or accept the loss of its response history."""
-    at = await _select_table_coalition(at, request, form.table, prefer_own_offer=True)
-    return build_json_response(await at.dependencies.site.update_offer(at.service, form))
+    at = await _select_table_coalition(at, request, body.table, prefer_own_offer=True)
+    return build_json_response(await at.dependencies.site.update_offer(at.service, body))
 
 
 @operator_routes.get("/offers", list[OwnOffer])

@@ -66,17 +66,17 @@ operator_routes = create_role_routes("operator")
 
 
 @operator_routes.post("/shares", list[ShareState])
-async def update_share(at: NodeContextParam, request: Request, form: ShareRequest) -> Response:
+async def update_share(at: NodeContextParam, request: Request, body: ShareRequest) -> Response:
     """Start or stop sharing an asset. Stopping applies to all coalitions unless you specify one."""
     if request.headers.get(COALITION_HEADER):
         contexts = [await at.select_request_coalition(request)]
     else:
         await at.dependencies.open_joined_coalitions()
-        contexts = list(map(at.with_core, await at.service.call(_select_share_cores, at.core, form)))
-    sharing, asset = at.dependencies.sharing, resolve_asset_id(at.core, form.asset)
+        contexts = list(map(at.with_core, await at.service.call(_select_share_cores, at.core, body)))
+    sharing, asset = at.dependencies.sharing, resolve_asset_id(at.core, body.asset)
     for coalition_context in contexts:
         await at.service.call(
-            shares.update_share, coalition_context.core, coalition_context.dependencies.home, form
+            shares.update_share, coalition_context.core, coalition_context.dependencies.home, body
         )
     await sharing.remove_unshared_files(at.service)
     await sharing.reconcile_asset(at.service, asset)
@@ -167,10 +167,10 @@ async def list_partner_files(at: NodeContextParam, intent: RecordId, asset: str)
 
 
 @routes.post("/file-ranges", BodyContent(BINARY_MEDIA_TYPE, {"type": "string", "format": "binary"}))
-async def fetch_file_range(at: NodeContextParam, form: FetchRangeRequest) -> Response:
+async def fetch_file_range(at: NodeContextParam, body: FetchRangeRequest) -> Response:
     """Fetch a byte range of a step's input files, exactly as their writer sends it (docs/spec/sharing.md)."""
-    await at.authorize_request(parse_hex_id(form.intent, "intent"))
-    held_permit, writer, range_request = await at.service.call(fetches.build_file_request, at.core, form)
+    await at.authorize_request(parse_hex_id(body.intent, "intent"))
+    held_permit, writer, range_request = await at.service.call(fetches.build_file_request, at.core, body)
     service, store_terms = (
         at.service.get_service_for_core(held_permit.core),
         partial(_store_share_terms, at.with_core(held_permit.core), range_request.permit),

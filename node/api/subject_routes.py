@@ -35,14 +35,14 @@ reader_routes = create_role_routes("reader")
 
 
 @routes.post("/subject-keys", IndexKeyResponse)
-async def get_subject_index_key(at: NodeContextParam, form: IndexKeyRequest) -> Response:
+async def get_subject_index_key(at: NodeContextParam, body: IndexKeyRequest) -> Response:
     """Get the key for a version's data subject index."""
-    await at.authorize_request(await at.service.call(_find_intent_for_start, at.core, form.start))
+    await at.authorize_request(await at.service.call(_find_intent_for_start, at.core, body.start))
     home = at.dependencies.home
 
     def derive_index_key() -> IndexKeyResponse:
         data_keys.ensure_data_secret(home)
-        salt = list_index_salts(at.core, home, form.start, form.partition)[0]
+        salt = list_index_salts(at.core, home, body.start, body.partition)[0]
         return IndexKeyResponse(salt, data_keys.derive_data_key(home, salt).hex())
 
     # The worker thread runs one call at a time, so two steps can never create two different secrets.
@@ -50,10 +50,10 @@ async def get_subject_index_key(at: NodeContextParam, form: IndexKeyRequest) -> 
 
 
 @routes.post("/subject-indexes", IndexPartResponse)
-async def upload_subject_index_part(at: NodeContextParam, form: IndexPartRequest) -> Response:
+async def upload_subject_index_part(at: NodeContextParam, body: IndexPartRequest) -> Response:
     """Upload part of a version's data subject index."""
-    await at.authorize_request(await at.service.call(_find_intent_for_start, at.core, form.start))
-    complete = await trio.to_thread.run_sync(subject_indexes.write_index_chunk, at.dependencies.home, form)
+    await at.authorize_request(await at.service.call(_find_intent_for_start, at.core, body.start))
+    complete = await trio.to_thread.run_sync(subject_indexes.write_index_chunk, at.dependencies.home, body)
     return build_json_response(IndexPartResponse(complete))
 
 

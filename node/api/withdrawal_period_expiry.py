@@ -22,13 +22,13 @@ continues in the next run.
 
 
 async def expire_withdrawal_periods(
-    service: CoalitionService, home: NodeDirectory, seconds: float = EXPIRY_TIMEOUT_S
+    service: CoalitionService, home: NodeDirectory, timeout_s: float = EXPIRY_TIMEOUT_S
 ) -> None:
     """Mark versions as out of date if their withdrawal period has expired, in all of the node's coalitions.
 
-    Stop once `seconds` have elapsed, even if the work is not finished.
+    Stop once `timeout_s` have elapsed, even if the work is not finished.
     """
-    with trio.move_on_after(seconds):
+    with trio.move_on_after(timeout_s):
         await service.run_and_log_errors(
             "this node",
             partial(run_generator_incrementally, service, enforce_withdrawal_periods(service.core, home)),

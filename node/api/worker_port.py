@@ -63,8 +63,10 @@ def configure_connection_limit() -> int:
 class WorkerAccessMiddleware(AccessControlMiddleware):
     """ASGI middleware that authenticates workers' requests against the worker tokens in the node directory."""
 
-    def __init__(self, app: App, home: NodeDirectory, clock: Clock, facts: MetricsExporter) -> None:
-        super().__init__(app, {}, facts.count_request, body_s=BODY_TIMEOUT_S)
+    def __init__(
+        self, app: App, home: NodeDirectory, clock: Clock, metrics_collector: MetricsExporter
+    ) -> None:
+        super().__init__(app, {}, metrics_collector.count_request, body_timeout_s=BODY_TIMEOUT_S)
         self._home = home
         self._clock = clock
 

@@ -95,16 +95,16 @@ class AdverseFinding:
         )
         return " ".join((first, *(f"{name}={value}" for name, value in details.items() if value)))
 
-    def format_sentence(self, past: GovernanceHistory) -> str:
+    def format_sentence(self, history: GovernanceHistory) -> str:
         """Describe the finding in a sentence that starts with a lowercase letter."""
-        body, header, messages = self.record.body, self.record.header, past.wording
+        body, header, messages = self.record.body, self.record.header, history.wording
         reason, since = getattr(body, "reason", ""), getattr(body, "compromised_since", 0)
         kind = self.target.header.kind
         is_withdrawn = self.what == "revoked" and kind in ("observation", "intent", "offer")
         event, has_reason = "withdrawn" if is_withdrawn else self.what, reason not in ("", "withdrawn")
         return messages(
             "adverse.sentence",
-            record=_describe_record(self.target, past),
+            record=_describe_record(self.target, history),
             event=messages.sections["event"].get(event) or messages("adverse.event", what=event),
             at=format_utc_timestamp(header.at),
             member=header.member,
@@ -116,18 +116,18 @@ class AdverseFinding:
         )
 
 
-def _describe_record(record: StoredRecord, past: GovernanceHistory) -> str:
-    kind, short_id, messages = record.header.kind, record.id.hex()[:16], past.wording
+def _describe_record(record: StoredRecord, history: GovernanceHistory) -> str:
+    kind, short_id, messages = record.header.kind, record.id.hex()[:16], history.wording
     if kind == "credential":
-        return messages("record.credential", holder=past.describe_credential_holder(record.id)[0])
+        return messages("record.credential", holder=history.describe_credential_holder(record.id)[0])
     if kind == "offer":
         return messages("record.offer", id=short_id, table=record.body.table)
     if kind == "actuation":
         return messages("record.version", id=short_id, asset=unescape_asset_names(record.body.asset))
     if kind == "observation" and record.body.claim in OUTCOMES:
         key = "record.authorship" if record.body.claim == AUTHORED else "record.review"
-        return messages(key, id=short_id, signer=past.describe_signer(record))
-    if kind == "observation" and (approver := past.describe_approver(record)):
+        return messages(key, id=short_id, signer=history.describe_signer(record))
+    if kind == "observation" and (approver := history.describe_approver(record)):
         is_decline = record.body.claim in (DECLINED, COPY_DECLINED)
         return messages("record.decline" if is_decline else "record.approval", name=approver)
     return messages(
@@ -156,11 +156,11 @@ class _LazyVerifiedRecords(dict[bytes, Any]):
 class AdverseRecordFinder:
     """Finds the valid revocations, invalidations, and other adverse records that count against given records.
 
-    `against` is a function that returns every record that refers to a given record ID, regardless of who wrote it.
+    `lookup_related_records` is a function that returns every record that refers to a given record ID, regardless of who wrote it.
     """
 
-    def __init__(self, past: GovernanceHistory, against: RelatedRecordLookup) -> None:
-        self._past, self._lookup_related_records = past, against
+    def __init__(self, history: GovernanceHistory, lookup_related_records: RelatedRecordLookup) -> None:
+        self._history, self._lookup_related_records = history, lookup_related_records
         self._directory: KeyDirectory | None = None
         self._verified_authorities: dict[bytes, AnyRecord] = {}
         self._findings_by_record: dict[bytes, list[AdverseFinding]] = {}
@@ -199,7 +199,7 @@ class AdverseRecordFinder:
                 build_vote_context(
                     verified_records[vote.id].as_type(Vote),
                     verified_records,
-                    self._past.build_epoch_governance(vote.body.epoch),
+                    self._history.build_epoch_governance(vote.body.epoch),
                 )
                 for vote in distinct_votes
             )
@@ -209,18 +209,20 @@ class AdverseRecordFinder:
     def format_permit_vouchers(self, permit: Permit, group: PartitionGroup) -> Iterator[str]:
         """Yield the vouchers that a permit relies on for one partition group, formatted for the `vouched_by` field."""
         vote_request = (
-            self._past.find(permit.ask) if self._past.recognizes_other_coalitions(permit.epoch) else None
+            self._history.find(permit.ask)
+            if self._history.recognizes_other_coalitions(permit.epoch)
+            else None
         )
         if vote_request is None:
             return
         verified_records = _LazyVerifiedRecords(self._find_verified)
         for row in build_voucher_rows(
             list_vouched_origins(
-                permit, [group], verified_records.get, self._past.build_epoch_governance(permit.epoch)
+                permit, [group], verified_records.get, self._history.build_epoch_governance(permit.epoch)
             )
         ):
             asset, signers = unescape_asset_names(row["asset"]), " ".join(row["signers"])
-            yield self._past.wording(
+            yield self._history.wording(
                 "name.voucher",
                 name=row["name"],
                 coalition=row["coalition"][:16],
@@ -240,7 +242,7 @@ class AdverseRecordFinder:
     def _list_authority_chain(self, authority: bytes | None) -> list[StoredRecord]:
         """Return the certificate or credential with the ID `authority`, followed by the credentials above it."""
         links: list[StoredRecord] = []
-        while authority is not None and len(links) <= CHAIN_MAX and (link := self._past.find(authority)):
+        while authority is not None and len(links) <= CHAIN_MAX and (link := self._history.find(authority)):
             links.append(link)
             authority = link.authority
         return links
@@ -282,7 +284,7 @@ class AdverseRecordFinder:
 
         Return an empty list if they don't, or if the report or its signer's authority has been withdrawn.
         """
-        rules = self._past.get_latest_policy_records()
+        rules = self._history.get_latest_policy_records()
         for link in trace_report_credentials(report, self._verified_authorities):
             adverse = (
                 self._verify_stored_record(record)
@@ -290,7 +292,8 @@ class AdverseRecordFinder:
                 if record.header.kind in REVOKING_KINDS
             )
             if any(
-                record and is_effective_revocation(record, link, self._verified_authorities, self._past.now)
+                record
+                and is_effective_revocation(record, link, self._verified_authorities, self._history.now)
                 for record in adverse
             ):
                 return []
@@ -298,12 +301,12 @@ class AdverseRecordFinder:
             return []
         observers = frozenset[str](name for policy in rules[1:] for name in policy.body.observers)
         reporting_rights = ReportingRights(
-            self._past.get_latest_epoch(), rules[0].body, observers, self._verified_authorities
+            self._history.get_latest_epoch(), rules[0].body, observers, self._verified_authorities
         )
         return rules if may_report(report, target, reporting_rights) else []
 
     def _find_verified(self, record_id: bytes) -> AnyRecord | None:
-        record = self._past.find(record_id)
+        record = self._history.find(record_id)
         return self._verify_stored_record(record) if record else None
 
     def _verify_stored_record(self, record: StoredRecord) -> AnyRecord | None:
@@ -313,7 +316,7 @@ class AdverseRecordFinder:
         """
         if self._directory is None:
             self._directory = KeyDirectory()
-            for epoch in self._past.epochs.values():
+            for epoch in self._history.epochs.values():
                 self._directory.add_member_keys(epoch.members)
         try:
             for link in reversed(self._list_authority_chain(record.authority)):

@@ -41,9 +41,9 @@ class ReportBundleBuilder:
     """
 
     def __init__(
-        self, store: HistoryReader, past: GovernanceHistory, fetch: Callable[[Sequence[bytes]], None]
+        self, store: HistoryReader, history: GovernanceHistory, fetch: Callable[[Sequence[bytes]], None]
     ) -> None:
-        self._store, self._past, self._fetch = store, past, fetch
+        self._store, self._history, self._fetch = store, history, fetch
         self.unprovable: set[bytes] = set()
         self.fetch_count = 0
         stored = {
@@ -62,7 +62,7 @@ class ReportBundleBuilder:
         )
         self._commits = {commit.id: commits[commit.id] for state in states for commit in state.commits}
         rules = sorted(store.list_governance_records("policy", "taxonomy"), key=lambda record: record.id)
-        past.load_governance_records(self._epochs, (*rules, *self._commits.values()))
+        history.load_governance_records(self._epochs, (*rules, *self._commits.values()))
 
     def iter_bundles(self, targets: Sequence[bytes]) -> Iterator[tuple[Sequence[bytes], RecordsById]]:
         """Split `targets` into groups that each fit in a bundle, and yield each group with all of its dependencies.
@@ -111,8 +111,8 @@ class ReportBundleBuilder:
         add_with_dependencies(targets)
         used_epochs = {record.body.epoch for record in records.values() if record.header.kind == "vote"}
         governing = [
-            self._past.policy_records.get(key)
-            for key in collect_taxonomy_and_policy_digests(self._past.epochs, used_epochs)
+            self._history.policy_records.get(key)
+            for key in collect_taxonomy_and_policy_digests(self._history.epochs, used_epochs)
         ]
         if None in governing:
             raise StoreError(

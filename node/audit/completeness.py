@@ -80,8 +80,8 @@ class _LogChecker:
         self.verdict, self._records = LogVerdict(words=audit.wording), dict[bytes, StoredRecord]()
         self.marks, self._rule_positions = self.verdict.marks, dict[bytes, int]()
         self._add_finding = self.verdict.coverage.add_finding
-        self._past = GovernanceHistory(
-            self._records.get, audit.member, audit.made, names=audit.question.names, form=audit.v
+        self._history = GovernanceHistory(
+            self._records.get, audit.member, audit.made, names=audit.question.names, format_version=audit.v
         )
         for name in self.manifest.bundles:
             try:
@@ -92,8 +92,8 @@ class _LogChecker:
                 self._add_finding(self._wording("finding.bundle_invalid", error=exc, file=name, code=code))
                 continue
             self._records.update(bundle.records | {epoch.id: epoch for epoch in bundle.epochs})
-            self._past.load_governance_records(bundle.epochs, bundle.records.values())
-        self.verdict.epochs = list(self._past.epochs.values())
+            self._history.load_governance_records(bundle.epochs, bundle.records.values())
+        self.verdict.epochs = list(self._history.epochs.values())
         self.keys = CheckpointKeys(audit.member, self._records.values(), self.manifest.witnesses)
 
     def check_logs(self) -> None:
@@ -135,7 +135,7 @@ class _LogChecker:
     def check_control_records(self) -> None:
         """Check that each log begins where the previous log ends, and build the report's timeline of events."""
         verdict, records, wording = self.verdict, list(self.verdict.records.values()), self._wording
-        controls = filter_control_records(self._records.values(), self._past)
+        controls = filter_control_records(self._records.values(), self._history)
         begins = {c.body.parameters.get("log"): c for c in controls if c.body.claim == "log_begins"}
         referenced_logs = (
             begin.body.parameters.get(name) for begin in begins.values() for name in ("log", "previous")
@@ -158,11 +158,11 @@ class _LogChecker:
                 "whole",
             )
         if finding := PruningTracker(
-            filter_control_records(records, self._past), wording
+            filter_control_records(records, self._history), wording
         ).missing_controls_finding:
             self._add_finding(finding)
         timeline = build_timeline(
-            records, self._past, self._since, self._before, dict(self._iter_rule_arrival_times())
+            records, self._history, self._since, self._before, dict(self._iter_rule_arrival_times())
         )
         verdict.timeline = timeline.events
         verdict.doubts += timeline.doubts
@@ -237,7 +237,7 @@ class _LogChecker:
             verdict.remarks.append(
                 wording("proof.existed", count=begin.place, at=format_utc_timestamp(begin.at), source=who)
             )
-        prunings = PruningTracker(filter_control_records(verdict.records.values(), self._past), wording)
+        prunings = PruningTracker(filter_control_records(verdict.records.values(), self._history), wording)
         has_begun, pruned = False, 0
         for position, record, header in read_record_headers(self._folder, self.manifest):
             if header is None:

@@ -148,7 +148,7 @@ class CheckpointKeys:
         unknown: the signer names, in the checkpoints read so far, for which the report has no key.
     """
 
-    def __init__(self, member: str, records: Iterable[StoredRecord], stated: Sequence[str]) -> None:
+    def __init__(self, member: str, records: Iterable[StoredRecord], witness_keys: Sequence[str]) -> None:
         all_records = list(records)
         nodes = [record for record in all_records if record.header.kind == "node_certificate"]
         revocations = (r for r in all_records if r.authority is None and r.header.kind == "revocation")
@@ -164,13 +164,13 @@ class CheckpointKeys:
             build_cosigner_verifier(node.body.node, node.body.key): node.member for node in valid_nodes
         }
         self._witnesses = list(self.members)
-        for text in stated:
+        for text in witness_keys:
             with suppress(DecodeError):
                 key = parse_verifier(text)
                 if key.key not in known and not key.name.startswith(f"{member}/node/"):
                     self._witnesses.append(key)
         node_names = (build_cosigner_verifier(body.node, body.key).name for body in self.certificates)
-        self._names = {*node_names, *(text.partition("+")[0] for text in stated)}
+        self._names = {*node_names, *(text.partition("+")[0] for text in witness_keys)}
         self.unknown: set[str] = set()
 
     def read_checkpoints(

@@ -59,20 +59,26 @@ class LogWriter:
     """
 
     def __init__(
-        self, given: ReportContext, audit: ReportStatement, earlier: EarlierReport | None, told: OnProgress
+        self,
+        context: ReportContext,
+        audit: ReportStatement,
+        earlier: EarlierReport | None,
+        progress: OnProgress,
     ) -> None:
         question, coverage = audit.question, audit.coverage
         self._audit, self._earlier, self._newest_rules_position = audit, earlier, 0
-        self._sources, self._question, self._coverage, self._progress = given, question, coverage, told
-        store, member, since, before = given.store, given.past.member, question.since, question.before
+        self._sources, self._question, self._coverage, self._progress = context, question, coverage, progress
+        store, member, since, before = context.store, context.history.member, question.since, question.before
         self.scan = scan = (PeriodScan if earlier else StoreScan)(store, since, before)
         self._certificates = store.list_governance_records("node_certificate")
-        node, timeline_entries = given.signing.read_config().node, list[tuple[int, bytes]]()
+        node, timeline_entries = context.signing.read_config().node, list[tuple[int, bytes]]()
         keys, log_starting_keys = (
             {compute_key_id(e.body.key) for e in self._certificates if e.body.node == node},
             set[bytes](),
         )
-        for record, header, position, is_numbered in scan.iter_checked_records(coverage.add_finding, told):
+        for record, header, position, is_numbered in scan.iter_checked_records(
+            coverage.add_finding, progress
+        ):
             kind, is_in_period = header.kind, since <= header.at < before
             if belongs_in_timeline(kind, header.subject):
                 self._newest_rules_position = max(
@@ -100,14 +106,14 @@ class LogWriter:
                 scan.add_report_candidate(b"".join(header.subject[:1]), header.at)
         self._timeline_positions = [position for position, _ in timeline_entries]
         self._records = list(filter(None, (store.find(record) for _, record in sorted(timeline_entries))))
-        self._prunings = PruningTracker(filter_control_records(self._records, given.past), audit.wording)
+        self._prunings = PruningTracker(filter_control_records(self._records, context.history), audit.wording)
         self.pruned = self._prunings.before if scan.logs else store.read_prune_cutoff()
         if scan.is_rolled_back:
             coverage.add_finding(
                 "The store does not match a checkpoint that the node signed, which means that the disk was reverted to"
                 " an earlier state. Stop the node and run `comity key renew --organization-key FILE`."
             )
-        told("checking for gaps in the node's own records", 0, 0)
+        progress("checking for gaps in the node's own records", 0, 0)
         check_own_record_gaps(coverage, store, since, self.pruned, scan.own_index_range)
 
     def write(self, folder: Path, checkpoint_result: CheckpointResponse, *, with_headers: bool) -> None:
@@ -121,7 +127,7 @@ class LogWriter:
             silent=checkpoint_result["problems"],
         )
         (folder / "log").mkdir()
-        keys = CheckpointKeys(self._sources.past.member, (*self._certificates, *self._records), witnesses)
+        keys = CheckpointKeys(self._sources.history.member, (*self._certificates, *self._records), witnesses)
         earlier = list(self._iter_earlier_checkpoints(keys))
         heads = list(dict.fromkeys(signed.checkpoint for signed in earlier))
         for origin in scan.logs:
@@ -280,7 +286,7 @@ class LogWriter:
         if not with_names:
             nodes, controls = (
                 {node.id for node in self._certificates},
-                filter_control_records(records, sources.past),
+                filter_control_records(records, sources.history),
             )
             records = [
                 *controls,

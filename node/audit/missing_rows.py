@@ -78,16 +78,18 @@ def _iter_covered_ids(row: ReportRow) -> Iterator[str]:
 
 
 class _MissingRowFinder:
-    def __init__(self, sets: sqlite3.Connection, audit: ReportStatement, rows: Iterable[ReportRow]) -> None:
-        self._execute, self._audit, self.without_version = sets.execute, audit, 0
+    def __init__(
+        self, database: sqlite3.Connection, audit: ReportStatement, rows: Iterable[ReportRow]
+    ) -> None:
+        self._execute, self._audit, self.without_version = database.execute, audit, 0
         since, before = (
             format_utc_timestamp(audit.question.since),
             format_utc_timestamp(audit.question.before),
         )
         for row in rows:
-            sets.executemany("INSERT OR IGNORE INTO shown VALUES (?)", zip(_iter_covered_ids(row)))
+            database.executemany("INSERT OR IGNORE INTO shown VALUES (?)", zip(_iter_covered_ids(row)))
             if row.member == audit.member and since <= row.asked_at < before:
-                sets.execute("INSERT OR IGNORE INTO unlogged VALUES (?)", (row.record,))
+                database.execute("INSERT OR IGNORE INTO unlogged VALUES (?)", (row.record,))
 
     def _has_row(self, name: str) -> bool:
         return bool(self._execute("SELECT 1 FROM shown WHERE id = ?", (name,)).fetchall())

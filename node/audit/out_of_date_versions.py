@@ -25,8 +25,8 @@ class OutOfDateVersions:
     It reads only the report's rows, so an outside verifier can rebuild the same table.
     """
 
-    def __init__(self, words: Wording) -> None:
-        self._wording = words
+    def __init__(self, wording: Wording) -> None:
+        self._wording = wording
         self._asset_and_writer: dict[str, tuple[str, str]] = {}
         self._holders = defaultdict[str, set[str]](set)
         self._versions_by_event = defaultdict[str, set[str]](set)

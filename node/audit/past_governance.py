@@ -43,9 +43,9 @@ class GovernanceHistory:
     """
 
     def __init__(
-        self, find: RecordFinder, member: str, now: int, *, names: bool, form: int = NEWEST_FORMAT
+        self, find: RecordFinder, member: str, now: int, *, names: bool, format_version: int = NEWEST_FORMAT
     ) -> None:
-        self.format_version = form
+        self.format_version = format_version
         self.find, self.member, self.now, self.names = find, member, now, names
         self.epochs: dict[bytes, Epoch] = {}
         self.policy_records: dict[tuple[str, bytes], StoredRecord] = {}

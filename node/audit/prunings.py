@@ -12,8 +12,8 @@ from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.control_changes import get_int_parameter
 
 
-def filter_control_records(records: Iterable[StoredRecord], past: GovernanceHistory) -> list[StoredRecord]:
-    return [record for record in records if is_control_record(record, past)]
+def filter_control_records(records: Iterable[StoredRecord], history: GovernanceHistory) -> list[StoredRecord]:
+    return [record for record in records if is_control_record(record, history)]
 
 
 class PruningTracker:
@@ -26,8 +26,8 @@ class PruningTracker:
             pruned.
     """
 
-    def __init__(self, controls: Sequence[StoredRecord], words: Wording) -> None:
-        self._wording = words
+    def __init__(self, controls: Sequence[StoredRecord], wording: Wording) -> None:
+        self._wording = wording
         prunings = [control.body.parameters for control in controls if control.body.claim == "pruned"]
         upgrades = (get_int_parameter(control.body.parameters, "pruned") for control in controls)
         self.before = max([0, *upgrades, *(get_int_parameter(pruning, "before") for pruning in prunings)])
@@ -36,7 +36,7 @@ class PruningTracker:
         )
         missing_count = max([0, *counts])
         self.missing_controls_finding = (
-            words("finding.controls_missing", count=missing_count) if missing_count else ""
+            wording("finding.controls_missing", count=missing_count) if missing_count else ""
         )
         self._remaining = sorted(
             [get_int_parameter(p, "position"), get_int_parameter(p, "records")] for p in prunings

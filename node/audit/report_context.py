@@ -42,14 +42,14 @@ previous second.
 class ReportContext:
     signing: SigningContext
     store: HistoryReader
-    past: GovernanceHistory
+    history: GovernanceHistory
     bundler: ReportBundleBuilder
     node: AuditClient
 
     def build_statement_fields(self) -> dict[str, Any]:
         """Return the fields common to every report's signed statement: `member`, `coalition`, and `made`."""
-        name = next(reversed(self.past.epochs.values())).coalition_name
-        return {"member": self.past.member, "coalition": name, "made": self.past.now}
+        name = next(reversed(self.history.epochs.values())).coalition_name
+        return {"member": self.history.member, "coalition": name, "made": self.history.now}
 
     def check_coverage(
         self, coverage: StoreCoverage, since: int, before: int, pruned: int, progress: OnProgress
@@ -58,8 +58,8 @@ class ReportContext:
 
         Votes from before the time `pruned` are not requested. Call this before fetching any records.
         """
-        own = self.past.member
-        epochs = list(self.past.epochs.values())
+        own = self.history.member
+        epochs = list(self.history.epochs.values())
         members = [{member.id for member in epoch.members} for epoch in epochs]
         has_others, has_partners = (
             self.signing.home.has_multiple_coalitions,
@@ -190,5 +190,5 @@ def open_report_context(signing: SigningContext, *, names: bool) -> Generator[Re
             node.fetch_records([record_id.hex() for record_id in ids])
 
     with open_history(signing.home.resolve_store_path(config.store), coalition) as store:
-        past = GovernanceHistory(store.find, config.member, now(), names=names)
-        yield ReportContext(signing, store, past, ReportBundleBuilder(store, past, fetch_records), node)
+        history = GovernanceHistory(store.find, config.member, now(), names=names)
+        yield ReportContext(signing, store, history, ReportBundleBuilder(store, history, fetch_records), node)

@@ -213,10 +213,10 @@ class _RowChecker:
         self._files: Mapping[str, str] = audit.files
         self._bundle_name, self._records, self._targets = "", RecordsById(), list[StoredRecord]()
         self._find_related = self._find_adverse = row_sources.index_by_subject(())
-        self._past = GovernanceHistory(
-            self._records.get, audit.member, audit.made, names=audit.question.names, form=audit.v
+        self._history = GovernanceHistory(
+            self._records.get, audit.member, audit.made, names=audit.question.names, format_version=audit.v
         )
-        self._findings = AdverseRecordFinder(self._past, self._find_adverse)
+        self._findings = AdverseRecordFinder(self._history, self._find_adverse)
         self.result.notes |= dict.fromkeys([rows_v1.LEGACY_FORMAT_NOTE] if audit.v == 1 else [])
 
     def verify_rows(self, rows: list[ReportRow]) -> None:
@@ -233,9 +233,9 @@ class _RowChecker:
         if bundle != self._bundle_name:
             self._load_bundles(bundle)
         audit, row_source = self.result.audit, self._load_row_source(rows[0])
-        current_rows = row_source.derive_rows(self._past, self._findings)
+        current_rows = row_source.derive_rows(self._history, self._findings)
         if audit.v == 1:
-            self._match_rows(rows, rows_v1.derive_v1_rows(row_source, self._past, self._findings))
+            self._match_rows(rows, rows_v1.derive_v1_rows(row_source, self._history, self._findings))
         unmatched = current_rows if audit.v == 1 else self._match_rows(rows, current_rows)
         rows_by_asset: dict[str, list[ReportRow]] = {}
         for row in rows:
@@ -330,7 +330,7 @@ class _RowChecker:
             self.derived_files.add(path)
             self._records.update(bundle.records)
             self._targets += bundle.targets
-            self._past.load_governance_records(bundle.epochs, bundle.records.values())
+            self._history.load_governance_records(bundle.epochs, bundle.records.values())
             result.bundles += 1
             result.records += bundle.report.records
             result.votes_rejudged += bundle.report.votes_rejudged
@@ -347,7 +347,7 @@ class _RowChecker:
         self._find_adverse = row_sources.index_by_subject(
             {record.id: record for record in (*adverse, *self._revocations)}.values()
         )
-        self._findings = AdverseRecordFinder(self._past, self._find_adverse)
+        self._findings = AdverseRecordFinder(self._history, self._find_adverse)
 
 
 def _list_differing_fields(row: ReportRow, expected: ReportRow) -> list[str]:

@@ -39,23 +39,23 @@ def describe_enforcement(content: Content, wording: Wording) -> str:
 
 
 def set_column_fields(
-    row: ReportRow, past: GovernanceHistory, epoch: bytes, versions: Sequence[StoredRecord]
+    row: ReportRow, history: GovernanceHistory, epoch: bytes, versions: Sequence[StoredRecord]
 ) -> list[str]:
     """Set `columns_withheld` and `classes_left` on a decision's report row, based on the versions written.
 
     Returns:
         Sentences about these fields, to add to the row's text.
     """
-    wording = past.wording
+    wording = history.wording
     sentences = list(_set_withheld_columns(row, [version.body for version in versions], wording))
     if any(VIEW_SUFFIX in version.body.content.media_type for version in versions):
         sentences.append(wording("row.view"))
     if not versions or row.realm.startswith("preview/"):
         return sentences
-    if not past.is_export(epoch, versions[0].body.asset):
+    if not history.is_export(epoch, versions[0].body.asset):
         return sentences
     row.classes_left = tuple(
-        sorted({name for version in versions for name in find_version_classes(past, epoch, version)})
+        sorted({name for version in versions for name in find_version_classes(history, epoch, version)})
     )
     if not all(version.body.content.columns for version in versions):
         return [*sentences, wording("row.export_unseen")]
@@ -89,13 +89,13 @@ def _set_withheld_columns(
         yield wording("row.permit_columns", columns=format_truncated_list(permit_columns, wording))
 
 
-def find_version_classes(past: GovernanceHistory, epoch: bytes, version: StoredRecord) -> set[str]:
+def find_version_classes(history: GovernanceHistory, epoch: bytes, version: StoredRecord) -> set[str]:
     """Return the classes of an asset version and of the columns that it contains.
 
     If the version's record lists no columns, assume that it may contain any column.
     """
     asset, columns, state = version.body.asset, version.body.content.columns, version.header.governance
-    classes = past.find_asset_classes(epoch, asset, columns) - {PLAIN}
+    classes = history.find_asset_classes(epoch, asset, columns) - {PLAIN}
     if state is None:
         return classes
     entries = (entry for entry in state.column_classes if _has_matching_column(entry, asset, columns))

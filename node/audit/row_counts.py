@@ -24,9 +24,12 @@ DEFAULT_GROUPINGS: Final = (
 class RowTally:
     """Running counts of an audit report's rows, together with the rows to display on its HTML page."""
 
-    def __init__(self, question: ReportQuery, form: int) -> None:
-        self._uses_returned_columns, self.wording = form >= RETURNED_COLUMNS_FORMAT, load_wording(form)
-        self.template = load_templates(form).get(question.template)
+    def __init__(self, query: ReportQuery, format_version: int) -> None:
+        self._uses_returned_columns, self.wording = (
+            format_version >= RETURNED_COLUMNS_FORMAT,
+            load_wording(format_version),
+        )
+        self.template = load_templates(format_version).get(query.template)
         requirements = (*DEFAULT_GROUPINGS, *(self.template.demands if self.template is not None else ()))
         self.groups = {
             (requirement.by, requirement.outcomes): Counter[tuple[str, ...]]()
@@ -37,8 +40,8 @@ class RowTally:
         self.epochs: set[int | None] = set()
         self.rows = self.unproved = self.with_findings = self.outside = 0
         self._query, self._period = (
-            question,
-            (format_utc_timestamp(question.since), format_utc_timestamp(question.before)),
+            query,
+            (format_utc_timestamp(query.since), format_utc_timestamp(query.before)),
         )
         self.out_of_date = OutOfDateVersions(self.wording)
         self._display_candidates: dict[bool, list[ReportRow]] = {True: [], False: []}

@@ -43,18 +43,24 @@ class ReportWriter:
         folder: Path,
         audit: ReportStatement,
         store: HistoryReader,
-        past: GovernanceHistory,
+        history: GovernanceHistory,
         bundler: ReportBundleBuilder,
     ) -> None:
-        self.folder, self.audit, self.store, self.past, self.bundler = folder, audit, store, past, bundler
-        past.format_version = audit.v
+        self.folder, self.audit, self.store, self.history, self.bundler = (
+            folder,
+            audit,
+            store,
+            history,
+            bundler,
+        )
+        history.format_version = audit.v
         self.tally = RowTally(audit.question, audit.v)
         self._batch: list[tuple[RowSource, list[ReportRow], list[bytes]]] = []
         self._targets: dict[bytes, None] = {}
         self._batches = 0
         self._written_policy_ids: set[bytes] = set()
         self._find_adverse = row_sources.index_adverse_records(store)
-        self._findings = AdverseRecordFinder(past, self._find_adverse)
+        self._findings = AdverseRecordFinder(history, self._find_adverse)
 
     def write_rows(
         self, candidates: Iterable[StoredRecord], progress: OnProgress, *, with_bundles: bool
@@ -73,7 +79,7 @@ class ReportWriter:
                 row_sources.iter_row_sources(store, candidates, self._find_adverse, query.since, query.before)
             ):
                 rows = [
-                    row for row in row_source.derive_rows(self.past, self._findings) if query.matches(row)
+                    row for row in row_source.derive_rows(self.history, self._findings) if query.matches(row)
                 ]
                 targets = _list_bundle_targets(row_source, rows, store) if rows else []
                 if len(self._targets) + len(targets) > BUNDLE_TARGETS_MAX:
@@ -85,15 +91,15 @@ class ReportWriter:
                     progress("writing decisions", min(done, total), total)
             self._flush_batch(csv_file, jsonl_file, with_bundles=with_bundles)
         self.audit.totals = self.tally.count_by_outcome()
-        for number, epoch in enumerate(self.past.epochs.values()):
+        for number, epoch in enumerate(self.history.epochs.values()):
             if number in self.tally.epochs:
                 records = [
                     rules
                     for key in epoch.list_taxonomy_and_policies()
-                    if (rules := self.past.policy_records.get(key))
+                    if (rules := self.history.policy_records.get(key))
                 ]
                 self._write_policy_files(records)
-        self.audit.epochs = list_policy_paths_by_epoch(self.past.epochs.values(), self.tally.epochs)
+        self.audit.epochs = list_policy_paths_by_epoch(self.history.epochs.values(), self.tally.epochs)
 
     def write_html_page(self, progress: OnProgress) -> LogVerdict:
         """Check the report's log as an outside verifier would, write `report.html`, and return the log's verdict."""
@@ -116,7 +122,7 @@ class ReportWriter:
                 path.write_bytes(self.bundler.encode_bundle(targets, bundle_records))
             self.store.cache = {} if part else self.store.cache
         verifier_findings = AdverseRecordFinder(
-            self.past, lambda i: [e for e in self._find_adverse(i) if e.id in self._targets]
+            self.history, lambda i: [e for e in self._find_adverse(i) if e.id in self._targets]
         )
         for row_source, initial_rows, targets in self._batch:
             rows, is_proved = initial_rows, with_bundles and self.bundler.unprovable.isdisjoint(targets)
@@ -156,17 +162,17 @@ class ReportWriter:
         def find_proved(record_id: bytes) -> StoredRecord | None:
             return find(record_id) if proved is None or record_id in proved else None
 
-        self.past.find = find_proved
+        self.history.find = find_proved
         try:
             return [
                 row
-                for row in row_source.derive_rows(self.past, findings)
+                for row in row_source.derive_rows(self.history, findings)
                 if get_row_key(row) in chosen
                 or row.recipient
                 or (row.asset in assets and self.audit.question.matches(row))
             ]
         finally:
-            self.past.find = find
+            self.history.find = find
 
     def _write_policy_files(self, records: Iterable[StoredRecord]) -> None:
         new = [

@@ -254,6 +254,6 @@ def _describe_requester(row: ReportRow, wording: Wording) -> str:
     return wording("row.program_requester", requester=row.requester, program=program)
 
 
-def format_truncated_list(names: Strings, wording: Wording, most: int = 12) -> str:
-    shown = ", ".join(names[:most])
-    return wording("name.shortened", names=shown, count=len(names) - most) if len(names) > most else shown
+def format_truncated_list(names: Strings, wording: Wording, limit: int = 12) -> str:
+    shown = ", ".join(names[:limit])
+    return wording("name.shortened", names=shown, count=len(names) - limit) if len(names) > limit else shown

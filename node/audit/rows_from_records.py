@@ -49,7 +49,7 @@ from comity.protocol.bodies.execution import (
 from comity.protocol.bodies.outcome import Cause, Need, OutcomeKind, count_range_indices
 from comity.protocol.decision_inputs.code_reviews import OUTCOMES
 from comity.protocol.decision_inputs.governance_state import GovernanceState
-from comity.protocol.pooling.records import EXTRACT_TYPE
+from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
 from comity.protocol.serialization.name_escaping import unescape_asset_names, unescape_column_name
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
@@ -80,21 +80,21 @@ class RowSource:
     related: list[StoredRecord]
     proofs: dict[str, set[bytes]] = field(default_factory=dict[str, set[bytes]])
 
-    def derive_rows(self, past: GovernanceHistory, findings: AdverseRecordFinder) -> list[ReportRow]:
+    def derive_rows(self, history: GovernanceHistory, findings: AdverseRecordFinder) -> list[ReportRow]:
         if self.root.header.kind == "intent":
-            return list(IntentRowBuilder(self, past, findings).iter_rows())
+            return list(IntentRowBuilder(self, history, findings).iter_rows())
         adverse = findings.find_adverse_records([self.root], self.root.header.at)
         row = build_copy_row(
-            self, past, [f.record for f in adverse if (f.what, f.target.id) == ("revoked", self.root.id)]
+            self, history, [f.record for f in adverse if (f.what, f.target.id) == ("revoked", self.root.id)]
         )
         # The version that accompanies an approval of copies serves only to identify the asset.
         copied = [record for record in self.related if record.id == get_observed_version_id(self.root)]
         supporting_records = [
             self.root,
-            *_iter_versions_and_credentials(past, copied),
+            *_iter_versions_and_credentials(history, copied),
             *self.list_approvals(),
         ]
-        self.add_findings(row, supporting_records, self.root.header.at, past, findings)
+        self.add_findings(row, supporting_records, self.root.header.at, history, findings)
         return [row]
 
     def list_approvals(self) -> list[StoredRecord]:
@@ -106,14 +106,14 @@ class RowSource:
         row: ReportRow,
         records: Iterable[StoredRecord | None],
         at: int,
-        past: GovernanceHistory,
+        history: GovernanceHistory,
         findings: AdverseRecordFinder,
     ) -> None:
         """Add to `row` any problems, such as revocations, found with the `records` that the row depends on."""
         if adverse := findings.find_adverse_records(records, at):
             row.found_since = tuple(dict.fromkeys(finding.format_report_entry() for finding in adverse))
-            wording, shown = past.wording, adverse[:DESCRIBED_FINDINGS_MAX]
-            texts = [wording("adverse.in_row", finding=finding.format_sentence(past)) for finding in shown]
+            wording, shown = history.wording, adverse[:DESCRIBED_FINDINGS_MAX]
+            texts = [wording("adverse.in_row", finding=finding.format_sentence(history)) for finding in shown]
             omitted = len(adverse) - len(shown)
             _append_row_text(row, *texts, wording("row.more_findings", count=omitted) if omitted else "")
             self.proofs.setdefault(row.asset, set()).update(i for finding in adverse for i in finding.proof)
@@ -137,36 +137,40 @@ def _append_row_text(row: ReportRow, *sentences: str) -> None:
 
 
 def _iter_versions_and_credentials(
-    past: GovernanceHistory, versions: Iterable[StoredRecord | None]
+    history: GovernanceHistory, versions: Iterable[StoredRecord | None]
 ) -> Iterator[StoredRecord | None]:
     """Yield each asset version in `versions`, followed by the credential under which it was written."""
     for version in versions:
         if version is not None and isinstance(version.body, MaterializationRecord):
-            yield from (version, past.find(version.body.metering.authority))
+            yield from (version, history.find(version.body.metering.authority))
 
 
 def _is_approval(response: StoredRecord) -> bool:
     return response.body.claim == "approval" and response.header.outcome == "approved"
 
 
-def _format_decline_reason(decline: StoredRecord, past: GovernanceHistory) -> str:
+def _format_decline_reason(decline: StoredRecord, history: GovernanceHistory) -> str:
     # The reason is free text and may contain names, so show it only if the report includes names.
-    reason = decline.body.parameters.get("reason", "") if past.names else ""
+    reason = decline.body.parameters.get("reason", "") if history.names else ""
     if not reason:
         return ""
-    return past.wording(
+    return history.wording(
         "row.reason",
-        name=past.describe_approver(decline),
+        name=history.describe_approver(decline),
         at=format_utc_timestamp(decline.header.at),
         reason=reason,
     )
 
 
 def _collect_classes(
-    past: GovernanceHistory, epoch: bytes, asset: str, state: GovernanceState | None, columns: Sequence[str]
+    history: GovernanceHistory,
+    epoch: bytes,
+    asset: str,
+    state: GovernanceState | None,
+    columns: Sequence[str],
 ) -> set[str]:
     """Return the classes of an asset and its columns, from both the epoch's policies and the signed `state`."""
-    classes = past.find_asset_classes(epoch, asset, columns)
+    classes = history.find_asset_classes(epoch, asset, columns)
     if state is not None:
         classes |= {*state.data_classes, *(column.column_class for column in state.column_classes)}
     return classes
@@ -175,17 +179,24 @@ def _collect_classes(
 class IntentRowBuilder:
     """A builder of the audit report rows for one intent, from its decisions, votes, approvals, and results."""
 
-    def __init__(self, matter: RowSource, past: GovernanceHistory, findings: AdverseRecordFinder) -> None:
-        self.row_source, self.intent, self.past, self.findings = matter, matter.root, past, findings
+    def __init__(
+        self, row_source: RowSource, history: GovernanceHistory, findings: AdverseRecordFinder
+    ) -> None:
+        self.row_source, self.intent, self.history, self.findings = (
+            row_source,
+            row_source.root,
+            history,
+            findings,
+        )
         by_kind: dict[str, list[StoredRecord]] = {}
-        for record in sorted(matter.related, key=lambda record: (record.header.at, record.id)):
+        for record in sorted(row_source.related, key=lambda record: (record.header.at, record.id)):
             by_kind.setdefault(record.header.kind, []).append(record)
         decisions = (*by_kind.get("refusal", ()), *by_kind.get("permit", ()))
         self.decisions = sorted(
             decisions, key=lambda decision: (decision.body.t, decision.header.at, decision.id)
         )
         self.votes = by_kind.get("vote", [])
-        responses = filter(past.describe_approver, by_kind.get("observation", ()))
+        responses = filter(history.describe_approver, by_kind.get("observation", ()))
         # If an approval and a decline have the same timestamp, treat the approval as later.
         self.responses = sorted(responses, key=lambda response: (response.header.at, _is_approval(response)))
         self._results: dict[str, list[StoredRecord]] = {}
@@ -194,7 +205,7 @@ class IntentRowBuilder:
         self._claims = {(p.id, c.index): c for p in by_kind.get("permit", ()) for c in p.body.claims}
         self._votes_by_decision: dict[bytes, list[StoredRecord]] = {}
         self._code: dict[bytes, list[ValidCodeStatements]] = {}
-        self._holder = past.describe_credential_holder(self.intent.body.credential)
+        self._holder = history.describe_credential_holder(self.intent.body.credential)
 
     def iter_rows(self) -> Iterator[ReportRow]:
         """Yield each asset's rows in time order: its decisions, approvals, declines, and any pending status."""
@@ -246,10 +257,10 @@ class IntentRowBuilder:
             record=self.intent.id.hex(),
             orchestrator=intent.run.orchestrator,
         )
-        if group.media_type == EXTRACT_TYPE:
-            row.text = self.past.wording("row.offered")
+        if group.media_type == OFFER_EXTRACT_MEDIA_TYPE:
+            row.text = self.history.wording("row.offered")
         elif group.media_type in PADDED_CONTENT_DESCRIPTIONS:
-            row.text = self.past.wording("row.pooled", query=row.code[:16])
+            row.text = self.history.wording("row.pooled", query=row.code[:16])
         self._add_votes(row, index, group, decision)
         return row
 
@@ -274,17 +285,17 @@ class IntentRowBuilder:
         versions = self.add_versions(row, results)
         contents = [version.body.content for version in versions]
         is_elsewhere = (
-            not versions and row.member != self.past.member and row.outcome in ("execute", "restrict")
+            not versions and row.member != self.history.member and row.outcome in ("execute", "restrict")
         )
         is_uncounted = any(content.bound_by == "nothing" and not content.rows for content in contents)
         is_uncounted |= any(content.media_type in PADDED_CONTENT_DESCRIPTIONS for content in contents)
         row.rows_made = None if is_elsewhere or is_uncounted else sum(c.rows for c in contents)
         if row.outcome == "restrict" and any(not content.columns for content in contents):
-            row.own_word = f"{row.own_word} {self.past.wording('own.unseen')}".lstrip()
+            row.own_word = f"{row.own_word} {self.history.wording('own.unseen')}".lstrip()
         self._add_enforcement_text(row, contents)
-        if self.past.format_version >= RETURNED_COLUMNS_FORMAT:
-            _append_row_text(row, *set_column_fields(row, self.past, decision.body.epoch, versions))
-        evidence = map(self.past.find, (decision.body.ask, *(evidence_ids or ())))
+        if self.history.format_version >= RETURNED_COLUMNS_FORMAT:
+            _append_row_text(row, *set_column_fields(row, self.history, decision.body.epoch, versions))
+        evidence = map(self.history.find, (decision.body.ask, *(evidence_ids or ())))
         supporting_records = (decision, *self._get_votes(decision), *evidence, *versions)
         self._add_findings(row, group, supporting_records, decision.body.t)
         return row
@@ -294,7 +305,7 @@ class IntentRowBuilder:
 
         If a table was only checked for compliance, nothing was withheld from it, so `columns_withheld` is cleared.
         """
-        wording, forbidden = self.past.wording, row.columns_withheld
+        wording, forbidden = self.history.wording, row.columns_withheld
         absent = wording("engine.absent_columns", columns=", ".join(forbidden)) if forbidden else ""
         for content in contents:
             if enforcement := describe_enforcement(content, wording):
@@ -307,29 +318,33 @@ class IntentRowBuilder:
         self, row: ReportRow, index: int, group: PartitionGroup, decision: StoredRecord | None
     ) -> None:
         """Add to `row` the code authors and code reviewers that the votes took into account."""
-        past, key, votes = self.past, decision.id if decision is not None else b"", self._get_votes(decision)
+        history, key, votes = (
+            self.history,
+            decision.id if decision is not None else b"",
+            self._get_votes(decision),
+        )
         row.code_digest = (group.source or b"").hex()
         if group.source and key not in self._code:
-            evidence = (past.find(i) for vote in votes for i in self.get_evidence_ids(vote) or ())
+            evidence = (history.find(i) for vote in votes for i in self.get_evidence_ids(vote) or ())
             is_signed = any(record and getattr(record.body, "claim", "") in OUTCOMES for record in evidence)
             self._code[key] = self.findings.list_counted_code_statements(votes) if is_signed else []
         for code in self._code.get(key, [])[index : index + 1]:
             signed = {
-                a.chain.subject: past.describe_credential_holder(a.chain.links[0].id)[0]
+                a.chain.subject: history.describe_credential_holder(a.chain.links[0].id)[0]
                 for a in code.authorships
             }
             # A review may list anyone as an author, without that person's signature.
             unsigned = (
-                name.removeprefix("spiffe://") if past.names else past.wording("name.anonymous")
+                name.removeprefix("spiffe://") if history.names else history.wording("name.anonymous")
                 for name in code.to_code_facts().authors
                 if name not in signed
             )
-            listed = (past.wording("name.unsigned_author", name=name) for name in unsigned)
+            listed = (history.wording("name.unsigned_author", name=name) for name in unsigned)
             row.authors = sort_unique((*signed.values(), *listed))
             reviews = [
-                (review.by_person, past.describe_approver(stored))
+                (review.by_person, history.describe_approver(stored))
                 for review in code.reviews
-                if (stored := past.find(review.record.id))
+                if (stored := history.find(review.record.id))
             ]
             row.reviewers = sort_unique(who for by_person, who in reviews if by_person)
             row.forge_reviews = sort_unique(who for by_person, who in reviews if not by_person)
@@ -360,8 +375,8 @@ class IntentRowBuilder:
         row.rows_made = None if row.outcome == "voted" else 0
         self._add_authors_and_reviewers(row, index, group, None)
         if self.decisions:
-            row.own_word = self.past.wording("own.no_later_decision")
-            _append_row_text(row, self.past.wording("row.asked_again"))
+            row.own_word = self.history.wording("own.no_later_decision")
+            _append_row_text(row, self.history.wording("row.asked_again"))
         votes = self._get_votes(None)
         at = max((vote.body.t for vote in votes), default=self.intent.header.at)
         self._add_findings(row, group, (*votes, *filter(_is_approval, self.responses)), at)
@@ -376,9 +391,9 @@ class IntentRowBuilder:
             return "withdrawn"
         if is_declined and "approval" in row.causes:
             return "declined"
-        if row.member != self.past.member:
+        if row.member != self.history.member:
             return "voted"
-        return "expired" if self.intent.body.expires <= self.past.now else "defer"
+        return "expired" if self.intent.body.expires <= self.history.now else "defer"
 
     def _build_approver_response_row(
         self, response: StoredRecord, rows: list[ReportRow], *, is_active: bool
@@ -386,7 +401,7 @@ class IntentRowBuilder:
         """Build the row for an approval or a decline, copying the classes and epoch from the asset's next row."""
         at, who, is_approval = (
             format_utc_timestamp(response.header.at),
-            (self.past.describe_approver(response),),
+            (self.history.describe_approver(response),),
             _is_approval(response),
         )
         is_waiting = is_active and rows[-1].outcome == "declined"
@@ -405,10 +420,10 @@ class IntentRowBuilder:
             row.partitions_withheld, row.rows_made = 0, 0
             row.decision = row.own_word = row.text = ""
             _append_row_text(row, "" if is_approval else self.format_decline_reason(response))
-        if (removal_epoch := self.past.find_key_removal_epoch(response)) is not None:
-            _append_row_text(row, self.past.wording("row.void_answer", epoch=removal_epoch))
+        if (removal_epoch := self.history.find_key_removal_epoch(response)) is not None:
+            _append_row_text(row, self.history.wording("row.void_answer", epoch=removal_epoch))
         earlier_findings, row.found_since = row.found_since, ()
-        self.row_source.add_findings(row, [response], response.header.at, self.past, self.findings)
+        self.row_source.add_findings(row, [response], response.header.at, self.history, self.findings)
         row.found_since = sort_unique((*earlier_findings, *row.found_since))
         return row
 
@@ -417,9 +432,9 @@ class IntentRowBuilder:
         declines: dict[str, list[StoredRecord]] = {}
         for response in self.responses:
             if _is_approval(response):
-                declines.pop(self.past.describe_approver(response), None)
+                declines.pop(self.history.describe_approver(response), None)
             elif response.body.claim == DECLINED and not self.findings.is_revoked(response):
-                declines.setdefault(self.past.describe_approver(response), []).append(response)
+                declines.setdefault(self.history.describe_approver(response), []).append(response)
         return [response for responses in declines.values() for response in responses]
 
     def _add_approvers_and_decliners(
@@ -431,25 +446,25 @@ class IntentRowBuilder:
             for response in self.responses
             if response.body.claim == DECLINED and (until is None or response.header.at <= until)
         ]
-        removal_epochs = ((response, self.past.find_key_removal_epoch(response)) for response in approvals)
+        removal_epochs = ((response, self.history.find_key_removal_epoch(response)) for response in approvals)
         valid_approvals = (
             response
             for response, removal_epoch in removal_epochs
             if removal_epoch is None or row.epoch is None or row.epoch < removal_epoch
         )
-        row.approved_by = sort_unique(map(self.past.describe_approver, valid_approvals))
-        row.declined_by = sort_unique(map(self.past.describe_approver, declines))
+        row.approved_by = sort_unique(map(self.history.describe_approver, valid_approvals))
+        row.declined_by = sort_unique(map(self.history.describe_approver, declines))
         _append_row_text(row, *map(self.format_decline_reason, declines))
 
     def format_decline_reason(self, decline: StoredRecord) -> str:
-        return _format_decline_reason(decline, self.past)
+        return _format_decline_reason(decline, self.history)
 
     def get_evidence_ids(self, decision: StoredRecord | None) -> set[bytes] | None:
         """Return the IDs of the records cited as evidence in the vote request behind a decision or vote.
 
         Return `None` if the vote request is not available.
         """
-        vote_request = self.past.find(decision.body.ask) if decision is not None else None
+        vote_request = self.history.find(decision.body.ask) if decision is not None else None
         return (
             set(vote_request.body.relied)
             if vote_request is not None and isinstance(vote_request.body, VoteRequest)
@@ -460,20 +475,20 @@ class IntentRowBuilder:
         self, row: ReportRow, group: PartitionGroup, extra_records: Iterable[StoredRecord | None], at: int
     ) -> None:
         """Add to `row` any problems found with the intent, its credential, ticket, and inputs, or `extra_records`."""
-        past, intent = self.past, self.intent
-        own = map(past.find, (intent.body.credential, *intent.header.subject))
-        inputs = _iter_versions_and_credentials(past, map(past.find, group.collect_input_ids()))
+        history, intent = self.history, self.intent
+        own = map(history.find, (intent.body.credential, *intent.header.subject))
+        inputs = _iter_versions_and_credentials(history, map(history.find, group.collect_input_ids()))
         # A vote request also cites the inputs of the intent's other assets, which don't concern this row.
         others = (
             e for e in extra_records if e and (e.header.kind != "actuation" or e.body.intent == intent.id)
         )
-        self.row_source.add_findings(row, (intent, *own, *inputs, *others), at, past, self.findings)
+        self.row_source.add_findings(row, (intent, *own, *inputs, *others), at, history, self.findings)
 
     def _get_votes(self, decision: StoredRecord | None) -> list[StoredRecord]:
         """Return the votes that formed `decision`, or each member's newest vote if `decision` is `None`."""
         key = decision.id if decision is not None else b""
         if key not in self._votes_by_decision:
-            candidates = map(self.past.find, decision.body.votes) if decision is not None else self.votes
+            candidates = map(self.history.find, decision.body.votes) if decision is not None else self.votes
             count = len(self.intent.body.classes)
             complete_votes = (
                 v for v in candidates if v and isinstance(v.body, Vote) and len(v.body.judgements) == count
@@ -493,11 +508,11 @@ class IntentRowBuilder:
         epoch = newest.body.epoch if newest is not None else b""
         state = claim.state if claim is not None else evaluations[0].state if evaluations else None
         if newest is not None:
-            row.at, row.epoch = format_utc_timestamp(newest.body.t), self.past.get_epoch_number(epoch)
+            row.at, row.epoch = format_utc_timestamp(newest.body.t), self.history.get_epoch_number(epoch)
         row.votes = tuple(
             f"{v.header.member}: {j.outcome.mode}" for v, j in zip(votes, evaluations, strict=True)
         )
-        row.classes = sort_unique(_collect_classes(self.past, epoch, group.asset, state, group.columns))
+        row.classes = sort_unique(_collect_classes(self.history, epoch, group.asset, state, group.columns))
         row.owners = state.owners if state is not None else ()
         causes: list[Cause | Need] = [
             reason for evaluation in evaluations for reason in evaluation.outcome.causes
@@ -505,11 +520,11 @@ class IntentRowBuilder:
         causes += (reason for evaluation in evaluations for reason in evaluation.outcome.needs)
         row.causes = sort_unique(reason.code for reason in causes)
         self._add_inputs(row, group, epoch)
-        sentences = [self.past.describe_reason(epoch, reason) for reason in causes]
+        sentences = [self.history.describe_reason(epoch, reason) for reason in causes]
         if decision is None:
-            row.own_word = self.past.wording("own.no_decision")
+            row.own_word = self.history.wording("own.no_decision")
         else:
-            row.own_word = self.past.wording("own.alone") if len(votes) == 1 else ""
+            row.own_word = self.history.wording("own.alone") if len(votes) == 1 else ""
             # A permit may omit some of its intent's assets.
             fallback_outcome = get_unpermitted_outcome_kind(evaluation.outcome for evaluation in evaluations)
             is_refusal = decision.header.kind == "refusal"
@@ -525,7 +540,7 @@ class IntentRowBuilder:
         if claim is not None and claim.mode is OutcomeKind.RESTRICT:
             sentences += self._add_restrictions(row, PermittedGroup(group, claim))
         sentences += (
-            self.past.wording(
+            self.history.wording(
                 "row.column_copy", column=unescape_column_name(note.name), source=unescape_column_name(source)
             )
             for note in group.column_notes
@@ -536,22 +551,22 @@ class IntentRowBuilder:
     def _add_inputs(self, row: ReportRow, group: PartitionGroup, epoch: bytes) -> None:
         names, classes = set[str](), set[str]()
         for version in group.collect_input_ids():
-            record = self.past.find(version)
+            record = self.history.find(version)
             if record is None or not isinstance(record.body, MaterializationRecord):
-                names.add(self.past.wording("name.missing_version"))
+                names.add(self.history.wording("name.missing_version"))
                 continue
             names.add(record.body.asset)
             columns = record.body.content.columns
             classes |= _collect_classes(
-                self.past, epoch, record.body.asset, record.header.governance, columns
+                self.history, epoch, record.body.asset, record.header.governance, columns
             )
         groups = self.intent.body.classes
         for parent in (groups[i] for i in group.parents if i < len(groups)):
             names.add(parent.asset)
-            classes |= self.past.find_asset_classes(epoch, parent.asset, parent.columns)
+            classes |= self.history.find_asset_classes(epoch, parent.asset, parent.columns)
         for crossing in group.crossings:
-            names.add(crossing.asset or self.past.wording("name.outside_data"))
-            classes |= _collect_classes(self.past, b"", "", crossing.state, ())
+            names.add(crossing.asset or self.history.wording("name.outside_data"))
+            classes |= _collect_classes(self.history, b"", "", crossing.state, ())
         row.inputs, row.input_classes = sort_unique(map(unescape_asset_names, names)), sort_unique(classes)
 
     def _add_restrictions(self, row: ReportRow, permitted: PermittedGroup) -> list[str]:
@@ -561,13 +576,13 @@ class IntentRowBuilder:
             A sentence that describes each obligation.
         """
         claim = permitted.claim
-        row.columns_withheld = tuple(permitted.list_withheld_columns(self.past.find))
+        row.columns_withheld = tuple(permitted.list_withheld_columns(self.history.find))
         row.partitions_withheld = len(permitted.group.items) - count_range_indices(claim.extent.items)
         row.obligations = tuple(
             " ".join((reason.code, *(f"{name}={value}" for name, value in sorted(reason.parameters.items()))))
             for reason in claim.obligations
         )
-        return [self.past.describe_reason(b"", reason) for reason in claim.obligations]
+        return [self.history.describe_reason(b"", reason) for reason in claim.obligations]
 
     def list_materializations(self, group: PartitionGroup) -> list[StoredRecord]:
         # Partitions of the same asset that declare different columns belong to different partition groups.
@@ -590,7 +605,7 @@ class IntentRowBuilder:
         return versions
 
 
-def _classify_copy_event(root: StoredRecord, past: GovernanceHistory) -> str:
+def _classify_copy_event(root: StoredRecord, history: GovernanceHistory) -> str:
     """Return the report outcome for an observation about copies, or `fetched` for a fetch of a shared asset.
 
     Report formats before 6 do not distinguish shared assets.
@@ -598,7 +613,7 @@ def _classify_copy_event(root: StoredRecord, past: GovernanceHistory) -> str:
     outcome = COPY_EVENT_OUTCOMES[root.body.claim, str(root.header.outcome)]
     if outcome != "copied":
         return outcome
-    if past.format_version < RETURNED_COLUMNS_FORMAT:
+    if history.format_version < RETURNED_COLUMNS_FORMAT:
         return outcome
     if is_fetch_permission_only(root.body):
         return "may_fetch"
@@ -606,16 +621,16 @@ def _classify_copy_event(root: StoredRecord, past: GovernanceHistory) -> str:
 
 
 def build_copy_row(
-    row_source: RowSource, past: GovernanceHistory, revocations: Iterable[StoredRecord]
+    row_source: RowSource, history: GovernanceHistory, revocations: Iterable[StoredRecord]
 ) -> ReportRow:
     """Build the audit report row for a copy event, such as a release, an approval, a view, or a deletion.
 
     `COPY_EVENT_OUTCOMES` lists the event types. Each event is accompanied by a version of the asset.
     """
-    root, header, wording = row_source.root, row_source.root.header, past.wording
-    event = _classify_copy_event(root, past)
+    root, header, wording = row_source.root, row_source.root.header, history.wording
+    event = _classify_copy_event(root, history)
     outcome = "copied" if event == "fetched" else event
-    who = past.describe_approver(root) or past.describe_signer(root)
+    who = history.describe_approver(root) or history.describe_signer(root)
     version = next((record for record in row_source.related if record.header.kind == "actuation"), None)
     row = ReportRow(
         at=format_utc_timestamp(header.at),
@@ -628,24 +643,24 @@ def build_copy_row(
         rows_made=0 if version is not None else None,
     )
     if version is not None and (state := version.header.governance) is not None:
-        epoch = getattr(getattr(past.find(version.body.permit), "body", None), "epoch", b"")
+        epoch = getattr(getattr(history.find(version.body.permit), "body", None), "epoch", b"")
         row.asset, row.purpose, row.owners = (
             unescape_asset_names(version.body.asset),
             state.purpose,
             state.owners,
         )
         row.classes = sort_unique(
-            _collect_classes(past, epoch, version.body.asset, state, version.body.content.columns)
+            _collect_classes(history, epoch, version.body.asset, state, version.body.content.columns)
         )
-        if outcome == "copied" and past.format_version >= RETURNED_COLUMNS_FORMAT:
-            row.classes_left = sort_unique(find_version_classes(past, epoch, version))
+        if outcome == "copied" and history.format_version >= RETURNED_COLUMNS_FORMAT:
+            row.classes_left = sort_unique(find_version_classes(history, epoch, version))
         row.versions = (version.id.hex(),)
         row.rows_made = None if version.body.content.media_type in PADDED_CONTENT_DESCRIPTIONS else 0
     if outcome == "copied":
         row.own_word = wording("own.copied", member=header.member)
         if event == "fetched":
             row.own_word = wording("own.fetched", member=header.member, marker=wording("own.fetched_marker"))
-        row.approved_by = sort_unique(map(past.describe_approver, row_source.list_approvals()))
+        row.approved_by = sort_unique(map(history.describe_approver, row_source.list_approvals()))
     elif outcome == "deleted":
         is_own, files = root.body.parameters.get("place") == STORE, root.body.parameters.get("files")
         action = wording("row.deleted_files", count=files) if files else wording("row.found_no_file")
@@ -665,7 +680,7 @@ def build_copy_row(
             f"revoked {format_utc_timestamp(record.header.at)}" for record in revocations
         )
         if outcome == "result_declined":
-            row.declined_by, row.text = (who,), _format_decline_reason(root, past)
+            row.declined_by, row.text = (who,), _format_decline_reason(root, history)
         else:
             row.approved_by, row.text = (
                 (who,),
@@ -673,6 +688,6 @@ def build_copy_row(
             )
     if version is not None and row.outcome in ("result_approved", "result_declined"):
         is_same = root.body.shown in (None, version.body.content.digest)
-        if not (is_same and header.member == version.member and past.describe_approver(root)):
+        if not (is_same and header.member == version.member and history.describe_approver(root)):
             _append_row_text(row, wording("row.invalid_answer"))
     return row

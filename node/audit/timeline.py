@@ -84,7 +84,7 @@ def belongs_in_timeline(kind: str, subject: Sequence[bytes]) -> bool:
 
 def build_timeline(
     records: Sequence[StoredRecord],
-    past: GovernanceHistory,
+    history: GovernanceHistory,
     since: int,
     before: int,
     arrivals: Mapping[str, ArrivalWindow],
@@ -93,12 +93,12 @@ def build_timeline(
 
     Args:
         records: all records that pass `belongs_in_timeline`, including those outside the period, in log order.
-        past: the governance history, which must also be able to find the records that `records` revoke or suspend, and
+        history: the governance history, which must also be able to find the records that `records` revoke or suspend, and
             the authority behind all of them.
         arrivals: when each record entered the node's log, by hex record ID.
     """
-    controls, wording = [record for record in records if is_control_record(record, past)], past.wording
-    events = [*_iter_log_events(controls, wording), *_iter_revocation_events(records, past, since, before)]
+    controls, wording = [record for record in records if is_control_record(record, history)], history.wording
+    events = [*_iter_log_events(controls, wording), *_iter_revocation_events(records, history, since, before)]
     changes = list(_iter_audit_mode_changes(controls))
     for (_, earlier), (record, mode) in zip([(None, AuditModeScope()), *changes], changes, strict=False):
         change = (
@@ -124,9 +124,11 @@ def build_timeline(
         ]
     # Sort older epochs first, because the first log begins before it receives the epochs that predate it.
     first_control_at = min((control.header.at for control in controls), default=0)
-    positions |= {r.id.hex(): -1 for r in records if r.id in past.epochs and r.header.at < first_control_at}
+    positions |= {
+        r.id.hex(): -1 for r in records if r.id in history.epochs and r.header.at < first_control_at
+    }
     period_events = [event for event in events if since <= event.at < before]
-    for event in _iter_rule_change_events(records, past):
+    for event in _iter_rule_change_events(records, history):
         arrival = arrivals.get(event.record, ArrivalWindow())
         # Rules that were drafted before the period may have taken effect during it.
         may_arrive = max(event.at, arrival.lacked) < before and since <= (arrival.held or before)
@@ -154,14 +156,14 @@ def _build_event(record: StoredRecord, what: str, text: str) -> TimelineEvent:
     return TimelineEvent(record.header.at, what, record.id.hex(), text)
 
 
-def is_control_record(record: StoredRecord, past: GovernanceHistory) -> bool:
+def is_control_record(record: StoredRecord, history: GovernanceHistory) -> bool:
     """Check whether a record is the node's own statement of a control change, such as a pruning or a new log.
 
     A statement that a person or a partner signed does not count.
     """
-    if record.header.kind != "observation" or record.member != past.member or record.authority is None:
+    if record.header.kind != "observation" or record.member != history.member or record.authority is None:
         return False
-    authority = past.find(record.authority)
+    authority = history.find(record.authority)
     is_of_node = authority is None or not isinstance(authority.body, Credential)
     return is_of_node and [CONTROL_CLAIMS_BY_SUBJECT.get(digest) for digest in record.header.subject] == [
         record.body.claim
@@ -306,7 +308,7 @@ def _describe_audit_mode_assets(mode: AuditModeScope, wording: Wording) -> str:
 
 
 def _iter_rule_change_events(
-    records: Sequence[StoredRecord], past: GovernanceHistory
+    records: Sequence[StoredRecord], history: GovernanceHistory
 ) -> Iterator[TimelineEvent]:
     owners: dict[str, object] = {}
     for record in records:
@@ -316,12 +318,16 @@ def _iter_rule_change_events(
             terms = (body.consents, body.rules)
             if owners.get(record.member) != terms:
                 yield _build_event(
-                    record, "rules", past.wording("timeline.owner_policy", member=record.member)
+                    record, "rules", history.wording("timeline.owner_policy", member=record.member)
                 )
             owners[record.member] = terms
-        elif record.id in past.epochs:
-            for what, change in _describe_epoch_changes(body, past.epochs.get(body.previous), past.wording):
-                text = past.wording("timeline.epoch", epoch=past.get_epoch_number(record.id), change=change)
+        elif record.id in history.epochs:
+            for what, change in _describe_epoch_changes(
+                body, history.epochs.get(body.previous), history.wording
+            ):
+                text = history.wording(
+                    "timeline.epoch", epoch=history.get_epoch_number(record.id), change=change
+                )
                 yield _build_event(record, what, text)
 
 
@@ -343,24 +349,24 @@ def _describe_epoch_changes(
 
 
 def _iter_revocation_events(
-    records: Sequence[StoredRecord], past: GovernanceHistory, since: int, before: int
+    records: Sequence[StoredRecord], history: GovernanceHistory, since: int, before: int
 ) -> Iterator[TimelineEvent]:
     adverse_by_subject: defaultdict[bytes, list[StoredRecord]] = defaultdict(list)
     for record in records:
         if record.header.kind in REVOKING_KINDS and since <= record.header.at < before:
             for subject in record.header.subject:
                 adverse_by_subject[subject].append(record)
-    findings = AdverseRecordFinder(past, lambda subject: adverse_by_subject.get(subject, ()))
+    findings = AdverseRecordFinder(history, lambda subject: adverse_by_subject.get(subject, ()))
     for subject, adverse in adverse_by_subject.items():
-        target = past.find(subject)
+        target = history.find(subject)
         if target is None:
             # Without the target, nobody can tell whether the record is valid. List it anyway, or deleting the target
             # would hide the record.
             for record in (record for record in adverse if record.authority is None):
                 kind, short = record.header.kind, subject.hex()[:16]
-                text = past.wording("timeline.unknown_target", member=record.member, kind=kind, id=short)
+                text = history.wording("timeline.unknown_target", member=record.member, kind=kind, id=short)
                 yield _build_event(record, kind, text)
         elif target.header.kind != "intent":
             for finding in (f for f in findings.find_adverse_records([target], 0) if f.target.id == subject):
-                text = finding.format_sentence(past)
+                text = finding.format_sentence(history)
                 yield _build_event(finding.record, finding.record.header.kind, text[0].upper() + text[1:])

@@ -86,7 +86,7 @@ class Dispute(msgspec.Struct):
 
 
 def compute_usage_lines(
-    store: HistoryReader, past: GovernanceHistory, since: int, before: int
+    store: HistoryReader, history: GovernanceHistory, since: int, before: int
 ) -> list[UsageLine]:
     """Total the store's committed versions from a period, grouped by member, credential, and asset."""
     lines: dict[tuple[str, str, str], UsageLine] = {}
@@ -98,7 +98,7 @@ def compute_usage_lines(
                 lines[key] = UsageLine(
                     member=key[0],
                     credential=key[1],
-                    holder=past.describe_credential_holder(credential)[0],
+                    holder=history.describe_credential_holder(credential)[0],
                     asset=key[2],
                 )
             lines[key].add_version(version)
@@ -149,20 +149,20 @@ def read_usage_lines(folder: Path, statement: FolderStatement) -> list[UsageLine
 
 
 def find_usage_disputes(
-    store: HistoryReader, past: GovernanceHistory, usage: UsageStatement, lines: list[UsageLine]
+    store: HistoryReader, history: GovernanceHistory, usage: UsageStatement, lines: list[UsageLine]
 ) -> tuple[list[Dispute], int]:
     """Compare a usage report's lines with the records in the payer's store.
 
     Returns:
         The lines that the store contradicts, and the number of versions for which the store has only the intent.
     """
-    own = {line.get_key(): line for line in compute_usage_lines(store, past, usage.since, usage.before)}
+    own = {line.get_key(): line for line in compute_usage_lines(store, history, usage.since, usage.before)}
     reported, disputed, requested = {line.get_key(): line for line in lines}, list[Dispute](), 0
     for key in sorted(own.keys() | reported.keys()):
         local_line, line = own.get(key), reported.get(key)
         local_versions = dict(local_line.records) if local_line is not None else {}
         listed_versions = dict(line.records) if line is not None else {}
-        reasons = dict(_iter_disputed_versions(store, past.member, key, listed_versions, local_versions))
+        reasons = dict(_iter_disputed_versions(store, history.member, key, listed_versions, local_versions))
         requested += len(listed_versions.keys() - local_versions.keys()) - len(reasons)
         if key[0] == usage.member:
             # Check for omissions only in the signer's own lines, because it has only some of other members' versions.

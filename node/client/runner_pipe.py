@@ -275,9 +275,9 @@ class JobResult(msgspec.Struct, frozen=True, omit_defaults=True):
 class JobProcessError(ComityError):
     """A job's subprocess returned no result. The process has been stopped, and the next job restarts it."""
 
-    def __init__(self, message: str, *, late: bool = False) -> None:
+    def __init__(self, message: str, *, timed_out: bool = False) -> None:
         super().__init__(message)
-        self.timed_out = late
+        self.timed_out = timed_out
 
 
 class JobProcess:
@@ -303,7 +303,7 @@ class JobProcess:
         except (OSError, EOFError, RecursionError, msgspec.DecodeError) as exc:
             status = self.close()
             raise JobProcessError(
-                f"{exc} (exit status {status})", late=isinstance(exc, TimeoutError)
+                f"{exc} (exit status {status})", timed_out=isinstance(exc, TimeoutError)
             ) from exc
 
     def _send_and_receive(self, line: bytes, timeout_s: float, is_canceled: Callable[[], bool]) -> bytearray:

@@ -200,7 +200,7 @@ class CompiledSettings:
         setting: EntrySetting,
         entry: AssetRule,
         obliges: Sequence[str],
-        more: str = "",
+        extra_clauses: str = "",
         name_prefix: str = "",
     ) -> None:
         """Generate a Cedar rule for one setting of the entry that is being compiled.
@@ -227,7 +227,7 @@ class CompiledSettings:
         self.rules += (
             f'\n@id("{rule}") @mode("restrict") @reason("{setting.verb}"){obligations}\n'
             f'forbid(principal, action == Action::"{action}", resource in DataClass::"{entry.data_class}")\n'
-            f"{more}{build_entry_condition(entry, self.assets, f'{asset}.name', name_prefix)};\n"
+            f"{extra_clauses}{build_entry_condition(entry, self.assets, f'{asset}.name', name_prefix)};\n"
         )
 
 
@@ -264,8 +264,8 @@ def _normalize_setting_values(value: Mapping[str, Any] | tuple[str, ...] | Group
 
 
 class _EntryCompiler:
-    def __init__(self, result: CompiledSettings, entry: AssetRule, lines: Sequence[EntrySetting]) -> None:
-        self._result, self._entry, self._settings, self._document = result, entry, lines, result.document
+    def __init__(self, result: CompiledSettings, entry: AssetRule, settings: Sequence[EntrySetting]) -> None:
+        self._result, self._entry, self._settings, self._document = result, entry, settings, result.document
         classes = {column.column_class for column in entry.list_column_classes()}
         self._dropped = AssetProtections.from_rules(
             result.source_rules, entry, build_example_asset_ids(entry.pattern)[0], classes

@@ -439,7 +439,7 @@ def _explain_renewal_blocker(core: CoalitionCore, item: ExpiringItem) -> str:
             "it may have been revoked after the restored backup was taken. Confirm the restore first by"
             f" running: {core.restore_state.confirm_command}"
         )
-    if core.record_set.is_set_aside(bytes.fromhex(item.id)):
+    if core.record_set.is_distrusted_after_restore(bytes.fromhex(item.id)):
         return "it may have been withdrawn after the restored backup was taken. Sign a new one instead"
     return item.obstacle
 

@@ -118,7 +118,7 @@ class Invitation(msgspec.Struct, frozen=True):
     request: InviteeRequest | None = None
 
 
-class SignedDraftNote(msgspec.Struct, frozen=True):
+class SignedDraftState(msgspec.Struct, frozen=True):
     """The invitee's saved state after it has signed a draft, which lets `join` resume without the organization key."""
 
     draft: bytes
@@ -141,7 +141,7 @@ _FILE_NAMES: Final[dict[type, str]] = {
     Invitation: "invitation",
     InvitationOffer: "offer",
     Founders: "founders",
-    SignedDraftNote: "signed",
+    SignedDraftState: "signed",
 }
 """The file in an invitation's directory that stores each type. Earlier releases wrote these names."""
 
@@ -151,7 +151,7 @@ class InvitationFolder:
     """The folder that stores one invitation's state, named after the invitee's public transport key.
 
     Each message type has its own file (see `_FILE_NAMES`). The node writes `Invitation`. The inviter's command writes
-    `Founders` and `InvitationOffer`, and holds the lock while it runs. The invitee's command writes `SignedDraftNote`
+    `Founders` and `InvitationOffer`, and holds the lock while it runs. The invitee's command writes `SignedDraftState`
     in its own node directory.
     """
 

@@ -40,7 +40,7 @@ from comity.protocol.decision_inputs.column_classes import (
 )
 from comity.protocol.decision_inputs.value_obligations import (
     FIXED,
-    PERIOD,
+    GRACE_PERIOD_PARAMETER,
     REPLACEMENTS,
     expand_class_to_columns,
     get_grace_period_days,
@@ -291,7 +291,9 @@ def _describe_obligation(obligation: Obligation) -> str:
     if days is None:
         return reason.message
     # The full message puts the period in a separate clause, which would not read correctly after "no longer".
-    parameters = {name: value for name, value in obligation.parameters.items() if name != PERIOD}
+    parameters = {
+        name: value for name, value in obligation.parameters.items() if name != GRACE_PERIOD_PARAMETER
+    }
     action = convert_obligation_to_reason(Obligation(obligation.code, parameters)).message
     return f"{action}, with withdrawals taking effect within {days} day{'' if days == 1 else 's'}"
 

@@ -77,11 +77,11 @@ def find_stored_file_lists(core: BaseCore, asset: str, source: bytes) -> FileLis
 
 
 def read_file_digests(
-    core: BaseCore, lists: FileListsByDigest, without: Iterable[str] = ()
+    core: BaseCore, lists: FileListsByDigest, excluded_lists: Iterable[str] = ()
 ) -> dict[str, str]:
-    """Return the digests of the source files in `lists` by path, skipping lists whose digest is in `without`."""
+    """Return the digests of the source files in `lists` by path, skipping lists whose digest is in `excluded_lists`."""
     files: dict[str, str] = {}
-    for digest in lists.keys() - set(without):
+    for digest in lists.keys() - set(excluded_lists):
         stored = core.store.find(FileListRow, digest) if lists[digest] is None else None
         files |= msgspec.json.decode(stored.files, type=dict[str, str]) if stored else lists[digest] or {}
     return files

@@ -72,7 +72,7 @@ def send_code_statements(core: BaseCore, records: Iterable[AnyRecord], members: 
         for record in records
         if is_unexpired_code_statement(record, now)
         and not record_set.list_adverse_records({record.id})
-        and not any(map(record_set.is_set_aside, (record.id, record.authority or b"")))
+        and not any(map(record_set.is_distrusted_after_restore, (record.id, record.authority or b"")))
     }
     core.send_records(list(usable.values())[:DEPENDENCY_RECORDS_MAX], members)
 

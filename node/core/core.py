@@ -220,7 +220,7 @@ class CoalitionCore(BaseCore):
         load_stored_vouchers(self)
         self.epoch_chooser = EpochChooser(self)
         self.restore_state = RestoreState(self)
-        self.voter = Voter(signing_identity, self.record_set, clock.started, catches_up=catches_up)
+        self.voter = Voter(signing_identity, self.record_set, clock.started, sync_first=catches_up)
         load = partial(load_finished_intent, store, self.record_set, signing_identity)
         self.requester = Requester(signing_identity, self.record_set, clock.started, load)
 

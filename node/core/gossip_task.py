@@ -57,7 +57,7 @@ class GossipTask:
         self._pending = AnnouncementQueue(service.core.coalition)
         self._news_available = trio.Event()
         self._queued_notices: dict[str, deque[bytes]] = {}
-        service.on_news = self.queue_announcement
+        service.on_announcement = self.queue_announcement
 
     def queue_announcement(self, news: Announcement) -> None:
         """Queue new records and asset versions to be announced in the next gossip notice."""

@@ -101,7 +101,7 @@ class PeerConnection:
     Attributes:
         since: when the node connected or disconnected, as a Unix timestamp in seconds, or 0 if it has never connected.
         fault: what is wrong with the connection, if known.
-        relay, dialled: the relay that the connection uses, and whether this node dialed the connection, as of the last
+        relay, is_outbound: the relay that the connection uses, and whether this node dialed the connection, as of the last
             check.
         is_relay_unwilling: whether tables can't be transferred because no relay has agreed to forward them.
     """
@@ -110,7 +110,7 @@ class PeerConnection:
     since: int
     fault: PeerFault | None = None
     relay: PeerName = ""
-    dialled: bool = False
+    is_outbound: bool = False
     is_relay_unwilling: bool = False
 
 
@@ -165,6 +165,6 @@ class PeerTracker:
         return replace(
             connection,
             relay=transport.get_relayed_peers().get(name, ""),
-            dialled=name in transport.get_dialed_peers(),
+            is_outbound=name in transport.get_dialed_peers(),
             is_relay_unwilling=name in transport.get_peers_without_file_relay(),
         )

@@ -177,7 +177,7 @@ class RestoreState:
         self._saved_counts: list[int] = []
         self._revocations: RevocationsByKey = {}
         self._has_waited = False
-        core.record_set.is_set_aside = self._is_suspended_by_restore
+        core.record_set.is_distrusted_after_restore = self._is_suspended_by_restore
 
     def find_unconfirmed_restore(self) -> RestoreEntry | None:
         restore = find_unconfirmed_restore(self.read_restores())
@@ -255,10 +255,10 @@ class RestoreState:
         return bool(self.read_restores()) and (
             self.find_unconfirmed_credential(credential) is not None
             or any(map(self.get_inferred_status, self._get_own_credential_chain(credential)))
-            or self._may_be_withdrawn(credential)
+            or self._may_have_lost_withdrawal(credential)
         )
 
-    def _may_be_withdrawn(self, record_id: bytes) -> bool:
+    def _may_have_lost_withdrawal(self, record_id: bytes) -> bool:
         """Check whether a record is a statement about code whose withdrawal a restore may have lost for good.
 
         This is the case if the statement predates a restore, and the coalition had no partner that could have retained

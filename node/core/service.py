@@ -116,7 +116,7 @@ class CoalitionService:
         self._failed = trio.Event()
         self.other_services: Sequence[CoalitionService] = ()
         """The services of the node's other coalitions. A call may affect their cores too."""
-        self.on_news: Callable[[Announcement], None] | None = None
+        self.on_announcement: Callable[[Announcement], None] | None = None
         self.on_peer_connected: Callable[[PeerName], Awaitable[None]] | None = None
         """A callback that runs when a node has connected, before its records are pulled."""
         self.handle_pooled_query: Callable[[str, SiteQueryFrame], Awaitable[SiteResponseFrame]] | None = None
@@ -392,8 +392,8 @@ class CoalitionService:
                     self._vouchers_event.set()
                     self._vouchers_event = trio.Event()
                 case Announcement():
-                    if self.on_news is not None:
-                        self.on_news(message)
+                    if self.on_announcement is not None:
+                        self.on_announcement(message)
                 case OutgoingVoteRequest():
                     self._start_task(self._send_vote_request, message)
                 case OutgoingRecords():

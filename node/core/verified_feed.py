@@ -50,10 +50,10 @@ def pause_gc() -> Generator[None, None, None]:
 class VerifiedFeed:
     """A watermark showing that the first `count` governance records of a coalition need no verification at startup."""
 
-    def __init__(self, store: Store, coalition: bytes, author: SigningIdentity) -> None:
+    def __init__(self, store: Store, coalition: bytes, identity: SigningIdentity) -> None:
         self._store = store
         self._coalition = coalition
-        secret = hmac.digest(author.salt_key, _SECRET, "sha256")
+        secret = hmac.digest(identity.salt_key, _SECRET, "sha256")
         self._digest = hmac.new(secret, coalition, "sha256")
         self.count = 0
 

@@ -59,11 +59,11 @@ class WorkerThread:
     """A thread with a deep stack that runs queued calls, in submission order within each lane (call queue).
 
     Args:
-        timed: a callback that is invoked in the thread with each call's duration in seconds.
+        report_duration: a callback that is invoked in the thread with each call's duration in seconds.
     """
 
-    def __init__(self, name: str, timed: Callable[[float], None] = lambda _: None) -> None:
-        self._report_duration = timed
+    def __init__(self, name: str, report_duration: Callable[[float], None] = lambda _: None) -> None:
+        self._report_duration = report_duration
         self._lanes: dict[object, deque[_QueuedCall]] = {}
         self._condition, self._is_closed = threading.Condition(), False
         self._pending_by_lane = Counter[object]()

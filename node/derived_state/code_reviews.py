@@ -81,7 +81,7 @@ def validate_credential_chain(core: CoalitionCore, credential: bytes | None) -> 
         return "this node has not received the active policy yet"
     if state := next(filter(None, (get_revocation_status(core, link) for link in links)), ""):
         return f"the credential was {state}"
-    if core.record_set.is_set_aside(credential or b""):
+    if core.record_set.is_distrusted_after_restore(credential or b""):
         return (
             "the credential predates a restore that has not been confirmed yet"
             f" ({core.restore_state.confirm_command})"
@@ -106,7 +106,7 @@ def _evaluate_statement(
     """
     if get_revocation_status(core, record):
         return "withdrawn", "it was withdrawn"
-    if core.record_set.is_set_aside(record.id):
+    if core.record_set.is_distrusted_after_restore(record.id):
         return "does not count", "it predates a restore, so a later withdrawal may have been lost"
     if core.clock.now() >= record.body.not_after:
         return "ended", f"it expired on {format_utc_timestamp(record.body.not_after)}"
@@ -378,15 +378,15 @@ def summarize_intent_code(core: CoalitionCore, intent: VerifiedRecord[Intent]) -
 
 
 def list_missing_reviews(
-    core: CoalitionCore, intent: VerifiedRecord[Intent], judgements: Sequence[GroupEvaluation] = ()
+    core: CoalitionCore, intent: VerifiedRecord[Intent], evaluations: Sequence[GroupEvaluation] = ()
 ) -> list[tuple[PartitionGroup, CodedReason]]:
     """List the partition groups of an intent that still need a code review, each paired with that need.
 
-    The needs come from the evaluations in `judgements` if any are given, and otherwise from this organization's vote.
+    The needs come from the evaluations in `evaluations` if any are given, and otherwise from this organization's vote.
     """
-    vote = None if judgements else find_own_vote(core, intent.id)
+    vote = None if evaluations else find_own_vote(core, intent.id)
     evaluated = zip(
-        intent.body.classes, vote.body.judgements if vote is not None else judgements, strict=False
+        intent.body.classes, vote.body.judgements if vote is not None else evaluations, strict=False
     )
     needs = ((group, need) for group, evaluation in evaluated for need in evaluation.outcome.needs)
     return [(group, convert_need_to_reason(need)) for group, need in needs if need.code == CODE_REVIEW]
@@ -442,17 +442,17 @@ def add_review_details_to_needs(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     needs: Iterable[CodedReason],
-    judgements: Sequence[GroupEvaluation] = (),
+    evaluations: Sequence[GroupEvaluation] = (),
     asset: str = "",
 ) -> list[CodedReason]:
     """Return `needs`, extending each code review need with what changed, who can review it, and the command to run.
 
     Args:
-        judgements: the evaluations from a dry run, whose intent was not submitted.
+        evaluations: the evaluations from a dry run, whose intent was not submitted.
         asset: the only output that the needs refer to.
     """
     return [
-        _add_review_details(core, intent, need, judgements, asset) if need.code == CODE_REVIEW else need
+        _add_review_details(core, intent, need, evaluations, asset) if need.code == CODE_REVIEW else need
         for need in needs
     ]
 

@@ -136,15 +136,15 @@ def summarize_partner_votes(core: CoalitionCore, record: VerifiedRecord[Intent])
 
 
 def summarize_intent_inputs(
-    core: CoalitionCore, intent: Intent, most: int | None = None
+    core: CoalitionCore, intent: Intent, limit: int | None = None
 ) -> dict[str, IntentInput]:
     """Summarize an intent's inputs for display, keyed by the ID of each input's materialization record.
 
-    If `most` is given, only that many inputs are included, in ID order.
+    If `limit` is given, only that many inputs are included, in ID order.
     """
     return {
         record_id.hex(): _summarize_input(core, record_id)
-        for record_id in sorted(intent.collect_input_ids())[:most]
+        for record_id in sorted(intent.collect_input_ids())[:limit]
     }
 
 

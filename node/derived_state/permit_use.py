@@ -58,7 +58,7 @@ def is_permit_invalidated(
         )
     dependencies, _ = collect_request_dependencies(vote_request.body, intent, record_set.get)
     submitted_records = (dependencies[i].record for i in vote_request.body.relied if i in dependencies)
-    if record_set.is_set_aside(intent.body.credential) or has_approval_set_aside(
+    if record_set.is_distrusted_after_restore(intent.body.credential) or has_approval_set_aside(
         submitted_records, record_set
     ):
         return True

@@ -27,7 +27,7 @@ def list_viewer_authority_classes(
     now = core.clock.now()
     if compute_credential_state(core, credential, {}, now)["state"] != "in force":
         return []
-    if core.record_set.is_set_aside(credential.id):
+    if core.record_set.is_distrusted_after_restore(credential.id):
         return []
     recipients = list_recipients_awaiting_approval(core.record_set, version)
     blockers = (needs for to in recipients for needs in find_release_blockers(core, version, to).values())

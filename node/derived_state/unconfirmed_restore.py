@@ -49,7 +49,7 @@ def require_confirmed_credential(core: CoalitionCore, credential: bytes) -> None
         `RequestRefusedError`: `credential_missing` if the credential is treated as revoked or suspended, or
             `restore_unconfirmed` if it is awaiting the operator's confirmation.
     """
-    if not core.record_set.is_set_aside(credential):
+    if not core.record_set.is_distrusted_after_restore(credential):
         return
     for link in get_credential_chain(credential, core.record_set):
         if state := core.restore_state.get_inferred_status(link):
@@ -82,7 +82,7 @@ def require_confirmed_author(core: CoalitionCore, record: SignedRecord) -> None:
     if header.authority is None or record.kind.is_adverse(header.outcome):
         return
     if (
-        core.record_set.is_set_aside(header.authority)
+        core.record_set.is_distrusted_after_restore(header.authority)
         and getattr(decode_body(record), "claim", "") != DECLINED
     ):
         require_confirmed_credential(core, header.authority)

@@ -64,14 +64,14 @@ def create_dev_coalition(folder: DevFolder) -> CoalitionFile:
         "owner.cedar": OWNER_RULES,
     }
     for name, text in site.items():
-        write_file(folder.site / name, text.encode(), mode=WORLD_READABLE)
+        write_file(folder.policy_dir / name, text.encode(), mode=WORLD_READABLE)
     coalition_spec = CoalitionOptions(
         name=COALITION,
-        taxonomy=read_taxonomy(folder.site / "taxonomy.toml"),
-        policies=read_policies([folder.site / "policy.toml"]),
+        taxonomy=read_taxonomy(folder.policy_dir / "taxonomy.toml"),
+        policies=read_policies([folder.policy_dir / "policy.toml"]),
         classes=(AUTHORITY_CLASS,),
         realms=(REALM,),
-        owner_rules=folder.site / "owner.cedar",
+        owner_rules=folder.policy_dir / "owner.cedar",
     )
     homes: list[tuple[NodeDirectory, NodeDirectoryOptions]] = []
     for member, port in zip(folder.members, find_free_ports(len(folder.members)), strict=True):

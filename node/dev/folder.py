@@ -117,7 +117,7 @@ class DevFolder:
     kept: bool
     existed: bool = False
 
-    site = SubPath("site")
+    policy_dir = SubPath("site")
     """The directory for the editable source files of the taxonomy, policy, and rules."""
     coalition = SubPath("coalition.toml")
     logs = SubPath("logs")
@@ -146,7 +146,7 @@ class DevFolder:
         """
         with translate_os_errors(self.path, "made"):
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            for folder in (self.site, self.logs, self.assets, self.dagster_home, self.location.parent):
+            for folder in (self.policy_dir, self.logs, self.assets, self.dagster_home, self.location.parent):
                 folder.mkdir(mode=0o700, exist_ok=True)
 
     def clear(self) -> None:

@@ -39,7 +39,7 @@ from comity.protocol.bodies.execution import (
 )
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.errors import DecodeError
-from comity.protocol.pooling.records import EXTRACT_TYPE
+from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
 from comity.protocol.serialization.identifiers import PRODUCTION, sha256
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.toml_values import format_utc_timestamp
@@ -257,7 +257,7 @@ class RunEventBuilder:
         would create a second dataset.
         """
         group = run.group
-        if group.media_type == EXTRACT_TYPE:
+        if group.media_type == OFFER_EXTRACT_MEDIA_TYPE:
             return []
         item = group.items[group.find_partition_index(run.facet_fields.get("partition", "")) or 0]
         location = self.find_location(realm, group.asset, item.partition)

@@ -61,7 +61,7 @@ from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-NOTE_BYTES_MAX: Final = 65_536
+WILDCARD_COPY_BYTES_MAX: Final = 65_536
 """Maximum size of the file that tracks a published copy. It contains one asset name, two paths, and the data classes.
 """
 
@@ -543,7 +543,7 @@ def check_wildcard_publishing(context: DoctorContext) -> Iterator[DoctorFinding]
     has_warned = False
     for path in sorted(context.home.wildcard_copies.glob("*.json")):
         try:
-            note = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=WildcardCopy)
+            note = msgspec.json.decode(read_file(path, WILDCARD_COPY_BYTES_MAX)[0], type=WildcardCopy)
         except (ConfigError, msgspec.DecodeError) as exc:
             has_warned = True
             yield build_warning_finding(

@@ -161,12 +161,12 @@ def _sign_extended_consents(
 
 
 def _sign_successor(
-    identity: SigningIdentity, record: SignedRecord, expires_at: int, begin: int = 0
+    identity: SigningIdentity, record: SignedRecord, expires_at: int, not_before: int = 0
 ) -> SignedRecord:
     body, header = decode_body(record), record.header
     changes: dict[str, Any] = {"salt": NO_SALT, "not_after": expires_at}
     if hasattr(body, "not_before"):
-        changes["not_before"] = max(begin, now() - CLOCK_SKEW_S)
+        changes["not_before"] = max(not_before, now() - CLOCK_SKEW_S)
     subject = header.subject
     if isinstance(body, Credential):
         # Only a renewal sets the subject. `credential issue --previous` leaves it empty.

@@ -122,18 +122,18 @@ def renew_node_keys(
     organization_key: KeyReference | None,
     *,
     days: int,
-    again: Sequence[str] = (),
+    reissue_ids: Sequence[str] = (),
     theft: KeyTheft | None = None,
 ) -> KeyRenewal:
     """Give a node new keys in all of its coalitions. The old keys keep working until the node restarts.
 
-    If `again` is given and the node's certificate is still valid, the node keeps its keys. If a previous call was
+    If `reissue_ids` is given and the node's certificate is still valid, the node keeps its keys. If a previous call was
     interrupted, this call continues with the keys that it generated.
 
     Args:
         organization_key: The organization key, if the node directory has neither the key nor its saved address.
         days: How long the new certificate is valid.
-        again: The records to reissue, among those signed by a removed organization key. Each entry is an ID prefix or
+        reissue_ids: The records to reissue, among those signed by a removed organization key. Each entry is an ID prefix or
             `ALL_RECORDS`.
         theft: Pass this if the old keys were stolen. The transport key is then replaced too, and the records that
             certify the old keys are revoked as soon as the node starts. The members learn the new keys from the running
@@ -141,7 +141,7 @@ def renew_node_keys(
 
     Raises:
         `ConfigError`: if the node belongs to no coalition, the organization key is unavailable, or an entry in
-            `again` doesn't identify exactly one record.
+            `reissue_ids` doesn't identify exactly one record.
         `NodeError`: if `theft` is given and the node isn't running.
         `StoreError`: if the store can't be read.
     """
@@ -159,13 +159,13 @@ def renew_node_keys(
         for coalition_signing in signing_contexts
     }
     void = [record for records in active.values() for record in records.void]
-    selected = _select_by_id_prefix(void, again)
+    selected = _select_by_id_prefix(void, reissue_ids)
     running = _is_node_running(signing_contexts[0], required=theft is not None)
     keeps_transport_key = theft is None and signing.home.get_key_path(TRANSPORT_KEY).exists()
     valid = {
         h: _find_valid_certificate(h, h.read_coalition_file(), card)
         for h in signing_contexts
-        if again and keeps_transport_key
+        if reissue_ids and keeps_transport_key
     }
     keeps_keys = bool(valid) and all(valid.values())
     names = () if keeps_keys else (NODE_KEY,) if keeps_transport_key else (NODE_KEY, TRANSPORT_KEY)

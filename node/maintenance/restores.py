@@ -188,7 +188,7 @@ def build_restore_report(home: NodeDirectory) -> RestoreReport:
 
 def _load_record_set(membership: JoinedCoalition, config: Config) -> RecordSet:
     """Load a coalition's rules, and this organization's credentials with their revocations and suspensions."""
-    file, record_set = membership.file, RecordSet(ENGINES, examines=False)
+    file, record_set = membership.file, RecordSet(ENGINES, validates=False)
     for epoch in file.epochs:
         record_set.adopt_epoch(epoch, None, file.get_records_by_kind("commit"))
     record_set.admit(record for record in file.records if record.header.kind != "epoch")

@@ -43,13 +43,13 @@ def convert_need_to_reason(need: Need) -> CodedReason:
     )
 
 
-def convert_cause_to_reason(cause: Cause, sentences: Mapping[str, str] = _NO_MESSAGES) -> CodedReason:
+def convert_cause_to_reason(cause: Cause, rule_messages: Mapping[str, str] = _NO_MESSAGES) -> CodedReason:
     """Convert a cause from a record into an API reason with a message.
 
-    `sentences` contains the policy's messages, keyed by rule ID. They take precedence over those in `causes.json`.
+    `rule_messages` contains the policy's messages, keyed by rule ID. They take precedence over those in `causes.json`.
     """
     parameters = dict(cause.parameters)
-    message = "" if cause.code == ROWS_BY_MISSING else sentences.get(cause.rule, "")
+    message = "" if cause.code == ROWS_BY_MISSING else rule_messages.get(cause.rule, "")
     message = message or unescape_asset_names(format_cause(cause.code, parameters))
     if "column_classes" in parameters:
         message = message or "a rule does not allow these columns in this asset"

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from typing import Final
 
-from comity.protocol.pooling.records import ANSWER_TYPE, EXTRACT_TYPE, POOLED_TYPE, is_site_response_asset
+from comity.protocol.pooling.records import (
+    OFFER_EXTRACT_MEDIA_TYPE,
+    POOLED_RESULT_MEDIA_TYPE,
+    SITE_RESPONSE_MEDIA_TYPE,
+    is_site_response_asset,
+)
 
 PADDED_CONTENT_DESCRIPTIONS: Final = {
-    ANSWER_TYPE: "a site response to a pooled query",
-    POOLED_TYPE: "a pooled query result",
-    EXTRACT_TYPE: "an extract of an offered table",
+    SITE_RESPONSE_MEDIA_TYPE: "a site response to a pooled query",
+    POOLED_RESULT_MEDIA_TYPE: "a pooled query result",
+    OFFER_EXTRACT_MEDIA_TYPE: "an extract of an offered table",
 }
 """Descriptions, by media type, of the content whose records always report 0 rows and a padded size."""
 PENDING_RESPONSE_HINT: Final = (

@@ -198,14 +198,18 @@ class IntentChangeDetector:
     It uses neither a clock nor the network.
 
     Args:
-        waited: The intents that an earlier process may have reported as waiting.
-        begun: The snapshot at startup, before anything new happened. If `None`, the first poll serves as the baseline.
+        previously_waiting: The intents that an earlier process may have reported as waiting.
+        baseline: The snapshot at startup, before anything new happened. If `None`, the first poll serves as the baseline.
     """
 
-    def __init__(self, waited: Iterable[str] = (), begun: NotificationSnapshot | None = None) -> None:
-        self._reported: dict[str, _LastNotification] = dict.fromkeys(waited, _UNKNOWN_NOTIFICATION)
-        self._refused: set[str] | None = set(begun.refused) if begun is not None else None
-        self.known_invalid: frozenset[str] | None = begun.invalid if begun is not None else None
+    def __init__(
+        self, previously_waiting: Iterable[str] = (), baseline: NotificationSnapshot | None = None
+    ) -> None:
+        self._reported: dict[str, _LastNotification] = dict.fromkeys(
+            previously_waiting, _UNKNOWN_NOTIFICATION
+        )
+        self._refused: set[str] | None = set(baseline.refused) if baseline is not None else None
+        self.known_invalid: frozenset[str] | None = baseline.invalid if baseline is not None else None
         """The versions that are known to be invalid, or `None` before the first poll."""
 
     @property

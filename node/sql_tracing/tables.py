@@ -25,7 +25,7 @@ class QueryTables:
             columns.
     """
 
-    def __init__(self, tree: Any, dialect: str, columns_of: ColumnLookup | None) -> None:
+    def __init__(self, tree: Any, dialect: str, column_lookup: ColumnLookup | None) -> None:
         self.columns: dict[str, dict[str, frozenset[str]]] = {}
         self.unknown: set[str] = set()
         for table in list(tree.find_all(exp.Table)):
@@ -42,7 +42,7 @@ class QueryTables:
                 self.columns[name] = dict.fromkeys(
                     renamed or [_get_series_column_name(table, dialect)], frozenset[str]()
                 )
-            elif (real := columns_of and _look_up_table_columns(table, dialect, columns_of)) is None:
+            elif (real := column_lookup and _look_up_table_columns(table, dialect, column_lookup)) is None:
                 self.unknown.add(name)
                 self.columns[name] = dict.fromkeys([*renamed, f"{name}_others"], ALL_SOURCES)
             else:

@@ -85,8 +85,8 @@ class AgentRequestStore:
         StoreError: from any method, if the database can't be accessed.
     """
 
-    def __init__(self, path: Path, kept_s: int) -> None:
-        self._path, self._retention_s = path, kept_s
+    def __init__(self, path: Path, retention_s: int) -> None:
+        self._path, self._retention_s = path, retention_s
         self._connection: sqlite3.Connection | None = None
         self._saves = 0
 

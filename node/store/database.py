@@ -54,8 +54,8 @@ class Database:
     """A store's SQLite file, opened for exclusive use by this process.
 
     Args:
-        seconds: a function that returns the current Unix time in seconds.
-        upgrading: a callback that receives the percentage completed while `upgrade_schema` migrates an older store.
+        clock: a function that returns the current Unix time in seconds.
+        on_upgrade_progress: a callback that receives the percentage completed while `upgrade_schema` migrates an older store.
 
     Attributes:
         incarnation: 16 random bytes that identify this instance of the store. Positions in the feed, which is the
@@ -73,11 +73,11 @@ class Database:
     def __init__(
         self,
         path: Path,
-        seconds: Callable[[], float] = time.time,
-        upgrading: Callable[[int], object] = lambda _: None,
+        clock: Callable[[], float] = time.time,
+        on_upgrade_progress: Callable[[int], object] = lambda _: None,
     ) -> None:
         self.path = path
-        self._clock = seconds
+        self._clock = clock
         self._error_translator = StoreErrorTranslator(path)
         self._write_lock = threading.RLock()
         self._read_lock = threading.Lock()
@@ -101,7 +101,7 @@ class Database:
             ensure_private_file(path)
             self._writer = self._connect()
             undo.callback(self._writer.close)
-            self.incarnation = self._initialize_store(upgrading)
+            self.incarnation = self._initialize_store(on_upgrade_progress)
             self.copied_at = int(self._read_metadata(_COPIED_KEY) or 0)
             self._reader = self._connect()
             undo.callback(self._reader.close)

@@ -34,8 +34,10 @@ class LabeledCounter:
     incrementing it.
     """
 
-    def __init__(self, registry: CollectorRegistry, name: str, text: str, labels: tuple[str, ...]) -> None:
-        self._counter = Counter(name, text, labels, registry=registry)
+    def __init__(
+        self, registry: CollectorRegistry, name: str, help_text: str, labels: tuple[str, ...]
+    ) -> None:
+        self._counter = Counter(name, help_text, labels, registry=registry)
         self._children: dict[tuple[str, ...], Counter] = {}
         self._other = (OTHER,) * len(labels)
 
@@ -52,8 +54,8 @@ class LabeledCounter:
 class LabeledGauge:
     """A Prometheus gauge with one label, whose values are all set at once. Values that aren't set again are removed."""
 
-    def __init__(self, registry: CollectorRegistry, name: str, text: str, label: str) -> None:
-        self._gauge = Gauge(name, text, (label,), registry=registry)
+    def __init__(self, registry: CollectorRegistry, name: str, help_text: str, label: str) -> None:
+        self._gauge = Gauge(name, help_text, (label,), registry=registry)
 
     def set(self, values: Mapping[str, float]) -> None:
         self._gauge.clear()

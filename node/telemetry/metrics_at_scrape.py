@@ -72,8 +72,8 @@ class MetricsExporter:
     Args:
         stores: a function that returns the paths of the store files.
         queue: a function that returns how many calls are waiting for the worker thread.
-        known: a function that returns how many nodes the other members have.
-        seen: a function that returns the connection state of other nodes, as seen by a coalition's transport.
+        known_peers: a function that returns how many nodes the other members have.
+        connections: a function that returns the connection state of other nodes, as seen by a coalition's transport.
     """
 
     def __init__(
@@ -83,15 +83,15 @@ class MetricsExporter:
         *,
         stores: Callable[[], Iterable[Path]],
         queue: Callable[[], int],
-        known: Callable[[], int],
-        seen: Callable[[CoalitionService], Mapping[str, PeerConnection]] = lambda _: {},
+        known_peers: Callable[[], int],
+        connections: Callable[[CoalitionService], Mapping[str, PeerConnection]] = lambda _: {},
     ) -> None:
         self._metrics = metrics
         self._service = service
         self._stores = stores
         self._get_queue_length = queue
-        self._count_known_peers = known
-        self._get_peer_connections = seen
+        self._count_known_peers = known_peers
+        self._get_peer_connections = connections
         self._scrape_lock = trio.Lock()
         self._text = b""
         self._dropped = 0

@@ -42,20 +42,20 @@ class ConnectionView:
         without_relay_support: the members that run a release without relay support.
     """
 
-    def __init__(self, core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> None:
+    def __init__(self, core: CoalitionCore, connections: Mapping[str, PeerConnection]) -> None:
         self._core, self._own_member = core, core.identity.member
         epoch = core.record_set.epoch
         self._members = frozenset(epoch.members if self._own_member in epoch.members else ())
         known_addresses = core.coalitions.addresses.get(core.coalition, {})
         self.addresses = {member: known_addresses.get(member, ()) for member in self._members}
-        nodes = sorted(seen.items(), key=lambda item: (item[1].connected, not item[1].relay))
+        nodes = sorted(connections.items(), key=lambda item: (item[1].connected, not item[1].relay))
         self.seen_members = {
             get_member_id(n): peer for n, peer in nodes if peer.since and get_member_id(n) in self._members
         }
         self.published = find_dialable_members(self.addresses) or {
             m for m, member_addresses in self.addresses.items() if member_addresses
         }
-        direct = {member: peer.dialled for member, peer in self.seen_members.items() if not peer.relay}
+        direct = {member: peer.is_outbound for member, peer in self.seen_members.items() if not peer.relay}
         self.dialable = set(self.published) - (self.seen_members.keys() - direct.keys())
         if len(direct) < len(self.seen_members) and all(direct.values()):
             # No member has dialed this node, although one of them needs a relay to reach it.

@@ -27,14 +27,14 @@ def mark_name(text: str) -> str:
     return _NAME_DELIMITER + text.replace(_NAME_DELIMITER, r"\x00") + _NAME_DELIMITER
 
 
-def join_items(items: Iterable[str], most: int = NAMES_MAX) -> str:
+def join_items(items: Iterable[str], limit: int = NAMES_MAX) -> str:
     """Join the distinct items into an English list, such as `a, b, and c`.
 
-    A long list is shortened to its first `most` items and a count of the rest.
+    A long list is shortened to its first `limit` items and a count of the rest.
     """
     shown = list(dict.fromkeys(filter(None, items)))
-    if len(shown) > most + 1:
-        shown[most:] = [f"{len(shown) - most} more"]
+    if len(shown) > limit + 1:
+        shown[limit:] = [f"{len(shown) - limit} more"]
     last_separator = ", and " if shown[2:] else " and "
     return last_separator.join(filter(None, (", ".join(shown[:-1]), *shown[-1:])))
 

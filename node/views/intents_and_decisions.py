@@ -197,9 +197,9 @@ def _explain_unwanted_approvals(core: CoalitionCore, details: IntentDetails) -> 
             )
 
 
-def list_recent_decisions(core: CoalitionCore, most: int = LISTED_MAX) -> list[DecisionSummary]:
+def list_recent_decisions(core: CoalitionCore, limit: int = LISTED_MAX) -> list[DecisionSummary]:
     """List the most recent permits and refusals that this node has."""
-    stored = list_recent_records(core, ("permit", "refusal"), most)
+    stored = list_recent_records(core, ("permit", "refusal"), limit)
     return [
         build_decision_summary(core, verified)
         for f in stored

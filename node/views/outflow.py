@@ -23,7 +23,11 @@ from comity.node.views.uses import iter_record_batches, may_have_read_inputs
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Start
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
-from comity.protocol.pooling.records import EXTRACT_TYPE, is_pooled_query_pattern, is_site_response_asset
+from comity.protocol.pooling.records import (
+    OFFER_EXTRACT_MEDIA_TYPE,
+    is_pooled_query_pattern,
+    is_site_response_asset,
+)
 from comity.protocol.serialization.name_escaping import AssetName
 
 BATCH_SIZE: Final = 200
@@ -155,7 +159,7 @@ def _iter_own_egress_paths(intent: Intent) -> Iterator[tuple[EgressPath, str]]:
     A transfer to another coalition is not included, because partners receive only records until a copy is made.
     """
     for group in intent.classes:
-        if group.media_type == EXTRACT_TYPE:
+        if group.media_type == OFFER_EXTRACT_MEDIA_TYPE:
             continue
         if source := get_extract_source(group.asset):
             yield EgressPath(source, "agent", intent.requester), group.asset

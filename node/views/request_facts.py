@@ -46,7 +46,7 @@ from comity.protocol.bodies.outcome import OutcomeKind
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import UNBLOCK_SET_MAX
-from comity.protocol.pooling.records import EXTRACT_TYPE
+from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
 from comity.protocol.serialization.verified import VerifiedRecord, has_body_type
 
 CACHED_DRY_RUNS_MAX: Final = 16
@@ -154,7 +154,7 @@ def build_request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFa
 
 def _describe_extract_outputs(intent: Intent) -> list[str]:
     if offered := words.format_assets(
-        group.asset for group in intent.classes if group.media_type == EXTRACT_TYPE
+        group.asset for group in intent.classes if group.media_type == OFFER_EXTRACT_MEDIA_TYPE
     ):
         return [
             (

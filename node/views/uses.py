@@ -49,7 +49,7 @@ from comity.protocol.bodies.execution import (
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.exchange.sealing import compute_key_release_subject
 from comity.protocol.limits import INT_MAX
-from comity.protocol.pooling.records import EXTRACT_TYPE, is_site_response_asset
+from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE, is_site_response_asset
 from comity.protocol.serialization.identifiers import get_member_id
 from comity.protocol.serialization.name_escaping import parse_asset_partition, split_asset_name
 from comity.protocol.serialization.toml_values import format_utc_timestamp
@@ -149,7 +149,7 @@ def _is_offered_file(core: CoalitionCore, asset: str) -> bool:
     """Check whether the latest intent for an asset was to read a file that is offered for pooled queries."""
     newest = core.record_set.get_all(core.store.find_intent_ids(core.coalition, asset=asset, limit=1), Intent)
     groups = (group for intent in newest for group in intent.body.classes)
-    return any((group.asset, group.media_type) == (asset, EXTRACT_TYPE) for group in groups)
+    return any((group.asset, group.media_type) == (asset, OFFER_EXTRACT_MEDIA_TYPE) for group in groups)
 
 
 def _iter_version_batches(core: CoalitionCore, asset: str) -> Iterator[list[RecordRow]]:
@@ -304,9 +304,9 @@ def _find_onward_deliveries(
 class _UsesCollector:
     """An accumulator that builds the lists of an asset's uses and copies as its records are read."""
 
-    def __init__(self, core: CoalitionCore, named: _UsesTarget, period: Period) -> None:
+    def __init__(self, core: CoalitionCore, target: _UsesTarget, period: Period) -> None:
         self._core = core
-        self._target = named
+        self._target = target
         self._period = period
         self.rows: dict[tuple[str, ...], AssetUse] = {}
         """The uses, keyed by member, person, purpose, and output asset."""

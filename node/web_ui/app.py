@@ -250,15 +250,15 @@ def _build_login_routes(sessions: SessionStore, logins: OidcLoginFlow | None) ->
             )
 
         @router.post(f"{LOGIN_PATH}/finish")
-        async def finish_provider_login(form: FinishLoginRequest, request: Request) -> Response:
+        async def finish_provider_login(body: FinishLoginRequest, request: Request) -> Response:
             origin: WebUiOrigin = request.scope["state"]["origin"]
             return build_session_response(
-                await logins.finish(origin.url, form.ticket, form.state, form.code), request
+                await logins.finish(origin.url, body.ticket, body.state, body.code), request
             )
 
     @router.post(LOGIN_PATH)
-    async def log_in_with_link(form: LinkLoginRequest, request: Request) -> Response:
-        session = sessions.redeem_login_code(form.code)
+    async def log_in_with_link(body: LinkLoginRequest, request: Request) -> Response:
+        session = sessions.redeem_login_code(body.code)
         if session is None:
             raise RequestRefusedError(
                 "login_wrong",
@@ -398,7 +398,7 @@ def _build_user_routes(
         return build_json_response(await service.call(build_key_view))
 
     @router.post("/records")
-    async def submit_signed_record(form: SubmitSignedRecordRequest, request: Request) -> Response:
+    async def submit_signed_record(body: SubmitSignedRecordRequest, request: Request) -> Response:
         if _require_session(request).role != "operator":
             raise RequestRefusedError(
                 "role_forbidden",
@@ -406,7 +406,7 @@ def _build_user_routes(
                 403,
                 "To get a link that lets you submit signed records, run `comity page` without --read-only.",
             )
-        record = _decode_submitted_record(form)
+        record = _decode_submitted_record(body)
         return build_json_response(await service.call(submit_record, core, record.to_bytes()))
 
     @router.get("/events")

@@ -22,20 +22,22 @@ class EventStream(Response):
     """A server-sent event stream that sends `changed` on every change and `ended` when the session is over.
 
     Args:
-        watches: Returns the change watchers of all coalitions. If the node joins another coalition, the stream
+        get_watchers: Returns the change watchers of all coalitions. If the node joins another coalition, the stream
             ends and the browser reconnects.
-        left: Returns the number of seconds until the session ends.
+        get_seconds_left: Returns the number of seconds until the session ends.
     """
 
     media_type = "text/event-stream"
 
-    def __init__(self, watches: Callable[[], Sequence[ChangeWatcher]], left: Callable[[], float]) -> None:
+    def __init__(
+        self, get_watchers: Callable[[], Sequence[ChangeWatcher]], get_seconds_left: Callable[[], float]
+    ) -> None:
         super().__init__()
         del self.headers["content-length"]
         # Make nginx forward each event immediately instead of buffering it.
         self.headers["x-accel-buffering"] = "no"
-        self._get_watchers = watches
-        self._get_seconds_left = left
+        self._get_watchers = get_watchers
+        self._get_seconds_left = get_seconds_left
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         del scope

@@ -53,8 +53,8 @@ class ReportGenerator:
         router = OperationGroup(prefix="/api")
 
         @router.post("/reports")
-        async def create_report(form: ReportPeriodRequest) -> Response:
-            if form.since > form.until:
+        async def create_report(body: ReportPeriodRequest) -> Response:
+            if body.since > body.until:
                 raise RequestRefusedError("form_invalid", "The start date is after the end date.", 422)
             if self._lock.locked():
                 raise RequestRefusedError(
@@ -62,7 +62,7 @@ class ReportGenerator:
                 )
             async with self._lock:
                 try:
-                    return await self._generate_report(coalition, form)
+                    return await self._generate_report(coalition, body)
                 finally:
                     with trio.CancelScope(shield=True):
                         await trio.to_thread.run_sync(_remove_directory, self.home / DRAFT_FOLDER)

@@ -31,13 +31,13 @@ def build_result_routes(
         return build_json_response(details | {"role": role, "setup": "" if can_show else SETUP_HINT})
 
     @router.post("/looks")
-    async def handle_result_preview(form: ResultPreviewRequest, request: Request) -> Response:
+    async def handle_result_preview(body: ResultPreviewRequest, request: Request) -> Response:
         if request.scope["state"]["session"].role != "operator":
             raise RequestRefusedError(
                 "role_forbidden",
                 "A read-only session cannot preview rows, because each preview creates a signed record.",
                 403,
             )
-        return build_json_response(await preview_result(service, runners, form))
+        return build_json_response(await preview_result(service, runners, body))
 
     return router

@@ -59,17 +59,17 @@ class SessionStore:
 
     Args:
         clock: Returns a monotonic time in seconds.
-        draw: Returns a new random secret.
+        generate_secret: Returns a new random secret.
     """
 
     def __init__(
         self,
         clock: Callable[[], float],
-        draw: Callable[[], str] = lambda: secrets.token_urlsafe(SECRET_BYTES),
+        generate_secret: Callable[[], str] = lambda: secrets.token_urlsafe(SECRET_BYTES),
         hours: int = DEFAULT_SESSION_HOURS,
     ) -> None:
         self._clock = clock
-        self._generate_secret = draw
+        self._generate_secret = generate_secret
         self.lifetime_s = hours * HOUR_S
         self._codes: dict[str, tuple[WebUiRole, float]] = {}
         self._sessions: dict[str, Session] = {}

@@ -31,7 +31,7 @@ LIST_FILTERS: Final = (WITHOUT_LISTED, ONLY_LISTED)
 ROW_FILTERS: Final = (*LIST_FILTERS, WITHOUT_FLAGGED)
 VALUE_OBLIGATIONS: Final = (*REPLACEMENTS, *ROW_FILTERS)
 OWN, SHARED = "own", "shared"
-PERIOD: Final = "within_days"
+GRACE_PERIOD_PARAMETER: Final = "within_days"
 """The parameter of a filter list obligation that sets its grace period. This many days after a change to the list
 excludes someone, earlier versions become out of date.
 """
@@ -82,7 +82,7 @@ def parse_obligation_option(code: str, parameters: Parameters) -> tuple[str, Par
         (name, value) for name, value in parameters.items() if name not in (*_COLUMN_PARAMETERS, CLASS_KEYS)
     ]
     if get_grace_period_days(code, parameters) is not None:
-        others = [pair for pair in others if pair[0] != PERIOD]
+        others = [pair for pair in others if pair[0] != GRACE_PERIOD_PARAMETER]
     if len(selectors) == 1 and isinstance(selectors[0], str) and all(selectors[0].split("|")):
         match code, others:
             case "pseudonym", []:
@@ -136,7 +136,7 @@ def _unescape_mask_text(escaped: str) -> str:
 
 def get_grace_period_days(code: str, parameters: Parameters) -> int | None:
     """Return the `within_days` value of a filter list obligation, or `None` if it has no valid value."""
-    days = parameters.get(PERIOD)
+    days = parameters.get(GRACE_PERIOD_PARAMETER)
     return days if code in LIST_FILTERS and isinstance(days, int) and 0 <= days <= PERIOD_DAYS_MAX else None
 
 

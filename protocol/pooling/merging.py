@@ -139,7 +139,7 @@ def pool_responses(
             require_poolable_response(terms, plan, responses[site])
         except DecodeError as exc:
             raise DecodeError(f"the response from {site} cannot be pooled: {exc}") from exc
-    merger = _ResponseMerger(terms, [responses[site] for site in sites], is_whole=not missing)
+    merger = _ResponseMerger(terms, [responses[site] for site in sites], has_all_sites=not missing)
     return PooledResult(
         plan,
         tuple(sites),
@@ -155,21 +155,22 @@ def pool_responses(
 
 
 class _ResponseMerger:
-    def __init__(self, terms: TableTerms, answers: Sequence[SiteResponse], *, is_whole: bool) -> None:
+    def __init__(self, terms: TableTerms, responses: Sequence[SiteResponse], *, has_all_sites: bool) -> None:
         self._terms, self._responses, self._plan, self._has_all_sites = (
             terms,
-            answers,
-            answers[0].plan,
-            is_whole,
+            responses,
+            responses[0].plan,
+            has_all_sites,
         )
         self._rows = [
             {normalize_group_values(self._plan, row): row.cells for row in response.rows}
-            for response in answers
+            for response in responses
         ]
         empty: dict[str, Cell] = {"sum": Sum("0", "0"), "squares": Sum("0", "0"), "bins": Bins(())}
         zeros = tuple(empty.get(aggregate.kind, Count("0", "0")) for aggregate in self._plan.figures)
         self._default_cells = [
-            zeros if response.no_others else (WithheldCell("threshold"),) * len(zeros) for response in answers
+            zeros if response.no_others else (WithheldCell("threshold"),) * len(zeros)
+            for response in responses
         ]
 
     def list_groups(self) -> list[GroupValues]:

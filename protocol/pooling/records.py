@@ -29,9 +29,9 @@ from comity.protocol.serialization.name_escaping import AssetName
 ORCHESTRATOR: Final = "comity-pool"
 SITE_RESPONSES: Final = "_answers"
 POOLED: Final = "_pooled"
-ANSWER_TYPE: Final = "application/vnd.comity.answer+json"
-POOLED_TYPE: Final = "application/vnd.comity.pooled+json"
-EXTRACT_TYPE: Final = "application/vnd.comity.offered+arrow"
+SITE_RESPONSE_MEDIA_TYPE: Final = "application/vnd.comity.answer+json"
+POOLED_RESULT_MEDIA_TYPE: Final = "application/vnd.comity.pooled+json"
+OFFER_EXTRACT_MEDIA_TYPE: Final = "application/vnd.comity.offered+arrow"
 """The permitted rows of an offered table. They are recorded as discarded, and never stored."""
 QUERY_OPEN_S_MAX: Final = 14 * 86_400
 """The longest time that a pooled query stays open, which allows for an approver's vacation."""

@@ -152,7 +152,7 @@ class _PreviewBuilder:
         first, group, rows = np.unique(hashes, return_index=True, return_inverse=True, return_counts=True)[1:]
         sizes = {"rows": rows}
         if person:
-            persons = self._hash_rows(self._table, [person], of_persons=True)
+            persons = self._hash_rows(self._table, [person], as_person_ids=True)
             unique_indexes = np.unique(hashes + persons, return_index=True)[1]
             sizes = {
                 "persons": np.bincount(
@@ -227,7 +227,7 @@ class _PreviewBuilder:
         if added:
             section.notes.append("Examples of added rows:")
 
-    def _hash_rows(self, table: _TableFile, names: Sequence[str], *, of_persons: bool = False) -> Any:
+    def _hash_rows(self, table: _TableFile, names: Sequence[str], *, as_person_ids: bool = False) -> Any:
         """Return one hash for each row, computed from the columns `names`. Null values don't contribute to the hash."""
         parts, rows = [np.zeros(0, np.uint64)], 0
         for batch in table.iter_batches(names):
@@ -235,11 +235,11 @@ class _PreviewBuilder:
                 raise _LimitExceededError("`memory_mb`")
             if time.monotonic() > self._deadline:
                 raise _LimitExceededError("`seconds`")
-            if of_persons:
+            if as_person_ids:
                 batch = add_person_id_columns(  # noqa: PLW2901
                     batch.select(names), [CountObligation(MIN_GROUP_ROWS, "", 1, names[0])]
                 )
-            columns = batch.columns[-1:] if of_persons else [batch[name] for name in names]
+            columns = batch.columns[-1:] if as_person_ids else [batch[name] for name in names]
             hashes = map(_hash_column, columns, map(self._keys.__getitem__, names))
             parts.append(sum(hashes, np.zeros(len(batch), np.uint64)))
         return np.concatenate(parts)

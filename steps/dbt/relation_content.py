@@ -19,7 +19,7 @@ BYTES_MAX: Final = 256 * 1_048_576
 """The maximum number of rows, and the approximate maximum number of bytes, to load in order to compute a digest that
 the reader of any IO manager can compare.
 """
-CELL_BYTES: Final = 8
+FIXED_WIDTH_CELL_BYTES: Final = 8
 """The assumed size of a fractional number or a timestamp. Other cells are sized by the length of their text."""
 
 
@@ -39,7 +39,7 @@ def _is_small_enough_to_load(engine: Engine, name: str) -> bool:
     if engine.count_rows(f"(select 1 from {name} comity_rows limit {ROWS_MAX + 1})") > ROWS_MAX:
         return False
     sizes = [
-        f"count(*) * {CELL_BYTES}"
+        f"count(*) * {FIXED_WIDTH_CELL_BYTES}"
         if engine.get_type_family(type_name) in ("fraction", "time", "zoned")
         else f"sum(length(cast({engine.quote_identifier(column)} as text)))"
         for column, type_name in engine.get_column_types(name).items()

@@ -130,9 +130,9 @@ class TableToCheck:
         return self.read_batches(names) if self.read_batches is not None else ()
 
 
-def wrap_arrow_table(table: Table, rows: RowOrigin = "restricted") -> TableToCheck:
+def wrap_arrow_table(table: Table, row_origin: RowOrigin = "restricted") -> TableToCheck:
     """Wrap an in-memory Arrow table as a `TableToCheck`, so that it can be checked against a permit."""
-    return TableToCheck(table.column_names, lambda names: [table.select(names)], rows)
+    return TableToCheck(table.column_names, lambda names: [table.select(names)], row_origin)
 
 
 def require_within_permit(result: TableToCheck, permitted: PermittedOutput) -> list[str]:

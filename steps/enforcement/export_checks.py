@@ -130,7 +130,7 @@ def validate_export_columns(names: Sequence[str], permitted: PermittedOutput) ->
 def build_personal_data_error(
     reasons: Mapping[str, str],
     permitted: PermittedOutput,
-    more: str = "",
+    extra_hint: str = "",
     *,
     always_searched: Sequence[str] = (),
 ) -> UnwritableError:
@@ -154,7 +154,7 @@ def build_personal_data_error(
     text = (
         f"Remove {'the column' if len(names) == 1 else 'these columns'} from `keep`, or add one of the"
         f" following to the policy entry for {get_asset_path(permitted)}:"
-        f" `mask = {toml_list}` (or `pseudonymize` or `generalize`) to replace the values, {fixes}.{more} If the"
+        f" `mask = {toml_list}` (or `pseudonymize` or `generalize`) to replace the values, {fixes}.{extra_hint} If the"
         " entry already has that setting, extend it instead of adding it again. If `mask` is a table, add"
         f' `{quote_toml_string(names[0])} = "hidden"` inside its braces. Then run `comity policy publish`.'
     )

@@ -75,14 +75,14 @@ def publish_query(
     permitted: PermittedOutput | None,
     partitions: Mapping[str, PartitionFilter],
     subject: str = "",
-    note: Callable[[Engine, str], None] | None = None,
+    report_columns: Callable[[Engine, str], None] | None = None,
 ) -> PublishResult:
     """Replace the rows of the given partitions with the permitted rows of a query. An error leaves the table unchanged.
 
     Args:
         permitted: The permit that applies to each of the partitions, or `None` if no policy covers the asset.
         subject: The column that identifies the person that each row is about.
-        note: Called with the engine and the query's rows, before the permit is applied to them.
+        report_columns: Called with the engine and the query's rows, before the permit is applied to them.
 
     Raises:
         `UnwritableError`: under the same conditions as `require_publishable`, or if the query is incompatible with the
@@ -98,7 +98,7 @@ def publish_query(
     with engine.translate_errors(failure_message), engine.open_transaction(writes=True):
         engine.lock_table(target.name)
         name = _require_replaceable_table(target, permit, partitions)
-        permit = _report_columns_and_refine_permit(engine, rows, permit, note, failure_message)
+        permit = _report_columns_and_refine_permit(engine, rows, permit, report_columns, failure_message)
         with engine.translate_errors(failure_message, hide_values=is_withholding_data(permit)):
             if name is not None:
                 # Restricting an empty version of the query reveals the result's column types.

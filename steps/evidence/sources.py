@@ -52,7 +52,7 @@ class AssetSource:
     find_changed_file: Callable[[], str]
 
 
-def build_sources_spec(sources: Mapping[str, Sequence[dict[str, str]]]) -> SourceManifest:
+def build_source_manifest(sources: Mapping[str, Sequence[dict[str, str]]]) -> SourceManifest:
     """Build the `SourceManifest` that maps each asset to its source file lists, storing identical lists once."""
     spec, by_content, by_id = SourceManifest(), dict[frozenset[tuple[str, str]], int](), dict[int, int]()
     for asset, file_lists in sources.items():
@@ -71,7 +71,7 @@ def attach_sources(
 
     The new measurement also reports a change when one of those source files changes.
     """
-    spec = build_sources_spec({name: source.file_lists for name, source in sources.items()})
+    spec = build_source_manifest({name: source.file_lists for name, source in sources.items()})
     source_checks = list(dict.fromkeys(source.find_changed_file for source in sources.values()))
     return replace(request, sources=spec), replace(code, source_checks=source_checks)
 

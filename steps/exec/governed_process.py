@@ -552,10 +552,10 @@ class _WrittenOutput(StagedOutput):
 
     checks_whole_table = True
 
-    def __init__(self, course: StepLifecycle, output: _CommandOutput) -> None:
+    def __init__(self, lifecycle: StepLifecycle, output: _CommandOutput) -> None:
         planned, self._output = output.planned, output
         slot = AssetPartition.from_name(planned.asset, planned.partition)
-        super().__init__(course, output.store, {slot: planned.to_written_file(output.work_path)})
+        super().__init__(lifecycle, output.store, {slot: planned.to_written_file(output.work_path)})
 
     def prepare(self, version: NewVersion, table: object) -> NewVersion:
         problem = super().prepare(version, table).prepared.permit_violation

@@ -30,7 +30,9 @@ WAIT_S_MAX: Final = 7 * 24 * 3_600
 """The longest allowed wait, which is how long an intent stays open."""
 FILE_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - 64
 """The limit on a file name's length in bytes. It leaves room for the longer names of files written alongside."""
-COMMAND_LINE: Final = frozenset({"home", "folder", "run", "command", "ticket", "wait_s", "quiet_output"})
+COMMAND_LINE_FIELDS: Final = frozenset(
+    {"home", "folder", "run", "command", "ticket", "wait_s", "quiet_output"}
+)
 """The fields of `ProcessPlan` that come from the command line instead of the intent file."""
 
 _NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,40}")
@@ -149,7 +151,7 @@ class ProcessPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The contents of an intent file, combined with the command-line arguments.
 
     Paths are relative to `folder`, the directory that contains the intent file. If `home` is empty, the node is located
-    through environment variables. The fields listed in `COMMAND_LINE` come from the command line.
+    through environment variables. The fields listed in `COMMAND_LINE_FIELDS` come from the command line.
 
     Attributes:
         step: The name of the step. Within a run, each step requests a decision only once.

@@ -56,8 +56,8 @@ class TableHistory(ABC):
     tags: Sequence[str] = ()
     extra_folders: Sequence[str] = ()
 
-    def __init__(self, lake: LakeSnapshot, files: Any) -> None:
-        self.lake, self._filesystem, self._folder = lake, files, _to_local_path(lake.location)
+    def __init__(self, lake: LakeSnapshot, filesystem: Any) -> None:
+        self.lake, self._filesystem, self._folder = lake, filesystem, _to_local_path(lake.location)
         self.referenced_files, self.shared_files, self.excluded_paths = (
             set[str](),
             dict[str, str](),

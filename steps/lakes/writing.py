@@ -92,14 +92,14 @@ class LakeOutput:
 
     def __init__(
         self,
-        course: StepLifecycle,
-        held: OutputUnderPermit,
-        opened: Callable[[], LakeSnapshot | None],
-        together: Collection[LakeOutput] = (),
+        lifecycle: StepLifecycle,
+        output: OutputUnderPermit,
+        load_snapshot: Callable[[], LakeSnapshot | None],
+        sibling_partitions: Collection[LakeOutput] = (),
         where: PartitionSelector | None = None,
     ) -> None:
-        self._sibling_partitions, self._where = together, where or {}
-        self._lifecycle, self._output, self._load_snapshot = course, held, opened
+        self._sibling_partitions, self._where = sibling_partitions, where or {}
+        self._lifecycle, self._output, self._load_snapshot = lifecycle, output, load_snapshot
         self._mode: WriteMode | None = None
         self._snapshot_before: LakeSnapshot | None = None
         self._replaced_snapshot: LakeSnapshot | None = None

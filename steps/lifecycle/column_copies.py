@@ -46,11 +46,11 @@ if TYPE_CHECKING:
 class ColumnCopyDetector:
     """A detector that tracks the classified columns of a step's inputs and finds copies of them in its outputs."""
 
-    def __init__(self, client: RetryingClient, answer: StepResponse, *, are_inputs_recorded: bool) -> None:
+    def __init__(self, client: RetryingClient, response: StepResponse, *, are_inputs_recorded: bool) -> None:
         self._client, self._are_inputs_recorded = client, are_inputs_recorded
         self._loaded: LoadedColumns | None = None
         self._tracked_parts: set[tuple[str, object]] = set()
-        self.refresh(answer)
+        self.refresh(response)
 
     def refresh(self, response: StepResponse) -> None:
         """Fetch the column classes for the intent in `response` from the node.

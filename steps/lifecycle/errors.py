@@ -204,7 +204,7 @@ def translate_store_errors(
 
 
 def translate_node_error(
-    error_class: type[StepRefused], what: str, error: NodeError, answer: StepResponse | None = None
+    error_class: type[StepRefused], what: str, error: NodeError, response: StepResponse | None = None
 ) -> StepError:
     """Convert a failed node request to a step error.
 
@@ -213,10 +213,10 @@ def translate_node_error(
     if not isinstance(error, DENIAL_ERRORS):
         return build_node_unavailable_error(what, error)
     causes = [CodedReason(error.code, message=format_clause(error.message))]
-    if answer is not None and answer.outcome == "refuse" and answer.causes:
-        causes += answer.causes
-        what += f" ({'; '.join(cause.describe() for cause in answer.causes)})"
-    return error_class(f"{what}: {error}", causes, answer, node_error=error)
+    if response is not None and response.outcome == "refuse" and response.causes:
+        causes += response.causes
+        what += f" ({'; '.join(cause.describe() for cause in response.causes)})"
+    return error_class(f"{what}: {error}", causes, response, node_error=error)
 
 
 def build_node_unavailable_error(what: str, error: ComityError) -> NodeUnavailable:

@@ -59,8 +59,8 @@ class StepExports:
     `project` is the directory of the step's code, if it is known.
     """
 
-    def __init__(self, client: RetryingClient, form: StepRequest, project: Path | None) -> None:
-        self._client, self._request, self._project = client, form, project
+    def __init__(self, client: RetryingClient, request: StepRequest, project: Path | None) -> None:
+        self._client, self._request, self._project = client, request, project
         self._local_settings: dict[str, _LocalPolicySettings] = {}
         self._own_writes: dict[str, list[str]] = {}
         self._reported_columns: dict[str, ReturnedColumns] = {}

@@ -64,21 +64,21 @@ class Keyring:
         self,
         assets: Sequence[str] = (),
         *,
-        under: StepResponse | None = None,
+        decision: StepResponse | None = None,
         to_check: str = "",
         for_intermediates: bool = False,
         same_bytes_in: str | None = None,
     ) -> KeysByHeader:
         """Request keys from the node, add them to `keys`, and return the keys that this request obtained.
 
-        `under` is the decision that permits the read. Its permit is renewed if it expires while the step waits for a
+        `decision` is the decision that permits the read. Its permit is renewed if it expires while the step waits for a
         writer. The other arguments are described in `KeysRequest`.
 
         Raises:
             `StepError`: if a key is refused, or a writer doesn't respond in time.
         """
         client, what = self.client, f"Cannot get the key for {', '.join(assets) or 'intermediate op outputs'}"
-        intent, permit = (under.intent, under.permit) if under is not None else ("", "")
+        intent, permit = (decision.intent, decision.permit) if decision is not None else ("", "")
         request = KeysRequest(
             self.build_recipient(), intent, list(assets), to_check, for_intermediates, permit, same_bytes_in
         )

@@ -27,8 +27,10 @@ class OutputWriter(ABC):
             partition, even after an error.
     """
 
-    def __init__(self, course: StepLifecycle, slots: Iterable[AssetPartition], value: object = None) -> None:
-        self.lifecycle, self.slots, self.value = course, list(slots), value
+    def __init__(
+        self, lifecycle: StepLifecycle, slots: Iterable[AssetPartition], value: object = None
+    ) -> None:
+        self.lifecycle, self.slots, self.value = lifecycle, list(slots), value
         self.versions: list[NewVersion] = []
 
     @property

@@ -24,7 +24,7 @@ def read_verified_version(
     client: Callable[[], NodeClient],
     asset: InputAsset[C],
     partition: str,
-    answer: StepResponse | None = None,
+    response: StepResponse | None = None,
     *,
     to_check: bool = False,
 ) -> StoredVersion[C]:
@@ -34,7 +34,7 @@ def read_verified_version(
 
     Args:
         client: Returns the node client. It is called only once there is a version to verify.
-        answer: The decision for the reading step, or `None` for a read outside of any step.
+        response: The decision for the reading step, or `None` for a read outside of any step.
         to_check: Whether only a data check reads the version. A check may read a version that has failed a check.
 
     Raises:
@@ -45,7 +45,7 @@ def read_verified_version(
 
     def verify_with_node(version: StoredVersion[C]) -> ReadResponse:
         request = ReadRequest(
-            intent=answer.intent if answer is not None else "",
+            intent=response.intent if response is not None else "",
             asset=asset.name,
             digest=version.digest,
             size=version.size,
@@ -53,7 +53,7 @@ def read_verified_version(
             sidecar=base64.b64encode(version.sidecar).decode("ascii"),
             to_check=to_check,
             fetched=version.fetched,
-            realm=answer.apart if answer is not None else "",
+            realm=response.apart if response is not None else "",
         )
         what = f"Cannot verify {describe_asset_partition(asset.name, partition)}"
         try:
@@ -65,13 +65,16 @@ def read_verified_version(
 
     try:
         return find_accepted_version(
-            asset, partition, verify_with_node, get_output_folder(answer) if answer is not None else IN_PLACE
+            asset,
+            partition,
+            verify_with_node,
+            get_output_folder(response) if response is not None else IN_PLACE,
         )
     except InputRejectedError as exc:
         details = {"input": asset.name, "digest": exc.digest}
         if partition:
             details["partition"] = partition
-        raise ReadRefused(str(exc), exc.causes, answer, details=details) from exc
+        raise ReadRefused(str(exc), exc.causes, response, details=details) from exc
 
 
 def decrypt_version(version: StoredVersion[C], get_key: KeyLookup | None = None) -> StoredVersion[C]:

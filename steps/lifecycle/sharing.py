@@ -42,9 +42,9 @@ class _ChunkedUploader:
 
     closed = False
 
-    def __init__(self, output: StartedOutput, *, hashes: bool) -> None:
+    def __init__(self, output: StartedOutput, *, should_hash: bool) -> None:
         self._output, self._buffer, self._sent = output, bytearray(), 0
-        self._hash, self._should_hash = hashlib.sha256(), hashes
+        self._hash, self._should_hash = hashlib.sha256(), should_hash
         self._is_share_active = True
 
     def write(self, data: bytes) -> int:
@@ -94,7 +94,7 @@ def upload_shared_file(
     Raises:
         `UnwritableError`: if the node doesn't accept the file, or the table can't be written as Parquet.
     """
-    sender = _ChunkedUploader(output, hashes=stored is None)
+    sender = _ChunkedUploader(output, should_hash=stored is None)
     try:
         write(cast("BinaryIO", sender))
         sent = sender.finish(stored)

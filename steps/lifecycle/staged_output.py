@@ -43,13 +43,13 @@ class StagedOutput(OutputWriter):
 
     def __init__(
         self,
-        course: StepLifecycle,
+        lifecycle: StepLifecycle,
         store: Store,
         tables: Mapping[AssetPartition, object],
         declared: Callable[[AssetPartition], DeclaredColumns] = lambda _: NO_DECLARED_COLUMNS,
     ) -> None:
-        super().__init__(course, tables, dict(tables))
-        self._store, self._declared, self._folder = store, declared, get_output_folder(course.response)
+        super().__init__(lifecycle, tables, dict(tables))
+        self._store, self._declared, self._folder = store, declared, get_output_folder(lifecycle.response)
         self._storage = store.get_storage(self._folder)
         self._batches: Iterator[Sequence[NewVersion]] = iter(())
         self._staged: Sequence[NewVersion] = ()

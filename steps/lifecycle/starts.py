@@ -55,7 +55,7 @@ def start_outputs(
     response: StepResponse,
     outputs: Sequence[PermittedOutput],
     *,
-    reads: bool,
+    has_read: bool,
     is_continuation: bool = False,
     exchange_copy_assets: Collection[str] = (),
     sealing: tuple[Collection[str], Keyring] | None = None,
@@ -67,7 +67,7 @@ def start_outputs(
     recorded before the expiry remain valid, unless the intent is new.
 
     Args:
-        reads: Whether inputs were read under `response`. If so, a new intent is rejected, because it may list newer
+        has_read: Whether inputs were read under `response`. If so, a new intent is rejected, because it may list newer
             versions.
         is_continuation: Whether an earlier part of the step may already have started these outputs.
         exchange_copy_assets: The assets in stores from which only Comity gives copies to partners.
@@ -109,7 +109,7 @@ def start_outputs(
                 raise _build_start_error(client, response, first.asset, exc) from exc
             previous, response = response, _resubmit_intent(client, request, response)
             is_just_renewed = True
-            if not _permits_same_work(previous, response, outputs, reads=reads):
+            if not _permits_same_work(previous, response, outputs, has_read=has_read):
                 text = (
                     f"The permit for step {request.step} expired, and the new decision is different. Run the"
                     " step again."
@@ -223,7 +223,7 @@ def wait_for_renewed_permit(
         raise translate_node_error(
             StepRefused, f"Cannot request a new permit for step {request.step}", exc, previous
         ) from exc
-    if not _permits_same_work(previous, response, previous.outputs, reads=True):
+    if not _permits_same_work(previous, response, previous.outputs, has_read=True):
         text = f"The permit for step {request.step} expired, and the new decision is different. Run the step again."
         raise StepRefused(text, [CodedReason("permit_expired")], response)
     values = next((output.values for output in previous.outputs), None)
@@ -231,13 +231,13 @@ def wait_for_renewed_permit(
 
 
 def _permits_same_work(
-    old: StepResponse, new: StepResponse, outputs: Sequence[PermittedOutput], *, reads: bool
+    old: StepResponse, new: StepResponse, outputs: Sequence[PermittedOutput], *, has_read: bool
 ) -> bool:
     """Check whether a new decision permits `outputs` unchanged and in the same location as the old decision.
 
-    `reads` indicates that inputs were already read under `old`, in which case the intent must also be the same.
+    `has_read` indicates that inputs were already read under `old`, in which case the intent must also be the same.
     """
-    if reads and new.intent != old.intent:
+    if has_read and new.intent != old.intent:
         # The new intent may list newer versions than the step read, and the record would then state a false lineage.
         return False
     new_outputs = new.outputs if new.outcome in PERMITTED_OUTCOMES else []

@@ -336,13 +336,13 @@ class StepLifecycle:
         if header not in self.keyring.keys:
             self._fetch_keys(header.asset)
         if header not in self.keyring.keys:
-            self.keyring.fetch([header.asset], under=self.response, same_bytes_in=header.partition)
+            self.keyring.fetch([header.asset], decision=self.response, same_bytes_in=header.partition)
         return self.keyring.keys.get(header)
 
     def get_intermediate_key(self) -> tuple[SealedFileHeader, bytes]:
         """Return the header and key for sealing intermediate values that pass between this step's processes."""
         if self._intermediate_key is None or self._intermediate_key[0] != self.response.intent:
-            (header_and_key,) = self.keyring.fetch(under=self.response, for_intermediates=True).items()
+            (header_and_key,) = self.keyring.fetch(decision=self.response, for_intermediates=True).items()
             self._intermediate_key = self.response.intent, header_and_key
         return self._intermediate_key[1]
 
@@ -360,7 +360,7 @@ class StepLifecycle:
             (self.response.intent, name) for name in (*declared_sealed, *extra_assets)
         } - self._requested_keys
         if unrequested:
-            self.keyring.fetch(sorted(name for _, name in unrequested), under=self.response)
+            self.keyring.fetch(sorted(name for _, name in unrequested), decision=self.response)
             self._requested_keys |= unrequested
 
     # Starting the work
@@ -401,7 +401,7 @@ class StepLifecycle:
             self.request,
             self.response,
             outputs,
-            reads=has_read,
+            has_read=has_read,
             is_continuation=is_continuation,
             exchange_copy_assets=self.exchange_copy_assets,
             sealing=(self.sealable_assets, self.keyring),
@@ -514,7 +514,7 @@ class StepLifecycle:
             request,
             response,
             response.outputs,
-            reads=True,
+            has_read=True,
             exchange_copy_assets=self.exchange_copy_assets,
             sealing=(self.sealable_assets, self.keyring),
         )

@@ -107,7 +107,7 @@ def verify_staged_versions(storage: Storage[Any, Any], versions: Sequence[NewVer
         for version in versions:
             try:
                 measured = store.verify(version.staged, version.permitted, version.declared)
-                version.measured = replace(measured, dataset=store.get_dataset_name(version.slot))
+                version.measured = replace(measured, dataset=store.get_dataset_location(version.slot))
             except UnwritableError as exc:
                 version.problem = exc
 

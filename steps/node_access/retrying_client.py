@@ -45,7 +45,7 @@ class RetryingClient(AttestingClient):
         wait_s: float,
         clock: Callable[[], float] = time.monotonic,
         pause: Callable[[float], None] = time.sleep,
-        say: Callable[[str], None] | None = None,
+        notify: Callable[[str], None] | None = None,
     ) -> None:
         super().__init__(client.socket_path, client._token, client.timeout_s)  # noqa: SLF001  # base class attributes
         self._address, self._coalition = client._address, client._coalition  # noqa: SLF001
@@ -53,7 +53,7 @@ class RetryingClient(AttestingClient):
         self._wait_s = wait_s
         self.clock = clock
         self.pause = pause
-        self._notify_early = say
+        self._notify_early = notify
         self._notify: Callable[[str], None] | None = None
         self._outage_started_at: float | None = None
         self._warned: set[str] = set()

@@ -88,22 +88,28 @@ class DifferencingChecker:
     """
 
     def __init__(
-        self, table: SiteTable, numbering: RowNumbering, memory: ResponseHistory, least: int, *, let_go: bool
+        self,
+        table: SiteTable,
+        numbering: RowNumbering,
+        history: ResponseHistory,
+        min_group_size: int,
+        *,
+        ignore_history: bool,
     ) -> None:
-        self._table, self._history, self._ignore_history = table, memory, let_go
+        self._table, self._history, self._ignore_history = table, history, ignore_history
         self._entry = HistoryEntry(
-            memory.name,
+            history.name,
             numbering.ledger,
             numbering.person,
-            least,
-            memory.latest_layer_id,
-            let_go,
+            min_group_size,
+            history.latest_layer_id,
+            ignore_history,
             [],
             {},
             True,
         )
-        self._context = memory.build_ledger_context(self._entry)
-        memory.drafted_spans.clear()
+        self._context = history.build_ledger_context(self._entry)
+        history.drafted_spans.clear()
         self._planes: dict[GroupedRows, AggregateLayer] = {}
         self._amounts: dict[bytes, bytes] = {b"": b""}
         self._solvable_rows: dict[Measure, Array] = {}
@@ -187,7 +193,7 @@ class DifferencingChecker:
             return
         self._entry = replace(self._entry, related=self._table.list_sum_families(related))
         related_checker = RelatedSumsChecker(
-            self._table, self._history, self._context, let_go=self._ignore_history
+            self._table, self._history, self._context, ignore_history=self._ignore_history
         )
         # Measures with released sums go first, so that a site keeps withholding the same measure.
         for name in sorted(sums, key=lambda name: not related_checker.list_released(name)):

@@ -100,7 +100,7 @@ def draft_response(
             )
     min_group_size = max(min_group_size, table.terms.least_group)
     checker, totals = (
-        _create_differencing_checker(table, history, min_group_size, let_go=let_go),
+        _create_differencing_checker(table, history, min_group_size, ignore_history=let_go),
         _GroupRows(table, table.all_rows),
     )
     groupings: dict[tuple[str, tuple[GroupExpression, ...]], _Grouping] = {}
@@ -156,7 +156,7 @@ def downgrade_to_fifth_edition(response: SiteResponse) -> SiteResponse:
 
 
 def _create_differencing_checker(
-    table: SiteTable, history: ResponseHistory | None, min_group_size: int, *, let_go: bool
+    table: SiteTable, history: ResponseHistory | None, min_group_size: int, *, ignore_history: bool
 ) -> DifferencingChecker | None:
     if history is None or table.numbering is None:
         return None
@@ -165,7 +165,9 @@ def _create_differencing_checker(
     return (
         None
         if history.is_full
-        else DifferencingChecker(table, table.numbering, history, min_group_size, let_go=let_go)
+        else DifferencingChecker(
+            table, table.numbering, history, min_group_size, ignore_history=ignore_history
+        )
     )
 
 
@@ -206,9 +208,9 @@ class _Grouping:
         small: the key values of the first few groups that are too small.
     """
 
-    def __init__(self, table: SiteTable, plan: QueryPlan, totals: _GroupRows, least: int) -> None:
+    def __init__(self, table: SiteTable, plan: QueryPlan, totals: _GroupRows, min_group_size: int) -> None:
         groups, texts = table.filter_and_group(plan)
-        is_listed = groups.person_counts >= least
+        is_listed = groups.person_counts >= min_group_size
         listed, small = np.flatnonzero(is_listed), np.flatnonzero(~is_listed & (groups.sizes > 0))
         if len(listed) > GROUPS_MAX:
             raise PooledQueryError(f"The response has more than {GROUPS_MAX:,} groups. {_FEWER_GROUPS_HINT}")
@@ -236,19 +238,19 @@ class _AggregateBuilder:
         plan: QueryPlan,
         grouping: _Grouping,
         totals: _GroupRows,
-        least: int,
+        min_group_size: int,
         checker: DifferencingChecker | None,
     ) -> None:
         self._table, self._plan, self.grouping, self._totals = table, plan, grouping, totals
         self._groups = grouping.groups
-        self._min_group_size, self._checker = least, checker
+        self._min_group_size, self._checker = min_group_size, checker
         self._cells: dict[Aggregate, list[Cell]] = {
             aggregate: [WithheldCell("threshold")] * self._groups.cells.end for aggregate in plan.figures
         }
         self.candidates: dict[Aggregate, AggregateCandidate] = {}
         for aggregate in plan.figures:
             contributing_rows = self._groups.get_non_null_rows(aggregate.column)
-            passes = contributing_rows.person_counts >= least
+            passes = contributing_rows.person_counts >= min_group_size
             if table.terms.zeros:
                 self._set_cells(aggregate, contributing_rows.sizes == 0, self._build_zero_cell(aggregate))
             if not passes.any():
@@ -408,7 +410,7 @@ class _AggregateBuilder:
         if measure.has_two_values:
             return np.ones(contributing_rows.end, bool)
         is_revealing = flag_dominated_groups(
-            contributing_rows, measure.values[contributing_rows.rows], zeros=self._table.terms.zeros
+            contributing_rows, measure.values[contributing_rows.rows], allow_zeros=self._table.terms.zeros
         )
         if measure.column.key or self._is_used_in_filter_or_grouping(measure):
             is_revealing |= flag_countable_groups(measure, contributing_rows, self._min_group_size)
@@ -432,7 +434,7 @@ class _AggregateBuilder:
         if (squares_aggregate := Aggregate("squares", aggregate.column)) in self._cells:
             squares = measure.compute_squared_deviations(contributing_rows, totals)
             is_spread = is_released & ~flag_dominated_groups(
-                contributing_rows, squares, zeros=self._table.terms.zeros
+                contributing_rows, squares, allow_zeros=self._table.terms.zeros
             )
             self._set_cells(squares_aggregate, is_released, WithheldCell("values"))
             texts = measure.format_sums_of_squares(contributing_rows, squares)

@@ -102,13 +102,13 @@ def _iter_conjuncts(node: SqlNode) -> Iterator[SqlNode]:
 class _ColumnExpressionCompiler:
     """A SQL generator for a WHERE or GROUP BY expression, which must reference exactly one key or measure column."""
 
-    def __init__(self, node: SqlNode, terms: TableTerms, what: str, instead: str) -> None:
+    def __init__(self, node: SqlNode, terms: TableTerms, what: str, advice: str) -> None:
         columns = [require_key_or_measure(terms, name) for name in node.collect_texts("column")]
         if len(columns) != 1:
             names = " and ".join(column.name for column in columns[:_LISTED_NAMES_MAX]) or "none"
             raise PooledQueryError(
                 f"Each {what} must reference exactly one key or measure (a column that the table definition"
-                f" allows you to group by or aggregate), but this one references {names}. {instead}"
+                f" allows you to group by or aggregate), but this one references {names}. {advice}"
             )
         self._column, self._sql = columns[0], quote_identifier(columns[0].name)
 

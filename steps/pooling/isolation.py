@@ -46,15 +46,15 @@ class IsolationCheck:
     too few people. Person 0 represents all rows without a person ID.
     """
 
-    def __init__(self, atom: Array, person: Array, atoms: int, least: int) -> None:
-        self._min_group_size = least
-        max_rare_size = np.sort(np.bincount(person)[1:])[1 - least :].sum()
+    def __init__(self, atom: Array, person: Array, atoms: int, min_group_size: int) -> None:
+        self._min_group_size = min_group_size
+        max_rare_size = np.sort(np.bincount(person)[1:])[1 - min_group_size :].sum()
         may_be_rare = np.bincount(atom[person > 0], minlength=atoms) <= max_rare_size
         chosen = may_be_rare[atom]
         pairs, sizes = np.unique(person[chosen].astype(np.int64) << 32 | atom[chosen], return_counts=True)
         person_atoms = _PersonAtomPairs(pairs >> 32, pairs & 0xFFFFFFFF, sizes)
         persons = np.bincount(person_atoms.atom[person_atoms.person > 0], minlength=atoms)
-        self._is_common = ~may_be_rare | (persons >= least)
+        self._is_common = ~may_be_rare | (persons >= min_group_size)
         self._pairs = person_atoms.filter(~self._is_common[person_atoms.atom])
 
     def is_safe(self, merged: Array, diagonal: Array, projection: Callable[[Array], Array]) -> bool:

@@ -48,10 +48,10 @@ class Measure:
         column: Column,
         cells: Any,
         names: tuple[str, ...],
-        hashed: Callable[[], bytes],
+        compute_hashes: Callable[[], bytes],
         keys: Sequence[Any],
     ) -> None:
-        self.column, self.names, self._compute_hashes, self._cells = column, names, hashed, cells
+        self.column, self.names, self._compute_hashes, self._cells = column, names, compute_hashes, cells
         self._keys = keys
         self._places = column.places if column.type == "decimal" else 0
         filled = cells.fill_null(0)
@@ -164,10 +164,10 @@ def _has_few_codes(frequencies: Array) -> bool:
     return bool(is_repeating and frequencies[:-CODES_MAX].sum() < GROUP_SIZE_MIN)
 
 
-def flag_dominated_groups(cells: GroupedRows, amounts: Array, *, zeros: bool) -> Array:
+def flag_dominated_groups(cells: GroupedRows, amounts: Array, *, allow_zeros: bool) -> Array:
     """Flag the groups in which two people account for more than `DOMINANT_PERCENT` of the total amount.
 
-    Unless `zeros` is true, a group whose amounts are all zero is flagged too. If any amount is negative, the test
+    Unless `allow_zeros` is true, a group whose amounts are all zero is flagged too. If any amount is negative, the test
     runs twice: on the absolute value of each amount, and on each person's net amount.
     """
     persons, amounts = cells.by_person, amounts.astype(float)
@@ -185,7 +185,7 @@ def flag_dominated_groups(cells: GroupedRows, amounts: Array, *, zeros: bool) ->
         # The margin prevents rounding errors, which depend on row order, from deciding a case that is exactly at the
         # limit.
         dominated |= 100 * (largest + second) > DOMINANT_PERCENT * total * (1 + 1e-12)
-        if not zeros:
+        if not allow_zeros:
             dominated |= total == 0
     return dominated
 

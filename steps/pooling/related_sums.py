@@ -31,11 +31,18 @@ class RelatedSumsChecker:
     """
 
     def __init__(
-        self, table: SiteTable, memory: ResponseHistory, context: LedgerContext, *, let_go: bool
+        self,
+        table: SiteTable,
+        response_history: ResponseHistory,
+        context: LedgerContext,
+        *,
+        ignore_history: bool,
     ) -> None:
-        self._table, self._response_history, self._context = table, memory, context
+        self._table, self._response_history, self._context = table, response_history, context
         self._released_layers = (
-            [] if let_go else [old for old in memory.list_layers(context.ledger) if old.has_sum.any()]
+            []
+            if ignore_history
+            else [old for old in response_history.list_layers(context.ledger) if old.has_sum.any()]
         )
         self._accepted: dict[str, list[AggregateLayer]] = {}
 

@@ -43,7 +43,7 @@ from comity.protocol.pooling.aggregates import PADDED_SIZE, PooledQueryError, Si
 from comity.protocol.pooling.display_tables import format_data_cut_dates, iter_data_cut_notes
 from comity.protocol.pooling.files import POOLED_STORED_BYTES_MAX, AggregatesFile, PooledProof
 from comity.protocol.pooling.merging import pool_responses
-from comity.protocol.pooling.records import ORCHESTRATOR, POOLED_TYPE
+from comity.protocol.pooling.records import ORCHESTRATOR, POOLED_RESULT_MEDIA_TYPE
 from comity.protocol.pooling.response_validation import decode_site_response, require_poolable_response
 from comity.steps.evidence.measurement import get_process_distributions, measure_code, measure_context
 from comity.steps.lifecycle import permit_requests
@@ -457,7 +457,11 @@ def _begin_step(
     responded: Mapping[str, CollectResponse],
 ) -> StepLifecycle:
     """Request a permit for the step that reads and combines the sites' responses, and start that step."""
-    outputs = [recording.build_aggregates_output_spec(query.pooled_asset, POOLED_TYPE, compiled.plan, {})]
+    outputs = [
+        recording.build_aggregates_output_spec(
+            query.pooled_asset, POOLED_RESULT_MEDIA_TYPE, compiled.plan, {}
+        )
+    ]
     if options.table is not None:
         empty = SiteResponse(
             compiled.plan, compiled.terms.least_group, (), parts=((),) * len(compiled.plan.parts)
@@ -575,7 +579,10 @@ def _pool_and_record(
     except DecodeError as exc:
         raise _build_unreadable_error("one of the responses", str(exc)) from exc
     version, stored = recording.record_aggregates(
-        lifecycle, lifecycle.require_permitted_output(query.pooled_asset, ""), aggregates, POOLED_TYPE
+        lifecycle,
+        lifecycle.require_permitted_output(query.pooled_asset, ""),
+        aggregates,
+        POOLED_RESULT_MEDIA_TYPE,
     )
     save_request = PooledResultRequest(
         version, stored if len(stored.content) <= POOLED_STORED_BYTES_MAX else None, options.with_proof

@@ -43,7 +43,7 @@ from comity.node.client.runner_pipe import (
 from comity.protocol.decision_inputs.extracts import build_extract_id
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.aggregates import PADDED_SIZE, PooledQueryError
-from comity.protocol.pooling.records import ANSWER_TYPE, EXTRACT_TYPE, ORCHESTRATOR
+from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE, ORCHESTRATOR, SITE_RESPONSE_MEDIA_TYPE
 from comity.protocol.serialization.identifiers import get_member_id
 from comity.steps.agent_queries import extracts
 from comity.steps.agent_queries.runner import Runner, main
@@ -226,7 +226,7 @@ class SiteRunner(Runner):
         if excluded_columns := set(plan.columns).intersection(data.form.lacks):
             raise PooledQueryError(f"The site does not offer column {min(excluded_columns)}.")
         output = recording.build_aggregates_output_spec(
-            job.asset, ANSWER_TYPE, plan, data.form.columns if data.is_governed else {}
+            job.asset, SITE_RESPONSE_MEDIA_TYPE, plan, data.form.columns if data.is_governed else {}
         )
         run = f"{hashlib.sha256(job.asset.encode()).hexdigest()[:16]}-{job.generation}"
         request = StepRequest(
@@ -249,7 +249,7 @@ class SiteRunner(Runner):
         if history is not None:
             history.save_draft(file.digest.hex(), draft.entry)
         version, file = recording.record_aggregates(
-            lifecycle, lifecycle.require_permitted_output(job.asset, ""), file, ANSWER_TYPE
+            lifecycle, lifecycle.require_permitted_output(job.asset, ""), file, SITE_RESPONSE_MEDIA_TYPE
         )
         # The labels of small groups are values from the table, so they are omitted if the data is sealed.
         withheld = [] if lifecycle.has_sealed_data else draft.withheld
@@ -274,7 +274,12 @@ class SiteRunner(Runner):
             outputs.insert(
                 0,
                 OutputSpec(
-                    _get_extract_name(data), "", columns, EXTRACT_TYPE, reversible=True, samples=False
+                    _get_extract_name(data),
+                    "",
+                    columns,
+                    OFFER_EXTRACT_MEDIA_TYPE,
+                    reversible=True,
+                    samples=False,
                 ),
             )
         inputs = [
@@ -359,7 +364,7 @@ class SiteRunner(Runner):
         for old in list(self._cached_extracts)[:-CACHED_TABLES_MAX]:
             del self._cached_extracts[old]
         if started_output is not None:
-            measurement = MeasuredVersion(cached.digest, PADDED_SIZE, EXTRACT_TYPE, 0)
+            measurement = MeasuredVersion(cached.digest, PADDED_SIZE, OFFER_EXTRACT_MEDIA_TYPE, 0)
             started_output.record_discard(measurement, CodedReason("extract_served"), passed=True)
         return cached.table
 

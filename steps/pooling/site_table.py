@@ -71,18 +71,18 @@ class SiteTable:
     def __init__(
         self,
         source: Table,
-        kept: Table,
+        permitted_rows: Table,
         positions: Any,
         terms: TableTerms,
         columns: Mapping[str, str],
         values: Mapping[str, Mapping[str, str]],
-        memory: ResponseHistory | None,
+        history: ResponseHistory | None,
         *,
         zone: str = "",
         cut: DataCut | None = None,
     ) -> None:
         def convert_in_time_zone(zone: str) -> ConvertedColumns:
-            zoned_table = restore_spark_time_zones(kept, source.schema) if zone else kept
+            zoned_table = restore_spark_time_zones(permitted_rows, source.schema) if zone else permitted_rows
             return convert_to_table_terms(zoned_table, replace(terms, person=None), columns, values, zone)
 
         def has_same_dates(earlier_zone: str) -> bool:
@@ -90,7 +90,7 @@ class SiteTable:
                 convert_in_time_zone(zone).table
             ):
                 return True
-            if memory and memory.latest_layer_id:
+            if history and history.latest_layer_id:
                 self.assumptions.append(explain_time_zone_change(earlier_zone))
             return False
 
@@ -100,12 +100,16 @@ class SiteTable:
         indexes = np.asarray(positions, np.int64)
         person, numbers = (
             by_row[indexes]
-            for by_row in self._identify_rows(source, columns, values, memory, zone, has_same_dates)
+            for by_row in self._identify_rows(source, columns, values, history, zone, has_same_dates)
         )
         self.lacks_cut, self.rows_after_cut = False, 0
         if cut is not None:
-            is_in_cut = self._flag_rows_in_data_cut(cut, memory, numbers)
-            kept, person, numbers = kept.filter(pa.array(is_in_cut)), person[is_in_cut], numbers[is_in_cut]
+            is_in_cut = self._flag_rows_in_data_cut(cut, history, numbers)
+            permitted_rows, person, numbers = (
+                permitted_rows.filter(pa.array(is_in_cut)),
+                person[is_in_cut],
+                numbers[is_in_cut],
+            )
         converted = convert_in_time_zone(zone)
         self.column_errors = converted.errors | self.column_errors
         self.assumptions[:0] = [
@@ -130,10 +134,10 @@ class SiteTable:
         keys = [self._cells[column.name] for column in offered if column.key]
         for column in offered:
             cells = self._cells[column.name]
-            if column.measure and memory and self.numbering:
+            if column.measure and history and self.numbering:
                 column_index = self.numbering.places.get(converted.sources[column.name])
                 names = (f"column {column_index}", f"measure {column.name.casefold()}")
-                compute_hashes = partial(_hash_values_by_row_number, cells, self.numbers, memory.key)
+                compute_hashes = partial(_hash_values_by_row_number, cells, self.numbers, history.key)
                 self.measures[column.name] = Measure(column, cells, names, compute_hashes, keys)
         self._database = duckdb.connect(config=_SETTINGS)
         self._database.execute("SET enable_external_access = false; SET lock_configuration = true")

@@ -98,9 +98,11 @@ class SpanExtension:
     consecutively across all of `layers`.
     """
 
-    def __init__(self, span: Span, layers: Sequence[AggregateVectors], owners: Array, least: int) -> None:
-        self._span, self._row_persons, self._min_group_size = span, owners, least
-        self._coordinates, indexes = _index_coordinates(span.coordinates, layers, len(owners))
+    def __init__(
+        self, span: Span, layers: Sequence[AggregateVectors], row_persons: Array, min_group_size: int
+    ) -> None:
+        self._span, self._row_persons, self._min_group_size = span, row_persons, min_group_size
+        self._coordinates, indexes = _index_coordinates(span.coordinates, layers, len(row_persons))
         # Coordinates that are in no earlier aggregate are assigned to one additional atom.
         earlier = np.full(len(self._coordinates), len(span.diagonal))
         earlier[: len(span.atom)] = span.atom

@@ -331,10 +331,10 @@ class _StoredTable(TableToCheck):
         has_store_added_column: whether the store added a column that the asset's definition doesn't declare.
     """
 
-    def __init__(self, seen: InspectedTable, held: OutputUnderPermit, summary: ValueSummary) -> None:
+    def __init__(self, seen: InspectedTable, output: OutputUnderPermit, summary: ValueSummary) -> None:
         withheld = summary.restricted.columns_withheld if summary.restricted is not None else ()
         super().__init__(seen.names, seen.read_columns, "older", fold_case, withheld, "The table")
-        self.seen, self.output, self.summary = seen, held, summary
+        self.seen, self.output, self.summary = seen, output, summary
         self.has_store_added_column = False
 
     def find_nested_columns(self, names: Iterable[str]) -> Iterator[str]:
@@ -403,9 +403,9 @@ class _StoredSparkTable(_StoredTable):
     """A stored table that is checked against the permit inside Spark, so that only counts reach this process."""
 
     def __init__(
-        self, seen: InspectedTable, held: OutputUnderPermit, summary: ValueSummary, rows: FrameRows
+        self, seen: InspectedTable, output: OutputUnderPermit, summary: ValueSummary, rows: FrameRows
     ) -> None:
-        super().__init__(seen, held, summary)
+        super().__init__(seen, output, summary)
         self._rows = rows
 
     def satisfies_obligation(self, column_obligation: ColumnObligation, values: PermitValues) -> bool:

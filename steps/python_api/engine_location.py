@@ -199,9 +199,9 @@ class EngineTableLocation(AssetLocation):
 
 
 class _TableOutput(EngineOutput):
-    def __init__(self, course: StepLifecycle, place: EngineTableLocation, query: object) -> None:
-        super().__init__(course, [place.asset.slot], query)
-        self._location = place
+    def __init__(self, lifecycle: StepLifecycle, location: EngineTableLocation, query: object) -> None:
+        super().__init__(lifecycle, [location.asset.slot], query)
+        self._location = location
 
     def get_comparable_tables(self, value: object) -> object:
         return self._location.read_sample_rows() if value is None else value

@@ -82,7 +82,7 @@ class StoreLocation(AssetLocation):
         del lifecycle
         if self._output is None:
             with self._store.primary_storage.open_batch() as storage:
-                storage.put_ungoverned(self.asset.slot, self._ungoverned)
+                storage.write_ungoverned(self.asset.slot, self._ungoverned)
             return None
         self._output.record()
         return self._output.versions[0]

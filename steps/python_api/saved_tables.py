@@ -31,13 +31,13 @@ class SavedTable(SavedOutput):
 
     def __init__(
         self,
-        course: StepLifecycle,
+        lifecycle: StepLifecycle,
         asset: Asset,
         table: object,
-        look: Callable[[StepLifecycle, OutputUnderPermit, ValueSummary], MeasuredVersion],
+        verify_stored: Callable[[StepLifecycle, OutputUnderPermit, ValueSummary], MeasuredVersion],
     ) -> None:
-        super().__init__(course, [asset.slot], table)
-        self._asset, self._verify_stored = asset, look
+        super().__init__(lifecycle, [asset.slot], table)
+        self._asset, self._verify_stored = asset, verify_stored
 
     def apply_permit(self) -> None:
         asset, (permitted,) = self._asset, self.permitted

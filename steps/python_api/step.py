@@ -605,7 +605,9 @@ def _request_permit(
     if isinstance(node, LocalNode) and (notice := node.format_skipped_rules_notice()):
         log.warning("Comity: %s", notice)
     try:
-        client = RetryingClient(create_node_client(node), max(wait_max_s, NODE_WAIT_S_MIN), say=log.warning)
+        client = RetryingClient(
+            create_node_client(node), max(wait_max_s, NODE_WAIT_S_MIN), notify=log.warning
+        )
         governed = read_governed_assets(node)
     except ConfigError as exc:
         raise build_node_unavailable_error(f"Cannot get a decision for step {request.step}", exc) from exc

@@ -171,10 +171,10 @@ class _StructureHasher:
     Each element is prefixed with its type and length, so that different structures never produce the same input.
     """
 
-    def __init__(self, left: int = ELEMENTS_MAX) -> None:
+    def __init__(self, remaining_elements: int = ELEMENTS_MAX) -> None:
         self.digest = hashlib.sha256()
         self.size = 0
-        self.remaining_elements = left
+        self.remaining_elements = remaining_elements
         self._ancestor_ids: list[int] = []
 
     def add_value(self, value: object) -> None:

@@ -254,7 +254,7 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def get_dataset_name(self, slot: AssetPartition) -> DatasetLocation | None:
+    def get_dataset_location(self, slot: AssetPartition) -> DatasetLocation | None:
         """Return the OpenLineage name of the location where readers find an asset partition."""
 
     @abstractmethod
@@ -349,7 +349,7 @@ class Storage(ABC, Generic[P, S]):
         """
 
     @abstractmethod
-    def put_ungoverned(self, slot: AssetPartition, prepared: P) -> None:
+    def write_ungoverned(self, slot: AssetPartition, prepared: P) -> None:
         """Write a new current version of an asset that no policy covers. No signed records are stored with it."""
 
     @abstractmethod

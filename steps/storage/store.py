@@ -159,7 +159,7 @@ class Store(ABC):
         for batch in iter_write_batches(prepared, lambda pair: pair[1]):
             with self.get_storage(folder).open_batch() as storage:
                 for slot, table in batch:
-                    storage.put_ungoverned(slot, table)
+                    storage.write_ungoverned(slot, table)
 
     # Aliases for the names in earlier releases.
     copies = get_partner_copies

@@ -20,7 +20,7 @@ _READ_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 class OpenFile:
     """A read-only file that stays open while it is referenced, and whose reads fail if the file is modified.
 
-    `handle` is the file descriptor. `changed_ns` and `size` are the modification time and the size in bytes when the
+    `handle` is the file descriptor. `mtime_ns` and `size` are the modification time and the size in bytes when the
     file was opened.
     """
 
@@ -32,7 +32,7 @@ class OpenFile:
         """
         self.handle = os.dup(path) if isinstance(path, int) else os.open(path, _READ_FLAGS)
         status = os.fstat(self.handle)
-        self.changed_ns, self.size = status.st_mtime_ns, status.st_size
+        self.mtime_ns, self.size = status.st_mtime_ns, status.st_size
 
     def __del__(self) -> None:
         if hasattr(self, "handle"):
@@ -42,7 +42,7 @@ class OpenFile:
     def is_unchanged(self) -> bool:
         """Whether the file's modification time and size are the same as when it was opened."""
         status = os.fstat(self.handle)
-        return (status.st_mtime_ns, status.st_size) == (self.changed_ns, self.size)
+        return (status.st_mtime_ns, status.st_size) == (self.mtime_ns, self.size)
 
     def open_view(self) -> FileView:
         """Return a new, independent reader that is positioned at the start of the file."""
@@ -59,8 +59,8 @@ class OpenFile:
 class FileView(io.RawIOBase):
     """A binary stream over an `OpenFile` that has its own read position."""
 
-    def __init__(self, opened: OpenFile) -> None:
-        self._file = opened
+    def __init__(self, file: OpenFile) -> None:
+        self._file = file
         self._position = 0
 
     def readable(self) -> bool:

@@ -52,8 +52,8 @@ class ParquetReader:
         ArrowException, OSError: if the file cannot be read.
     """
 
-    def __init__(self, source: Any, times: Int96ScanResult | None = None) -> None:
-        self._source, self._int96_scan = source, times
+    def __init__(self, source: Any, int96_scan: Int96ScanResult | None = None) -> None:
+        self._source, self._int96_scan = source, int96_scan
         self._file = self._open_file("ns")
         self.rows = int(self._file.metadata.num_rows)
 

@@ -107,7 +107,7 @@ def resign_report(folder: Path, house, *, with_page: bool = False) -> Path:
         if with_page:
             writer, rows = (
                 ReportWriter(
-                    folder, statement, report_sources.store, report_sources.past, report_sources.bundler
+                    folder, statement, report_sources.store, report_sources.history, report_sources.bundler
                 ),
                 list(read_report_rows(folder)),
             )

@@ -119,7 +119,7 @@ class TransportHarness:
                 handler,
                 Random(name),
                 security="tls" if self.kind == "tls" else "noise",
-                bounds=bounds,
+                limits=bounds,
                 gossip=GossipSettings(topic, first_number) if topic else None,
             )
             last_addresses: list[tuple[str, ...]] = []

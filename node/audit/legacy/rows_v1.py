@@ -25,11 +25,11 @@ LEGACY_FORMAT_NOTE: Final = (
 
 
 def derive_v1_rows(
-    row_source: RowSource, past: GovernanceHistory, findings: AdverseRecordFinder
+    row_source: RowSource, history: GovernanceHistory, findings: AdverseRecordFinder
 ) -> list[ReportRow]:
     if row_source.root.header.kind == "intent":
-        return list(_V1IntentRowBuilder(row_source, past, findings).iter_rows())
-    row = build_copy_row(row_source, past, _find_revocations(row_source.root, row_source))
+        return list(_V1IntentRowBuilder(row_source, history, findings).iter_rows())
+    row = build_copy_row(row_source, history, _find_revocations(row_source.root, row_source))
     row.rows_made = 0
     return [row]
 
@@ -82,7 +82,7 @@ class _V1IntentRowBuilder(IntentRowBuilder):
         approved, declined = set[str](), dict[str, str]()
         for response in sorted(self.responses, key=lambda record: (record.header.at, record.id)):
             who, is_active = (
-                self.past.describe_approver(response),
+                self.history.describe_approver(response),
                 not _find_revocations(response, self.row_source),
             )
             if response.body.claim == DECLINED and is_active:

@@ -260,7 +260,7 @@ def _renew_node_key(
 
     signing = at.load_signing_context()
     theft = KeyTheft(since) if since is not None else None
-    renewal = renew_node_keys(signing, at.organization_key, days=days, again=again, theft=theft)
+    renewal = renew_node_keys(signing, at.organization_key, days=days, reissue_ids=again, theft=theft)
 
     def print_result(out: Console) -> None:
         action = "Created a new key" if renewal.new_key else "Kept the existing key"

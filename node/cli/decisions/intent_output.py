@@ -53,13 +53,17 @@ ID_DIGITS: Final = 12
 """The number of hex digits of a record ID shown in lists. Commands accept a prefix of 6 or more digits."""
 
 
-def format_asset_partitions(rows: Iterable[RequestedAsset], wanted: str = "", own_member: str = "") -> str:
+def format_asset_partitions(
+    rows: Iterable[RequestedAsset], asset_pattern: str = "", own_member: str = ""
+) -> str:
     """Format assets and their partitions for a table cell, such as `released` or `pooled@2026-01-01,2026-01-02`.
 
-    A long list is truncated, and assets that match the pattern `wanted` come first. Assets that belong to `own_member`
+    A long list is truncated, and assets that match the pattern `asset_pattern` come first. Assets that belong to `own_member`
     are shown without the member's domain.
     """
-    return _format_truncated_assets(rows, wanted, lambda row: _format_asset_with_partitions(row, own_member))
+    return _format_truncated_assets(
+        rows, asset_pattern, lambda row: _format_asset_with_partitions(row, own_member)
+    )
 
 
 def format_asset_versions(rows: Iterable[RequestedAsset]) -> str:

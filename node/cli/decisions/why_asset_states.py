@@ -357,10 +357,10 @@ def is_copy_refusal(refusal: BridgeRefusal) -> bool:
 
 def is_offered_extract(intent: IntentDetails, asset: str) -> bool:
     """Check whether an intent's output `asset` is the extract of a table that is offered for pooled queries."""
-    from comity.protocol.pooling.records import EXTRACT_TYPE
+    from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
 
     return any(
-        (group["asset"], group.get("media_type")) == (asset, EXTRACT_TYPE)
+        (group["asset"], group.get("media_type")) == (asset, OFFER_EXTRACT_MEDIA_TYPE)
         for group in intent["body"]["classes"]
     )
 

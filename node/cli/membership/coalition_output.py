@@ -106,15 +106,15 @@ def _format_pending_signers(status: Any) -> str:
     return f"{', '.join(own)}, and from {quorum_text}" if own else quorum_text
 
 
-def print_coalition_warnings(out: Console, warnings: Sequence[Any], most: int | None = None) -> None:
-    """Print warnings about entries that are valid but possibly unintended, limited to the first `most` if given."""
-    for warning in warnings[:most]:
+def print_coalition_warnings(out: Console, warnings: Sequence[Any], limit: int | None = None) -> None:
+    """Print warnings about entries that are valid but possibly unintended, limited to the first `limit` if given."""
+    for warning in warnings[:limit]:
         location = f":{warning['line']}:{warning['column']}" if warning["line"] else ""
         hint = f" ({warning['hint']})" if warning["hint"] else ""
         out.print(f"{warning['file']}{location}: warning: {warning['message']} [{warning['code']}]{hint}")
-    if most is not None and len(warnings) > most:
+    if limit is not None and len(warnings) > limit:
         out.print(
-            f"{format_count(len(warnings) - most, 'more warning')} not shown. To see all warnings, run:",
+            f"{format_count(len(warnings) - limit, 'more warning')} not shown. To see all warnings, run:",
             "  comity coalition show FILE --json",
         )
 

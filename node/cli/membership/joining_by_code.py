@@ -52,7 +52,7 @@ from comity.node.coalition.invitation_messages import (
     InviteeRequest,
     InviterResponse,
     SignedCard,
-    SignedDraftNote,
+    SignedDraftState,
     decode_invitation_message,
 )
 from comity.node.coalition.invitations import PENDING_S_MAX
@@ -86,7 +86,7 @@ def join_by_code(
     _require_applicable_code(code, signing, expect_fingerprint)
     key = derive_invitee_key(derive_transport_seed(code.secret))
     folder, client = InvitationFolder.from_key(signing.home, key), _InviterClient(at, signing, code)
-    signed = folder.read(SignedDraftNote)
+    signed = folder.read(SignedDraftState)
     if signed is None:
         if now() >= code.until:
             raise _build_expired_error(code)
@@ -145,7 +145,7 @@ def _build_expired_error(code: InvitationCode) -> RequestRefusedError:
 
 def _review_and_sign_draft(
     client: _InviterClient, context: bytes, expect_key: str, expect_fingerprint: str | None, automation: str
-) -> SignedDraftNote:
+) -> SignedDraftState:
     """Introduce this organization to the inviter, and sign the inviter's draft once the keys are confirmed.
 
     Either the user confirms the keys interactively, or they must match the expected key or fingerprint.
@@ -198,7 +198,7 @@ def _review_and_sign_draft(
     except RequestRefusedError:
         client.send_final_status(InviteeRequest(request.newcomer, ended="declined"))
         raise
-    return SignedDraftNote(draft.id, _build_signed_request(request, file, identity, own_card))
+    return SignedDraftState(draft.id, _build_signed_request(request, file, identity, own_card))
 
 
 def _verify_and_print_founders(at: SigningOptions, founders: Founders, own_card: Card) -> bytes:

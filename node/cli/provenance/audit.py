@@ -208,11 +208,11 @@ def _write_report(
             log = LogWriter(source, report, previous_report, progress.update)
             source.check_coverage(report.coverage, filters.since, filters.before, log.pruned, progress.update)
             log.write(folder, witness_result, with_headers=with_bundles)
-            writer = ReportWriter(folder, report, source.store, source.past, source.bundler)
+            writer = ReportWriter(folder, report, source.store, source.history, source.bundler)
             writer.write_rows(log.scan.iter_report_candidates(), progress.update, with_bundles=with_bundles)
             verdict = writer.write_html_page(progress.update)
             source.sign_report(folder, report)
-        print_warnings(_check_filters_for_unknown_names(filters, source.past, source.store), strict=False)
+        print_warnings(_check_filters_for_unknown_names(filters, source.history, source.store), strict=False)
     return writer, verdict
 
 

@@ -80,8 +80,8 @@ def usage(
         open_report_context(at.load_signing_context(), names=names) as source,
         show_progress("reading records", as_json=at.as_json),
     ):
-        begin, end = parse_period(since, until, source.past.now)
-        lines = compute_usage_lines(source.store, source.past, begin, end)
+        begin, end = parse_period(since, until, source.history.now)
+        lines = compute_usage_lines(source.store, source.history, begin, end)
         if out is not None:
             with create_output_folder(out) as folder:
                 write_usage_lines(folder, lines)
@@ -134,7 +134,7 @@ def _compare_statement(at: CommonOptions, folder: Path) -> None:
             )
         lines = read_usage_lines(folder, statement)
         claim = decode_report_json((folder / STATEMENT_FILE).read_bytes(), UsageStatement, STATEMENT_FILE)
-        disputed, requested_only = find_usage_disputes(source.store, source.past, claim, lines)
+        disputed, requested_only = find_usage_disputes(source.store, source.history, claim, lines)
     total = sum(line.materializations for line in lines)
 
     def print_result(out: Console) -> None:

@@ -61,11 +61,11 @@ def print_outdated_assets(
     epoch: int,
     *,
     has_partners: bool,
-    in_force: bool = False,
+    is_active: bool = False,
 ) -> None:
     """Print the existing assets that won't comply with the new rules, and how to fix each asset."""
-    withholding = "the new rules withhold or change" if in_force else "this draft withholds"
-    timing = "" if in_force else f" once epoch {epoch} is active"
+    withholding = "the new rules withhold or change" if is_active else "this draft withholds"
+    timing = "" if is_active else f" once epoch {epoch} is active"
     if outdated is None:
         out.print(
             f"The node is not responding, so existing assets were not checked for columns that {withholding}."

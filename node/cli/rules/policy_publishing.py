@@ -342,7 +342,7 @@ def _is_covered_by_asset_summary(change: dict[str, Any]) -> bool:
 
 def _print_publish_result(out: Console, value: dict[str, Any], *, has_partners: bool) -> None:
     print_outdated_assets(
-        out, value["outdated"], value["epoch"], has_partners=has_partners, in_force=value["in_force"]
+        out, value["outdated"], value["epoch"], has_partners=has_partners, is_active=value["in_force"]
     )
     if value["in_force"]:
         out.print(

@@ -188,7 +188,9 @@ class _DevSession:
             setup = self._start_coalition(processes, resumed=resumed)
             ready = True
             print_output(
-                setup, self.as_json, lambda out: _print_ready_message(out, setup, runs=self.is_single_run)
+                setup,
+                self.as_json,
+                lambda out: _print_ready_message(out, setup, is_single_run=self.is_single_run),
             )
             exit_info = self._run_or_wait(processes)
         except KeyboardInterrupt:
@@ -203,7 +205,9 @@ class _DevSession:
                 self.folder.clear()
         exit_info |= {"ended": True, "folder": str(self.folder.path), "kept": keep_folder}
         print_output(
-            exit_info, self.as_json, lambda out: _print_exit_summary(out, exit_info, runs=self.is_single_run)
+            exit_info,
+            self.as_json,
+            lambda out: _print_exit_summary(out, exit_info, is_single_run=self.is_single_run),
         )
         if exit_info["reason"] == "interrupted":
             if self.is_single_run or not ready:
@@ -319,14 +323,14 @@ class _DevSession:
             Console().print(line)
 
 
-def _print_ready_message(out: Console, setup: dict[str, Any], *, runs: bool) -> None:
+def _print_ready_message(out: Console, setup: dict[str, Any], *, is_single_run: bool) -> None:
     """Print that the three nodes are running, and suggest commands to try unless this is a single run."""
     out.print(
         f"Ready in {setup['seconds']} s. The coalition {setup['coalition_name']}"
         f" ({shorten_id(setup['coalition'])}) has three disposable members and uses the environment"
         f" {setup['realm']}."
     )
-    if runs:
+    if is_single_run:
         _print_project_summary(out, setup["project"])
         return
     out.print("")
@@ -425,13 +429,13 @@ def _print_project_summary(out: Console, project: Any) -> None:
         )
 
 
-def _print_exit_summary(out: Console, exit_info: dict[str, Any], *, runs: bool) -> None:
+def _print_exit_summary(out: Console, exit_info: dict[str, Any], *, is_single_run: bool) -> None:
     """Print why `comity dev` is exiting, and the result of the single run if there was one."""
     if "run" in exit_info:
         _print_run_result(out, exit_info["run"], exit_info["folder"] if exit_info["kept"] else "")
     elif exit_info["reason"] != "interrupted":
         out.print(f"Stopped unexpectedly: {exit_info['reason']}.")
-    elif runs:
+    elif is_single_run:
         out.print("Interrupted before the run finished.")
     if exit_info["kept"]:
         out.print(

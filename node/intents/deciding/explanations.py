@@ -370,7 +370,9 @@ def _build_explain_response(
     causes = select_causes_to_display(core, merge_reasons(*(verdict.causes for verdict in outcomes)), outcome)
     if any(need.code == VOUCHER for verdict in outcomes for need in verdict.needs):
         causes += map(convert_cause_to_reason, core.voucher_state.get_intent_causes(core, context.intent))
-    describe_needs = partial(add_review_details_to_needs, core, context.intent, judgements=evaluation.classes)
+    describe_needs = partial(
+        add_review_details_to_needs, core, context.intent, evaluations=evaluation.classes
+    )
     needs = describe_needs(
         map(convert_need_to_reason, merge_reasons(*(outcome.needs for outcome in outcomes)))
     )

@@ -69,7 +69,7 @@ from comity.protocol.decision_inputs.column_classes import compute_column_key, c
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.decision_inputs.record_dependencies import collect_lineage
-from comity.protocol.decision_inputs.value_obligations import PERIOD
+from comity.protocol.decision_inputs.value_obligations import GRACE_PERIOD_PARAMETER
 from comity.protocol.decision_inputs.vouchers import (
     Destination,
     VoucherCandidate,
@@ -485,7 +485,11 @@ def _require_owner_consent(
             409,
             suggest_upgrade(core.name),
         )
-    if any(PERIOD in restriction.parameters for batch in data for restriction in batch.state.restrictions):
+    if any(
+        GRACE_PERIOD_PARAMETER in restriction.parameters
+        for batch in data
+        for restriction in batch.state.restrictions
+    ):
         require_withdrawal_period_support(core)
     outside = {owner for batch in data for owner in batch.state.owners} - core.record_set.epoch.members.keys()
     missing_consent: list[str] = []

@@ -32,7 +32,7 @@ from comity.protocol.bodies.governance import Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.extracts import get_extract_source
-from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, PERIOD
+from comity.protocol.decision_inputs.value_obligations import GRACE_PERIOD_PARAMETER, LIST_FILTERS
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.pooling.records import is_site_response_asset
 from comity.protocol.serialization.encoding import decode, encode
@@ -139,7 +139,7 @@ def require_withdrawal_period_support(core: CoalitionCore) -> None:
     """
     if core.record_set.edition < Edition.FOURTH:
         text = (
-            f"A rule with `{PERIOD}` applies to this data, but {core.name} does not support withdrawal"
+            f"A rule with `{GRACE_PERIOD_PARAMETER}` applies to this data, but {core.name} does not support withdrawal"
             " periods yet."
         )
         raise RequestRefusedError("crossing_not_possible", text, 409, suggest_upgrade(core.name))

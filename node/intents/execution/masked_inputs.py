@@ -81,22 +81,22 @@ class InputMaskingAnalyzer:
 
     Args:
         core: The coalition that has the record of `intent`.
-        key_of: Returns the hex ID of the step's key of a given kind, or an empty string if the node has no such key.
+        get_key_id: Returns the hex ID of the step's key of a given kind, or an empty string if the node has no such key.
     """
 
     def __init__(
         self,
         core: CoalitionCore,
         intent: VerifiedRecord[Intent],
-        answer: StepResponse,
-        key_of: Callable[[str], str],
+        response: StepResponse,
+        get_key_id: Callable[[str], str],
     ) -> None:
-        self._core, self._intent, self._get_key_id = core, intent, key_of
+        self._core, self._intent, self._get_key_id = core, intent, get_key_id
         self._obligations = {
             output.asset: [
                 Obligation(obligation.code, obligation.parameters) for obligation in output.obligations
             ]
-            for output in answer.outputs
+            for output in response.outputs
         }
         self._outputs, self._tracer = collect_step_outputs(core, intent.id), MaskingTracer(core)
         self._step_replacement = MaskedColumn(

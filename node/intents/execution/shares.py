@@ -371,7 +371,7 @@ def release_and_plan_retention(
                 )
                 retained += islice(newest, RETAINED_VERSION_COUNT)
                 if may_wait:
-                    _release_approved_results(coalition, files, head)
+                    _release_approved_versions(coalition, files, head)
                     retained += _iter_usable_versions(
                         coalition,
                         (r.version for r in iter_partition_copy_statuses(coalition, head) if not r.reason),
@@ -385,7 +385,7 @@ def release_and_plan_retention(
     return retained_files
 
 
-def _release_approved_results(core: CoalitionCore, files: SharedFileStore, head: Head) -> None:
+def _release_approved_versions(core: CoalitionCore, files: SharedFileStore, head: Head) -> None:
     """Release to each recipient the newest version of a partition that has been approved for it.
 
     For a new recipient, the newest version starts waiting for approval.

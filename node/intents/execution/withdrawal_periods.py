@@ -47,13 +47,13 @@ from comity.protocol.bodies.governance import OwnerPolicy, Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.value_obligations import (
+    GRACE_PERIOD_PARAMETER,
     LIST_FILTERS,
-    PERIOD,
     WITHOUT_LISTED,
     get_grace_period_days,
 )
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.pooling.records import EXTRACT_TYPE
+from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
 from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
 
 log = structlog.get_logger("comity.node")
@@ -199,7 +199,7 @@ def enforce_withdrawal_periods(core: CoalitionCore, home: NodeDirectory) -> Iter
     The generator yields `None` so that other work can run, and `True` when it finishes. It does nothing if the node's
     disk was reverted to an earlier state.
     """
-    names = () if core.is_disk_reverted else sorted(_find_referenced_lists(core, PERIOD))
+    names = () if core.is_disk_reverted else sorted(_find_referenced_lists(core, GRACE_PERIOD_PARAMETER))
     revocations = sum(coalition.record_set.state.count("revocation") for coalition in core.coalitions)
     progress = _PROGRESS.setdefault(core.coalitions, _ScanProgress())
     if progress.revocations != revocations:
@@ -283,7 +283,7 @@ def _track_filtered_output(
 
 
 def _is_extract(version: MaterializationRecord) -> bool:
-    return bool(get_extract_source(version.asset)) or version.content.media_type == EXTRACT_TYPE
+    return bool(get_extract_source(version.asset)) or version.content.media_type == OFFER_EXTRACT_MEDIA_TYPE
 
 
 def _is_out_of_date(core: CoalitionCore, version: bytes) -> bool:

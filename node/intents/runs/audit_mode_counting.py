@@ -159,7 +159,7 @@ class AuditModeCounter:
         return is_new
 
 
-def record_contact_columns(core: CoalitionCore, request: ContactColumns) -> ContactColumns:
+def record_likely_personal_columns(core: CoalitionCore, request: ContactColumns) -> ContactColumns:
     """Add the columns whose values look like personal data to an asset's audit mode observations.
 
     The asset's next run resets the stored list of such columns.

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from comity.steps.exec.intent_file import COMMAND_LINE, PlannedInput, PlannedOutput, ProcessPlan
+from comity.steps.exec.intent_file import COMMAND_LINE_FIELDS, PlannedInput, PlannedOutput, ProcessPlan
 from comity.steps.tables.formats import CsvSettings
 from manual.markdown import format_table
 
@@ -47,7 +47,7 @@ def _iter_key_rows(struct: type[msgspec.Struct], *others: type) -> Iterator[tupl
     docstrings = "\n".join(inspect.getdoc(struct_type) or "" for struct_type in (struct, *others))
     meanings = dict(_ATTRIBUTE.findall(docstrings))
     for field in msgspec.structs.fields(struct):
-        if field.name not in COMMAND_LINE:
+        if field.name not in COMMAND_LINE_FIELDS:
             has_value = field.default is False or (field.default and field.default is not msgspec.NODEFAULT)
             default = f"`{json.dumps(field.default)}`" if has_value else ""
             yield f"`{field.name}`", "required" if field.required else default, meanings[field.name]

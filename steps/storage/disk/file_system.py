@@ -92,14 +92,14 @@ def set_mode(path: Path, mode: int) -> None:
             raise
 
 
-def copy_permissions(file: Path, like: Path, least: int = 0) -> None:
+def copy_permissions(file: Path, like: Path, minimum_mode: int = 0) -> None:
     """Copy the owner, group, mode, and ACL of `like` to `file`, as far as this user and the file system allow.
 
     If the group can't be copied, neither are the group's permission bits. Nothing is copied from a symbolic link, or
     from another user's file in a sticky directory.
 
     Args:
-        least: permission bits to add to the copied mode.
+        minimum_mode: permission bits to add to the copied mode.
     """
     with contextlib.suppress(OSError):
         source_status, folder = like.lstat(), like.parent.stat()
@@ -120,7 +120,7 @@ def copy_permissions(file: Path, like: Path, least: int = 0) -> None:
                 with contextlib.suppress(OSError):
                     os.setxattr(file, name, os.getxattr(like, name))
         mode = stat.S_IMODE(source_status.st_mode)
-        set_mode(file, (mode if has_group else mode & ~stat.S_IRWXG) | least)
+        set_mode(file, (mode if has_group else mode & ~stat.S_IRWXG) | minimum_mode)
 
 
 def inherit_folder_group(file: Path, folder: Path) -> None:

@@ -197,7 +197,7 @@ def _connect(duckdb: Any, path: Path, modes: PermissionModes, *, writes: bool) -
             if is_new:
                 set_mode(path, modes.file)
             elif modes is GROUP_MODES:
-                copy_permissions(path, path, least=GROUP_MODES.file)
+                copy_permissions(path, path, minimum_mode=GROUP_MODES.file)
             # The WAL contains rows, and DuckDB would create it world-readable. Create it first, because DuckDB reuses
             # an existing file.
             wal_path.touch(PRIVATE_MODES.file)

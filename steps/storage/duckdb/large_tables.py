@@ -66,8 +66,8 @@ class StoredTable:
         for batch in self._open_reader("*" if names is None else ", ".join(map(quote_identifier, names))):
             yield convert_timestamps_to_utc(pa.Table.from_batches([batch]))
 
-    def _open_reader(self, columns: str, more: str = "") -> Any:
-        relation = self.connection.sql(f"SELECT {columns} FROM {self.source} {more}")  # noqa: S608  # the names are quoted
+    def _open_reader(self, columns: str, sql_suffix: str = "") -> Any:
+        relation = self.connection.sql(f"SELECT {columns} FROM {self.source} {sql_suffix}")  # noqa: S608  # the names are quoted
         _limit_memory(self.connection, len(relation.columns))
         return open_relation_reader(relation, _READ_BATCH_ROWS)
 

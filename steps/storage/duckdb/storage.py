@@ -200,7 +200,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         path = self.path.parent / ISOLATED_FOLDER / folder / self.path.name
         return replace(self, path=path, versions=0, group=False, read_ahead=None)
 
-    def get_dataset_name(self, slot: AssetPartition) -> DatasetLocation | None:
+    def get_dataset_location(self, slot: AssetPartition) -> DatasetLocation | None:
         view = get_asset_view(slot.path)
         return build_table_dataset_name(
             f"duckdb://{self.path.absolute()}", self.path.stem, view.schema, view.name
@@ -366,7 +366,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         if not is_committed:
             raise FileError(f"The staged data for {slot.describe()} is no longer in {self.path}.")
 
-    def put_ungoverned(self, slot: AssetPartition, prepared: PreparedTable) -> None:
+    def write_ungoverned(self, slot: AssetPartition, prepared: PreparedTable) -> None:
         # No policy applies, so no record refers to the staged versions, and old ones are safe to delete.
         self._delete_abandoned(slot, "")
         self.commit_version(slot, self.stage(slot, prepared), b"")

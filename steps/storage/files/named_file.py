@@ -45,7 +45,7 @@ class NamedTableStorage(FilesStorage):
     def _prepare_write_path(self, slot: AssetPartition) -> Path:
         return self.get_path(slot)
 
-    def get_dataset_name(self, slot: AssetPartition) -> DatasetLocation | None:
+    def get_dataset_location(self, slot: AssetPartition) -> DatasetLocation | None:
         return build_file_dataset_name(self.get_path(slot))
 
 

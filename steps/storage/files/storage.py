@@ -259,7 +259,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         require_no_alias(path, slot.name, slot.partition)
         return path
 
-    def get_dataset_name(self, slot: AssetPartition) -> DatasetLocation | None:
+    def get_dataset_location(self, slot: AssetPartition) -> DatasetLocation | None:
         """Return the OpenLineage location of an asset's file, or of its directory if the asset is partitioned."""
         return build_file_dataset_name(
             self.asset_folder.root.joinpath(*slot.path) if slot.partition else self.get_path(slot)
@@ -493,7 +493,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def release_staged(self, staged: StagedFile) -> None:
         staged.lock.abandon()
 
-    def put_ungoverned(self, slot: AssetPartition, prepared: PreparedFile) -> None:
+    def write_ungoverned(self, slot: AssetPartition, prepared: PreparedFile) -> None:
         path = self._prepare_write_path(slot)
         self.asset_folder.commit_pending(path)
         self.asset_folder.write(path, prepared.stream_writer or prepared.data)

@@ -184,7 +184,7 @@ def test_abstains_on_evaluation_fault(door: Door, monkeypatch: pytest.MonkeyPatc
 def test_voter_must_catch_up_with_rest_of_quorum_before_voting(members: int) -> None:
     world = MemoryCoalition([f"m{number}.example" for number in range(members)])
     own, *others = sorted(world.members)
-    voter = Voter(world[own].node, world[own].holdings, START - 3_600, catches_up=True)
+    voter = Voter(world[own].node, world[own].holdings, START - 3_600, sync_first=True)
     due = world[own].holdings.epoch.quorum - 1
     for name in others[:due]:
         assert not voter.is_ready_to_vote(START)

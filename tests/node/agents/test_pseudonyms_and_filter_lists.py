@@ -69,7 +69,7 @@ def made(
 ) -> dict[str, list[Any]]:
     """Make a version under its permit, as an IO manager does. Returns its columns."""
     form = member.build_step_request([OutputSpec(asset, columns=list(columns))], *inputs, **changes)
-    client = RetryingClient(member.bridge, 0.0, say=say)
+    client = RetryingClient(member.bridge, 0.0, notify=say)
     answer = client.submit_step(form)
     course = StepLifecycle(client, form, answer)
     course.start(answer.outputs, has_read=False)
@@ -327,14 +327,14 @@ def test_expired_permit_provides_keys_only_if_work_has_started(monkeypatch: pyte
             [clinic.build_step_request(f"hidden/{name}") for name in "ab"],
         )
         begun, late = map(client.submit_step, forms)
-        start_outputs(client, forms[0], begun, begun.outputs, reads=False)
+        start_outputs(client, forms[0], begun, begun.outputs, has_read=False)
         clock, ahead = time.time_ns, (late.expires + 1) * 10**9 - time.time_ns()
         monkeypatch.setattr(time, "time_ns", lambda: clock() + ahead)
         monkeypatch.setattr(time, "time", lambda: (clock() + ahead) / 10**9)
         assert fetch_permit_values(client, begun.intent).keys
         with pytest.raises(NodeError, match="has expired"):
             fetch_permit_values(client, late.intent)
-        assert start_outputs(client, forms[1], late, late.outputs, reads=False)[0].outputs[0].values.keys
+        assert start_outputs(client, forms[1], late, late.outputs, has_read=False)[0].outputs[0].values.keys
 
 
 def test_rejects_pseudonyms_from_other_key_mixed_with_raw_values() -> None:

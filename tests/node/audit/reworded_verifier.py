@@ -41,7 +41,7 @@ def describe_all_terms() -> list[str]:
     from report_vectors import VECTORS_BY_FORMAT
 
     return [
-        GovernanceHistory(lambda _: None, "", 0, names=False, form=form).describe_reason(b"", term)
+        GovernanceHistory(lambda _: None, "", 0, names=False, format_version=form).describe_reason(b"", term)
         for form in VECTORS_BY_FORMAT
         for code, (page, *_) in load_catalog().items()
         for values in [dict(page.example)]

@@ -87,7 +87,7 @@ def node(member: str) -> str:
 
 UP, DIALLED, RELAYED = (
     PeerConnection(True, 1),
-    PeerConnection(True, 1, dialled=True),
+    PeerConnection(True, 1, is_outbound=True),
     PeerConnection(True, 1, relay=node(A)),
 )
 

@@ -76,7 +76,7 @@ class Asking:
 
     def __init__(self, own: str, connected: frozenset[str]) -> None:
         self.core = SimpleNamespace(identity=SimpleNamespace(node=own), coalition=bytes(32))
-        self.on_news: object = None
+        self.on_announcement: object = None
         self.asked: list[tuple[float, list[str]]] = []
         self._connected = connected
 

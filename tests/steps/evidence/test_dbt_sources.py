@@ -12,7 +12,7 @@ from comity.steps.dbt.governed_models import PermitEnforcer
 from comity.steps.dbt.plan import DbtPlan
 from comity.steps.evidence.dbt_sources import DbtSources
 from comity.steps.evidence.measurement import FILE_CLOCK_LAG_NS, is_changed_since
-from comity.steps.evidence.sources import build_sources_spec
+from comity.steps.evidence.sources import build_source_manifest
 from comity.steps.evidence.sources_for_review import find_asset_sources
 from waiting import PollTimer
 
@@ -136,7 +136,7 @@ def test_reviewed_source_includes_model_and_its_op(tmp_path: Path) -> None:
 def test_detects_when_parsed_files_differ_from_measured_files(tmp_path: Path) -> None:
     lists = lists_in(root := tmp_path / "study", FILES)
     plan, wait = (
-        DbtPlan({}, [], str(tmp_path / "results"), sources=build_sources_spec({"a": lists["stays"]})),
+        DbtPlan({}, [], str(tmp_path / "results"), sources=build_source_manifest({"a": lists["stays"]})),
         PollTimer(20.0),
     )
     while is_changed_since(str(root / "target/run/stays.sql"), time.time_ns() - FILE_CLOCK_LAG_NS):
