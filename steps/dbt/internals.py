@@ -613,17 +613,7 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
             if not reason:
                 raise
             # A withheld column can't be tested. The models are built correctly, so the run continues.
-            results = import_module("dbt.contracts.results")
-            return results.RunResult(
-                node=node,
-                status=results.TestStatus.Warn,
-                timing=[],
-                thread_id=threading.current_thread().name,
-                execution_time=0,
-                message=f"Test skipped: {reason}",
-                adapter_response={},
-                failures=1,
-            )
+            return _build_skipped_test_result(node, reason)
 
     _patch_method(
         import_module("dbt.graph.selector").NodeSelector, "get_selected", select_without_excluded_nodes
@@ -634,6 +624,20 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
     _patch_method(run.MicrobatchModelRunner, "execute", build_batches)
     if hasattr(run.ModelRunner, _LATEST_VIEW_METHOD):
         _patch_method(run.ModelRunner, _LATEST_VIEW_METHOD, _check_latest_view_name)
+
+
+def _build_skipped_test_result(node: Any, reason: str) -> Any:
+    results = import_module("dbt.contracts.results")
+    return results.RunResult(
+        node=node,
+        status=results.TestStatus.Warn,
+        timing=[],
+        thread_id=threading.current_thread().name,
+        execution_time=0,
+        message=f"Test skipped: {reason}",
+        adapter_response={},
+        failures=1,
+    )
 
 
 def _require_unchanged_project(enforcer: ModelEnforcer, manifest: Any) -> None:

@@ -100,15 +100,7 @@ def publish_query(
         name = _require_replaceable_table(target, permit, partitions)
         permit = _report_columns_and_refine_permit(engine, rows, permit, report_columns, failure_message)
         with engine.translate_errors(failure_message, hide_values=is_withholding_data(permit)):
-            if name is not None:
-                # Restricting an empty version of the query reveals the result's column types.
-                empty = restrict_query(engine, f"(select * from {rows} comity_rows where 1 = 0)", permit)
-                _require_compatible_schema(target, name, empty)
-            restricted_query = restrict_query(engine, rows, permit, replaces=target.sql if name else "")
-            if not engine.can_restrict and restricted_query.withheld:
-                raise _build_unsupported_engine_error(
-                    engine, f"The permit does not allow column {min(restricted_query.withheld)!r}"
-                )
+            restricted_query = _restrict_query_for_table(target, name, rows, permit)
             # A query may return different rows each time, so a PII scan also needs the rows in a temporary table.
             needs_check = (
                 permit.obligations
@@ -177,6 +169,23 @@ def _report_columns_and_refine_permit(
             report_columns(engine, rows)
     with engine.translate_errors("The database rejected the query"):
         return refine_permit_for_query(engine, rows, permit)
+
+
+def _restrict_query_for_table(
+    target: ConnectedTable, name: TableName | None, rows: str, permit: PermittedOutput
+) -> RestrictedQuery:
+    """Apply a permit to a query, and check that the result fits the existing table `name`, if there is one."""
+    engine = target.engine
+    if name is not None:
+        # Restricting an empty version of the query reveals the result's column types.
+        empty = restrict_query(engine, f"(select * from {rows} comity_rows where 1 = 0)", permit)
+        _require_compatible_schema(target, name, empty)
+    restricted_query = restrict_query(engine, rows, permit, replaces=target.sql if name else "")
+    if not engine.can_restrict and restricted_query.withheld:
+        raise _build_unsupported_engine_error(
+            engine, f"The permit does not allow column {min(restricted_query.withheld)!r}"
+        )
+    return restricted_query
 
 
 def _require_replaceable_table(

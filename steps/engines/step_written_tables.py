@@ -159,26 +159,13 @@ def inspect_table_after_step(
                 NOT_ENFORCEABLE, problem, "Specify the table that the step actually writes."
             )
         children = find_child_tables(engine, name)
-
-        def measure_partition(partition: str) -> MeasuredVersion:
-            partition_filter = partitions[partition]
-            should_hash = target.table.digest and bool(partition_filter or not partition)
-            nested = None if partition_filter else children
-            return measure_rows(
-                engine,
-                target.build_partition_subquery(partition_filter),
-                is_applied=False,
-                should_hash=should_hash,
-                children=nested,
-            )
-
-        contents = {key: measure_partition(key) for key in partitions}
+        contents = _measure_partitions(target, partitions, children)
         stored, columns = _check_table_and_children(target, name, permitted, partitions, others)
         _reject_writes_outside_partitions(target, name, permitted, partitions, before)
         if (
             has_output_constraints(permitted)
             and not engine.has_snapshots
-            and contents != {key: measure_partition(key) for key in partitions}
+            and contents != _measure_partitions(target, partitions, children)
         ):
             problem = (
                 f"Comity detected a change to {target} while checking it. Make sure that only one step"
@@ -213,6 +200,23 @@ def inspect_table_after_step(
     for table in stored:
         target.warn(*clear_statistics(table.source, table, permitted))
     return versions
+
+
+def _measure_partitions(
+    target: ConnectedTable, partitions: Mapping[str, PartitionFilter], children: dict[str, str]
+) -> dict[str, MeasuredVersion]:
+    contents: dict[str, MeasuredVersion] = {}
+    for partition, partition_filter in partitions.items():
+        should_hash = target.table.digest and bool(partition_filter or not partition)
+        nested = None if partition_filter else children
+        contents[partition] = measure_rows(
+            target.engine,
+            target.build_partition_subquery(partition_filter),
+            is_applied=False,
+            should_hash=should_hash,
+            children=nested,
+        )
+    return contents
 
 
 def _reject_writes_outside_partitions(

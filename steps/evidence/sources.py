@@ -473,13 +473,14 @@ class ProjectCode:
                 loose_matches.update(
                     file for file in list_code_files(self._project_dir) if file.endswith(suffix)
                 )
-        dbt = tuple(
-            yml.removesuffix("dbt_project.yml") for yml in loose_matches if yml.endswith("/dbt_project.yml")
-        )
+        return exact_matches | self._exclude_dbt_projects(loose_matches)
+
+    def _exclude_dbt_projects(self, files: set[str]) -> set[str]:
+        dbt = tuple(yml.removesuffix("dbt_project.yml") for yml in files if yml.endswith("/dbt_project.yml"))
         if dbt and self._uses_dagster_dbt():
             # Exclude dbt projects, because each dbt model has its own source.
-            loose_matches = {file for file in loose_matches if not file.startswith(dbt)}
-        return exact_matches | loose_matches
+            return {file for file in files if not file.startswith(dbt)}
+        return files
 
     def _uses_dagster_dbt(self) -> bool:
         imported = self._compute_transitive_closure(

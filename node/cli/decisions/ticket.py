@@ -54,6 +54,18 @@ RunOption = Annotated[
         " first run that uses it.",
     ),
 ]
+PartitionOption = Annotated[
+    list[str] | None,
+    declare_option("KEY", "A partition that the run may write. Defaults to any partition. May be repeated."),
+]
+MinutesOption = Annotated[
+    int,
+    declare_number_option(
+        1,
+        10_080,
+        "Number of minutes until the ticket expires, including any time the run spends waiting.",
+    ),
+]
 
 
 @register_command(
@@ -71,23 +83,11 @@ def ticket(
     asset: AssetOption,
     out: OutOption = None,
     run: RunOption = "",
-    partition: Annotated[
-        list[str] | None,
-        declare_option(
-            "KEY", "A partition that the run may write. Defaults to any partition. May be repeated."
-        ),
-    ] = None,
+    partition: PartitionOption = None,
     purpose: Annotated[
         str, declare_option("NAME", "Restrict the ticket to this purpose. Defaults to any purpose.")
     ] = "",
-    minutes: Annotated[
-        int,
-        declare_number_option(
-            1,
-            10_080,
-            "Number of minutes until the ticket expires, including any time the run spends waiting.",
-        ),
-    ] = 10_080,
+    minutes: MinutesOption = 10_080,
     strict: StrictOption = False,
     force: ForceOption = False,
     passphrase_file: PassphraseOption = None,

@@ -200,26 +200,7 @@ def _print_policy(out: Console, policy: Any, *, full: bool) -> None:
         f"Policy {policy['name']}: An intent requires a weight of at least {policy['weight_min']} ppm. Each"
         f" endorsement from another member adds {policy['observation_weight']} ppm.{observers}"
     )
-    print_table(
-        out,
-        ("  RULE", "MODE", "ACTIONS", "REASON", "REQUIRES"),
-        (
-            (
-                f"  {rule['id']}",
-                rule["mode"],
-                ", ".join(rule["actions"]),
-                rule["reason"] or ("always" if rule["always"] else "-"),
-                "; ".join((*rule["needs"], *rule["obliges"])) or "-",
-            )
-            for rule in policy["rules"]
-        ),
-        "  No rules are defined, so every step is refused.",
-    )
-    for rule in policy["rules"]:
-        if rule["sentence"]:
-            out.print(f"  Message for rule {rule['id']}: {rule['sentence']}")
-    for problem in policy["problems"]:
-        out.print(f"  Compilation error: {problem}")
+    _print_policy_rules(out, policy)
     print_table(
         out,
         ("  ASSETS", "DATA CLASS", "ROWS GROUPED BY", "COLUMNS"),
@@ -264,6 +245,29 @@ def _print_policy(out: Console, policy: Any, *, full: bool) -> None:
         out.print(f"  Full rule text for {policy['name']}:")
         for line in policy["text"].splitlines():
             out.print(f"    {line}")
+
+
+def _print_policy_rules(out: Console, policy: Any) -> None:
+    print_table(
+        out,
+        ("  RULE", "MODE", "ACTIONS", "REASON", "REQUIRES"),
+        (
+            (
+                f"  {rule['id']}",
+                rule["mode"],
+                ", ".join(rule["actions"]),
+                rule["reason"] or ("always" if rule["always"] else "-"),
+                "; ".join((*rule["needs"], *rule["obliges"])) or "-",
+            )
+            for rule in policy["rules"]
+        ),
+        "  No rules are defined, so every step is refused.",
+    )
+    for rule in policy["rules"]:
+        if rule["sentence"]:
+            out.print(f"  Message for rule {rule['id']}: {rule['sentence']}")
+    for problem in policy["problems"]:
+        out.print(f"  Compilation error: {problem}")
 
 
 def _format_recognized_coalition(entry: Any) -> str:

@@ -59,18 +59,7 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
         history = open_history()
         old, is_recorded = history.find_obsolete_files(), _matches_recorded_version(history, versions)
         outside = history.find_old_external_files()
-    keys = set(
-        map(
-            compute_column_key,
-            _find_withheld_column_copies(at.load_signing_context().create_reader_client(), asset, versions),
-        )
-    )
-    recorded = versions[0]["columns"] if versions else []
-    if is_recorded and recorded:
-        # The record omits columns that were withheld because they copy another column, or because of a class in the
-        # asset's definition.
-        in_table = {compute_column_key(escape_column_name(column)) for column in history.lake.schema.names}
-        keys |= in_table.difference(map(compute_column_key, recorded))
+    keys = _collect_withheld_column_keys(at, asset, versions, history, is_recorded=is_recorded)
     withheld_keys = b"".join(keys).hex()
     permits.append(PermittedOutput(asset, "", "restrict", [], all_columns=True, withheld_keys=withheld_keys))
     value: dict[str, Any] = {
@@ -133,6 +122,29 @@ def _list_forbidden_columns(version: LineageVersion) -> list[str]:
     This includes columns that the version's step didn't return, because older files may still contain them.
     """
     return [*version.get("columns_withheld", ()), *version.get("columns_not_allowed", ())]
+
+
+def _collect_withheld_column_keys(
+    at: CommonOptions,
+    asset: str,
+    versions: list[LineageVersion],
+    history: TableHistory,
+    *,
+    is_recorded: bool | None,
+) -> set[bytes]:
+    keys = set(
+        map(
+            compute_column_key,
+            _find_withheld_column_copies(at.load_signing_context().create_reader_client(), asset, versions),
+        )
+    )
+    recorded = versions[0]["columns"] if versions else []
+    if is_recorded and recorded:
+        # The record omits columns that were withheld because they copy another column, or because of a class in the
+        # asset's definition.
+        in_table = {compute_column_key(escape_column_name(column)) for column in history.lake.schema.names}
+        keys |= in_table.difference(map(compute_column_key, recorded))
+    return keys
 
 
 def _find_withheld_column_copies(client: NodeClient, asset: str, versions: list[LineageVersion]) -> list[str]:

@@ -338,6 +338,10 @@ def _print_node_status(out: Console, status: NodeStatus) -> None:
             out.print(f"  {problem['command']}")
     if log := status.get("log"):
         _print_log_status(out, log)
+    _print_intent_summary(out, status)
+
+
+def _print_intent_summary(out: Console, status: NodeStatus) -> None:
     intent_counts = ", ".join(
         f"{count} {intent_status}" for intent_status, count in status["intents"].items()
     )

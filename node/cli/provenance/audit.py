@@ -81,6 +81,12 @@ DataClassOption = Annotated[
         "CLASS", "Only include activity that read or wrote an asset or column with this class.", "--class"
     ),
 ]
+OutcomeOption = Annotated[
+    RepeatedValues,
+    declare_option(
+        "OUTCOME", "Only include this outcome, such as restrict, refuse, approved, declined, or copied."
+    ),
+]
 
 
 @register_command(
@@ -112,12 +118,7 @@ def audit(
         RepeatedValues, declare_option("NAME", "Only include requests made by this agent, such as agent/a1.")
     ] = None,
     partner: PartnerOption = None,
-    outcome: Annotated[
-        RepeatedValues,
-        declare_option(
-            "OUTCOME", "Only include this outcome, such as restrict, refuse, approved, declined, or copied."
-        ),
-    ] = None,
+    outcome: OutcomeOption = None,
     template: TemplateOption = None,
     after: AfterOption = None,
     names: NamesOption = False,

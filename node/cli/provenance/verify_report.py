@@ -125,13 +125,7 @@ def verify_report_directory(
     def print_result(out: Console) -> None:
         if checked_report is not None:
             _print_headline(out, checked_report, headline)
-        out.print(f"Roots: {roots.name}, pinned at epoch {roots.epoch_number}")
-        out.print(f"  fingerprint {value['fingerprint']}")
-        if not is_pinned:
-            out.print(
-                "  These roots came from the report itself. Compare the fingerprint with one that you"
-                " obtained directly from a member."
-            )
+        _print_roots(out, roots, value["fingerprint"], is_pinned=is_pinned)
         out.print(
             f"Signed by {statement.member} at {format_time(statement.made)}. None of the signed files has been"
             " modified."
@@ -229,6 +223,16 @@ def _print_headline(out: Console, checked_report: ReportCheckResult, headline: H
         )
     if checked_report.verdict is not None and headline is not None:
         print_verdict(out, checked_report.audit, checked_report.verdict, headline)
+
+
+def _print_roots(out: Console, roots: Roots, fingerprint: str, *, is_pinned: bool) -> None:
+    out.print(f"Roots: {roots.name}, pinned at epoch {roots.epoch_number}")
+    out.print(f"  fingerprint {fingerprint}")
+    if not is_pinned:
+        out.print(
+            "  These roots came from the report itself. Compare the fingerprint with one that you"
+            " obtained directly from a member."
+        )
 
 
 def _print_verification_details(out: Console, checked_report: ReportCheckResult) -> None:

@@ -57,8 +57,10 @@ if TYPE_CHECKING:
     from comity.attestation.policy.count_lint import RuleObligation
     from comity.attestation.policy.vocabulary import PolicyNames
     from comity.node.client.governance_responses import ClassificationGap
+    from comity.node.coalition.coalition_file import CoalitionFile
     from comity.node.coalition.governance_files import PolicySource
     from comity.node.coalition.warnings import FileWarning
+    from comity.node.signing.context import SigningContext
     from comity.protocol.bodies.governance import Policy
 
 MembersOption = Annotated[
@@ -93,6 +95,12 @@ _ProjectOption = Annotated[
         "A Dagster project to compare with the policy. Pass its directory or its definitions file.",
         "--dagster",
     ),
+]
+_LintFileArgument = Annotated[
+    Path, declare_argument("FILE", "A policy file (TOML), or a standalone rules file (.cedar).")
+]
+_LintStrictOption = Annotated[
+    bool, declare_flag("--strict", "Also exit with status 1 if there are warnings.")
 ]
 
 app = create_command_group("policy", "Create, check, test, and publish policies.")
@@ -181,16 +189,12 @@ def _print_template_result(out: Console, folder: Path, value: dict[str, Any]) ->
 )
 def lint_policy(
     at: CommonOptions,
-    file: Annotated[
-        Path, declare_argument("FILE", "A policy file (TOML), or a standalone rules file (.cedar).")
-    ],
+    file: _LintFileArgument,
     taxonomy_file: _TaxonomyOption = None,
     card: MembersOption = None,
     dbt: _DbtOption = None,
     dagster: _ProjectOption = None,
-    strict: Annotated[
-        bool, declare_flag("--strict", "Also exit with status 1 if there are warnings.")
-    ] = False,
+    strict: _LintStrictOption = False,
 ) -> None:
     """Check a policy for errors and likely mistakes, and suggest fixes.
 
@@ -207,8 +211,7 @@ def lint_policy(
     """
     from comity.attestation.policy.lint import PolicyNames, lint_rules
     from comity.node.coalition.governance_files import read_policy, read_rules, read_taxonomy
-    from comity.node.coalition.name_warnings import check_policy_names, find_misspelled_patterns
-    from comity.node.coalition.shadowed_exports import find_shadowed_exports
+    from comity.node.coalition.name_warnings import check_policy_names
     from comity.node.coalition.unclassified_columns import find_policy_classification_gaps
     from comity.node.signing.known_names import load_known_members
 
@@ -238,11 +241,7 @@ def lint_policy(
             differences, project = _compare_with_dagster(source, dagster, _find_project_owner(at, card or ()))
             file_warnings += differences
         else:
-            assets = fetch_known_assets(at)
-            file_warnings += [
-                *find_misspelled_patterns([file], assets),
-                *find_shadowed_exports(source, assets),
-            ]
+            file_warnings += _compare_with_known_assets(at, file, source)
         policy_gaps += find_policy_classification_gaps(source.policy)
         if dbt is not None:
             differences, dbt_summary, dbt_gaps = _compare_with_dbt(at, file, source.policy, dbt, card or ())
@@ -345,6 +344,14 @@ def _find_project_owner(at: CommonOptions, cards: Sequence[Path]) -> str | None:
     if signing.home.config.exists():
         return signing.read_config().member
     return read_card(cards[0]).member if cards else None
+
+
+def _compare_with_known_assets(at: CommonOptions, file: Path, source: PolicySource) -> list[FileWarning]:
+    from comity.node.coalition.name_warnings import find_misspelled_patterns
+    from comity.node.coalition.shadowed_exports import find_shadowed_exports
+
+    assets = fetch_known_assets(at)
+    return [*find_misspelled_patterns([file], assets), *find_shadowed_exports(source, assets)]
 
 
 def _compare_with_dagster(
@@ -621,7 +628,6 @@ def _write_draft(
     from comity.node.coalition.next_epoch_drafts import draft_next_epoch
     from comity.node.coalition.shadowed_exports import find_shadowed_exports
     from comity.node.coalition.signed_successors import record_new_draft
-    from comity.node.coalition.warnings import build_file_warning
     from comity.node.signing.context import now
     from comity.node.signing.known_names import load_known_members
 
@@ -659,20 +665,29 @@ def _write_draft(
         "outdated": find_outdated_assets(signing, read_draft_policies(files, taxonomy_file)),
     }
     write_coalition_file(out, file, replace=force)
+    print_output(
+        value, at.as_json, lambda console: _print_draft_result(console, signing, current, value, status)
+    )
 
-    def print_result(console: Console) -> None:
-        # Programs expect the warning about shared assets as a plain string, so it is converted only for text output,
-        # not for `--json`.
-        rows = [
-            build_file_warning(str(out), "assets_shared", row, "") if isinstance(row, str) else row
-            for row in warnings
-        ]
-        print_coalition_warnings(console, rows)
-        print_draft_changes(console, changes, number - 1)
-        print_outdated_assets(
-            console, value["outdated"], number, has_partners=len(current.current_members) > 1
-        )
-        console.print(f"Wrote a draft of epoch {number} to {out}. Policies: {', '.join(value['policies'])}.")
-        print_next_steps(console, signing, status | {"file": str(out)})
 
-    print_output(value, at.as_json, print_result)
+def _print_draft_result(
+    console: Console,
+    signing: SigningContext,
+    current: CoalitionFile,
+    value: dict[str, Any],
+    status: dict[str, Any],
+) -> None:
+    from comity.node.coalition.warnings import build_file_warning
+
+    file, number = value["file"], value["epoch"]
+    # Programs expect the warning about shared assets as a plain string, so it is converted only for text output,
+    # not for `--json`.
+    rows = [
+        build_file_warning(file, "assets_shared", row, "") if isinstance(row, str) else row
+        for row in value["warnings"]
+    ]
+    print_coalition_warnings(console, rows)
+    print_draft_changes(console, value["changes"], number - 1)
+    print_outdated_assets(console, value["outdated"], number, has_partners=len(current.current_members) > 1)
+    console.print(f"Wrote a draft of epoch {number} to {file}. Policies: {', '.join(value['policies'])}.")
+    print_next_steps(console, signing, status | {"file": file})

@@ -88,11 +88,7 @@ def publish_project_policy(
     at = with_default_coalition(at)
     signing = at.load_signing_context()
     current = signing.read_coalition_file()
-    files, concerns = (
-        (policy_paths, list[str]()) if policy_paths else find_project_policy_files(signing, current)
-    )
-    if not (policy_paths or taxonomy_file or concerns) and files[0].with_name(TAXONOMY_FILE).exists():
-        taxonomy_file = files[0].with_name(TAXONOMY_FILE)
+    files, taxonomy_file, concerns = _select_files_to_publish(signing, current, policy_paths, taxonomy_file)
     with show_progress("checking the rules", as_json=at.as_json):
         sources, before = read_policies(files), get_epoch_policies(current, current.epochs[-1])
         classes = read_taxonomy(taxonomy_file) if taxonomy_file else None
@@ -113,12 +109,7 @@ def publish_project_policy(
                 before.get(source.name), source, assets, current.current_members
             )
             if source.name in before:
-                concerns += (
-                    f"The rule {rule} may permit steps or columns that {source.name} currently refuses"
-                    for rule in PolicyComparison(
-                        before[source.name], source.policy
-                    ).find_widened_permit_rules()
-                )
+                concerns += _describe_widened_rules(before[source.name], source)
         identity = signing.load_organization_identity(at.organization_key, current.coalition)
         draft = draft_next_epoch(current, identity, now(), taxonomy=classes, policies=policies)
     changes, epoch = list_draft_changes(draft), len(current.epochs)
@@ -161,6 +152,18 @@ def publish_project_policy(
         at.as_json,
         lambda out: _print_publish_result(out, value, has_partners=len(current.current_members) > 1),
     )
+
+
+def _select_files_to_publish(
+    signing: SigningContext, current: CoalitionFile, policy_paths: Sequence[Path], taxonomy_file: Path | None
+) -> tuple[Sequence[Path], Path | None, list[str]]:
+    """Return the policy files, the taxonomy file, and any warnings, defaulting to the project's files."""
+    files, concerns = (
+        (policy_paths, list[str]()) if policy_paths else find_project_policy_files(signing, current)
+    )
+    if not (policy_paths or taxonomy_file or concerns) and files[0].with_name(TAXONOMY_FILE).exists():
+        taxonomy_file = files[0].with_name(TAXONOMY_FILE)
+    return files, taxonomy_file, concerns
 
 
 def _list_single_member_coalitions(signing: SigningContext) -> list[str]:
@@ -277,6 +280,13 @@ def _iter_protection_changes(
         )
         if gained or lost:
             yield ProtectionChange(name, gained, lost)
+
+
+def _describe_widened_rules(before: Policy, source: PolicySource) -> list[str]:
+    return [
+        f"The rule {rule} may permit steps or columns that {source.name} currently refuses"
+        for rule in PolicyComparison(before, source.policy).find_widened_permit_rules()
+    ]
 
 
 def _confirm_despite_warnings(at: SigningOptions, concerns: Sequence[str], *, yes: bool) -> None:

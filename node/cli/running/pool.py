@@ -107,6 +107,14 @@ PartialOption = Annotated[
         " missing, none of the resulting aggregates is exact.",
     ),
 ]
+PurposeOption = Annotated[
+    str,
+    declare_option(
+        "NAME",
+        "Purpose of the query, such as research. Defaults to the purpose configured for the node or the"
+        " coalition.",
+    ),
+]
 
 
 @register_command(
@@ -147,14 +155,7 @@ def pool(
     ] = None,
     proof: ProofOption = None,
     asset: AssetOption = "",
-    purpose: Annotated[
-        str,
-        declare_option(
-            "NAME",
-            "Purpose of the query, such as research. Defaults to the purpose configured for the node or the"
-            " coalition.",
-        ),
-    ] = "",
+    purpose: PurposeOption = "",
     wait: WaitOption = 0,
     credential: RunCredentialOption = "",
     force: ForceOption = False,
