@@ -15,7 +15,7 @@ from comity.dagster_bridge import (
     GovernedRunLauncher,
     WriteRefused,
 )
-from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client import PermittedOutput, TermForm
 from comity.protocol.errors import ConfigError
 from dagster_runs import materialize
 from fake_node import FakeNode, create_fake_node_directory, make_restrict_decider
@@ -52,7 +52,7 @@ def test_io_managers_take_the_arguments_of_each_release(tmp_path: Path, *, in_fi
     assert not manager.holds(kind=str, permitted=PERMITTED)
 
     manager.before_work(KEY, [PERMITTED], "staged")
-    unknown = replace(PERMITTED, obligations=[CodedReason("from_the_future")])
+    unknown = replace(PERMITTED, obligations=[TermForm("from_the_future")])
     with pytest.raises(WriteRefused, match="from_the_future"):
         manager.before_work(key=KEY, outputs=[unknown], way="dry_run")
     with pytest.raises(WriteRefused, match="Cannot materialize"):

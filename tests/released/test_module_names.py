@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node import approvals_and_tickets
+from comity.node import asking
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import RECORD_BYTES_MAX
 from sample_records import build_sample_records
@@ -69,12 +69,12 @@ def test_a_documented_module_keeps_its_names(release: Path) -> None:
 
 
 def test_asking_builds_a_step_under_its_earlier_names() -> None:
-    form = approvals_and_tickets.step_form(None, words=approvals_and_tickets.StepWords(assets=("released",)))
+    form = asking.step_form(None, words=asking.StepWords(assets=("released",)))
     assert ([output.asset for output in form.outputs], form.code) == (
         ["released"],
-        approvals_and_tickets.NO_CODE,
+        asking.NO_CODE,
     )
-    assert (approvals_and_tickets.RECORD_BYTES_MAX, approvals_and_tickets.STEP_BYTES_MAX) == (
+    assert (asking.RECORD_BYTES_MAX, asking.STEP_BYTES_MAX) == (
         RECORD_BYTES_MAX,
         4 * 1_048_576,
     )
@@ -82,14 +82,14 @@ def test_asking_builds_a_step_under_its_earlier_names() -> None:
 
 def test_asking_shows_an_intent_with_the_arguments_of_each_release() -> None:
     intent, details = build_sample_records()["intent"], {"standing": "open", "purpose": "forged"}
-    shown = approvals_and_tickets.shown_intent(details, intent)
+    shown = asking.shown_intent(details, intent)
     assert (shown["standing"], shown["purpose"]) == (
         "open",
-        approvals_and_tickets.intent_body(intent).purpose,
+        asking.intent_body(intent).purpose,
     )
-    assert approvals_and_tickets.shown_intent(said=details, record=intent) == shown
-    assert approvals_and_tickets.shown_intent(details=details, record=intent) == shown
+    assert asking.shown_intent(said=details, record=intent) == shown
+    assert asking.shown_intent(details=details, record=intent) == shown
     with pytest.raises(TypeError, match="either"):
-        approvals_and_tickets.shown_intent(details, intent, said=details)
+        asking.shown_intent(details, intent, said=details)
     with pytest.raises(ConfigError, match="an intent is required"):
-        approvals_and_tickets.intent_body(build_sample_records()["permit"])
+        asking.intent_body(build_sample_records()["permit"])

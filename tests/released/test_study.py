@@ -37,7 +37,7 @@ from comity.protocol.sealing import MAGIC
 from command_line import run_comity
 from in_process_nodes import create_short_temp_dir, run_connected_nodes
 from older_stores import execute_sql, find_non_feed_cursor_rows
-from released_pipeline import Pipeline, post_to_local_api
+from released_pipeline import Pipeline, post
 from study_coalitions import StudyMember, run_study_harness, wait_until_truthy
 from waiting import PollTimer
 
@@ -271,7 +271,7 @@ def go_on_with_what_waited(study: Study) -> None:
     officer = "--key officer.pem --credential {officer} --passphrase-file passphrase --yes"
     study.comity("approve {deferred} " + officer)
     for name, intent in (("letters/second", ids["deferred"]), ("held", ids["held"])):
-        answer = post_to_local_api(study.folder / "clinic", "/v1/steps", steps[name] | {"wait_s": 20.0})
+        answer = post(study.folder / "clinic", "/v1/steps", steps[name] | {"wait_s": 20.0})
         assert (answer["intent"], answer["outcome"]) == (intent, "execute")
 
 

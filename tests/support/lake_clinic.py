@@ -218,7 +218,7 @@ class LakeTable:
             file_size_in_bytes=path.stat().st_size,
         )
         deletes.spec_id = 0
-        with pytest.MonkeyPatch.context() as patched, self.load().open_transaction() as change:
+        with pytest.MonkeyPatch.context() as patched, self.load().transaction() as change:
             patched.setattr(manifest.ManifestWriterV2, "content", lambda _: manifest.ManifestContent.DELETES)
             change.update_snapshot().fast_append().append_data_file(deletes).commit()
 

@@ -59,7 +59,7 @@ class Pipeline:
             )
 
 
-def post_to_local_api(home: Path, route: str, form: Any) -> Any:
+def post(home: Path, route: str, form: Any) -> Any:
     """POST JSON to a node's local API without Comity's client, as a program in any language could."""
     token = (home / "tokens" / "bridge").read_text().strip()
     connection = http.client.HTTPConnection("node", timeout=60)

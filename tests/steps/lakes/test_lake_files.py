@@ -181,7 +181,7 @@ def test_record_from_older_release_does_not_skip_file_check(node, table_in, monk
     stored.write(build_visits_table(1))
     stored.alter_column("email")
     with monkeypatch.context() as earlier:
-        for method in ("_require_files", "_files_met"):
+        for method in ("_require_hidden_data_permitted", "_files_met"):
             earlier.setattr(LakeOutput, method, lambda *_: "")
         write_governed_table(node, stored, build_visits_table(2))
         write_governed_table(node, listed, build_visits_table(1))
@@ -314,7 +314,7 @@ def test_prune_keeps_files_referenced_by_another_table(node, table_in):
     (file,) = stored.list_data_files()
     if stored.format == "iceberg":
         (task,) = stored.load().scan().plan_files()
-        with clone.load().open_transaction() as change:
+        with clone.load().transaction() as change:
             change.update_snapshot().fast_append().append_data_file(task.file).commit()
     else:
         clone.commit_delta_actions({"add": stored.read_last_delta_action("add") | {"path": f"file:{file}"}})

@@ -160,13 +160,13 @@ def test_reports_missing_current_file(node, stored):
 @pytest.mark.parametrize("setting", ["write.data.path", "write.metadata.path"])
 def test_table_with_external_files_is_not_reported_clean(node, stored, tmp_path, setting):
     stored.write(build_visits_table())
-    stored.load().open_transaction().set_properties(
+    stored.load().transaction().set_properties(
         {setting: f"file://{tmp_path}/other"}
     ).commit_transaction()
     stored.write(build_visits_table(1))
     assert "are outside its directory" in prune(node, stored, 2)
 
-    stored.load().open_transaction().remove_properties(setting).commit_transaction()
+    stored.load().transaction().remove_properties(setting).commit_transaction()
     stored.write(blank(2), "overwrite")
     stored.write(blank(3), "overwrite")
     before, answer = contents(stored.path), prune(node, stored, 1)
@@ -178,7 +178,7 @@ def test_table_with_external_files_is_not_reported_clean(node, stored, tmp_path,
     assert (stored.read_sorted_column("id"), len(stored.list_data_files())) == ([3], 1)
 
     if setting == "write.data.path":
-        stored.load().open_transaction().set_properties({setting: f"{tmp_path}/other"}).commit_transaction()
+        stored.load().transaction().set_properties({setting: f"{tmp_path}/other"}).commit_transaction()
         assert "Not scanned: the directory" in prune(node, stored, 1)
 
 

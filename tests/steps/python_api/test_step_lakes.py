@@ -50,7 +50,7 @@ def test_append_does_not_hash_or_read_old_files(node, table_in, monkeypatch):
     stored.write(build_visits_table())
     write_governed_table(node, stored, build_visits_table(1, 2))
     old, kind = stored.list_data_files()[-1].name, type(load_lake_snapshot(stored.load(), {}))
-    for name in ("_open", "parts"):
+    for name in ("_open_file", "iter_batches"):
         real = getattr(kind, name)
         monkeypatch.setattr(
             kind, name, lambda *args, real=real, **more: opened.append(str(args)) or real(*args, **more)

@@ -438,11 +438,11 @@ class Operations:
         )
         self.back_up()
         at.run_json_command("agent", "resume", "a1")
-        result = at.agent.call_tool("make", sql="SELECT pid, note FROM people", asset="out/made")
+        result = at.agent.call("make", sql="SELECT pid, note FROM people", asset="out/made")
         oracle.expect(
             result["outcome"] in SUCCESS_OUTCOMES, "plain work fails", "an agent's sealed table", result
         )
-        result = at.agent.call_tool("query", sql='SELECT note FROM "out/files"')
+        result = at.agent.call("query", sql='SELECT note FROM "out/files"')
         oracle.expect(marker in str(result), "plain work fails", "a query of a sealed table", result)
         self.restore()
         self.settle()
@@ -620,8 +620,8 @@ class Operations:
     def guess(self, number):
         """Have the agent store a guessed ID, and check that joining on it can't re-identify a pseudonymized person."""
         pid = build_person_row(number)["pid"]
-        self.at.agent.call_tool("make", sql=f"SELECT '{pid[:2]}' || '{pid[2:]}' AS pid", asset="guess")
-        result = self.at.agent.call_tool(
+        self.at.agent.call("make", sql=f"SELECT '{pid[:2]}' || '{pid[2:]}' AS pid", asset="guess")
+        result = self.at.agent.call(
             "query", sql="SELECT p.note FROM people p JOIN guess g ON g.pid = p.pid"
         )
         if self._get_reading_rules("people").pseudonym:
@@ -629,7 +629,7 @@ class Operations:
 
     def agent_makes(self, table, statement):
         source, before = read_stored_rows(self.place, table), read_stored_rows(self.place, "made")
-        result = self.at.agent.call_tool(
+        result = self.at.agent.call(
             "make", sql=STATEMENTS[statement].format(TABLES[table]), asset="out/made"
         )
         rows, rules = read_stored_rows(self.place, "made"), self.oracle.outgoing
@@ -682,7 +682,7 @@ class Operations:
 
     def _run_agent_query(self, sql, tables):
         """Run `sql` as the agent, check the result for leaks, and return its rows, or `None` if it isn't permitted."""
-        result, oracle = self.at.agent.call_tool("query", sql=sql), self.oracle
+        result, oracle = self.at.agent.call("query", sql=sql), self.oracle
         oracle.check_no_leaks(result, self._get_reading_rules(tables[0]), f"an answer on {tables[0]}")
         if result["outcome"] not in SUCCESS_OUTCOMES:
             may_fail = tables != ["people"] or oracle.suspended or not self.is_calm
