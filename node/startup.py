@@ -320,17 +320,7 @@ def build_core(
         *file.get_records_by_kind("node_certificate"),
         *store.find_by_kind("node_certificate", coalition=coalition, member=config.member),
     ]
-    certificate = find_node_certificate(certificates, config.node, signer.public_key, clock.now())
-    if certificate is None and directory.is_former_coalition:
-        # The node no longer signs valid records in this coalition, so its keys may have changed in the meantime.
-        certificate = next((cert for cert in certificates if cert.header.member == config.member), None)
-    if certificate is None:
-        raise ConfigError(
-            f"There is no certificate for {config.node} that matches the key in"
-            f" {directory.home.get_key_path(NODE_KEY)}."
-            " Create one with `comity coalition sign FILE`, then install it with `comity coalition join"
-            " FILE`."
-        )
+    certificate = _require_node_certificate(directory, certificates, signer, clock.now())
     if not directory.is_former_coalition:
         try:
             _require_plausible_clock(clock.now(), certificate, epochs)
@@ -384,6 +374,24 @@ def build_core(
     core.set_shares(read_shares(directory.home).values())
     core.partner_shares = read_partner_shares(directory.home)
     return core
+
+
+def _require_node_certificate(
+    directory: NodeDirectoryContents, certificates: Sequence[SignedRecord], signer: SigningKey, now: int
+) -> SignedRecord:
+    config = directory.config
+    certificate = find_node_certificate(certificates, config.node, signer.public_key, now)
+    if certificate is None and directory.is_former_coalition:
+        # The node no longer signs valid records in this coalition, so its keys may have changed in the meantime.
+        certificate = next((cert for cert in certificates if cert.header.member == config.member), None)
+    if certificate is None:
+        raise ConfigError(
+            f"There is no certificate for {config.node} that matches the key in"
+            f" {directory.home.get_key_path(NODE_KEY)}."
+            " Create one with `comity coalition sign FILE`, then install it with `comity coalition join"
+            " FILE`."
+        )
+    return certificate
 
 
 def _log_expired_certificate(directory: NodeDirectoryContents, error: CertificateExpiredError) -> None:

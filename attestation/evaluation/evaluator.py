@@ -271,30 +271,7 @@ def _build_request_facts(context: EvaluationContext, adverse: AdverseEffects) ->
     if adverse.overflows:
         findings.add(refuse("adverse_many", adverse_max=ADVERSE_PER_VOTE_MAX))
     findings.extend(adverse.findings_by_id.get(intent.id, ()))
-    chain = verify_credential_chain(
-        intent.body.credential, dependency_records, governance.epoch, governance.taxonomy, t
-    )
-    ticketed = context.assumed_needs.ticket
-    if isinstance(chain, Finding):
-        is_revoked = (
-            intent.body.credential in context.dependency_records
-            and intent.body.credential not in dependency_records
-        )
-        findings.add(
-            refuse("credential_revoked", id=shorten_record_id(intent.body.credential))
-            if is_revoked
-            else chain
-        )
-        valid_chain = None
-    else:
-        valid_chain = chain
-        if chain.subject != intent.body.requester or chain.links[0].member != intent.member:
-            findings.add(refuse("requester_wrong", wanted=intent.body.requester, subject=chain.subject))
-        if not ticketed:
-            ticket = find_launch_ticket(intent, chain, dependency_records, t)
-            if isinstance(ticket, Finding):
-                findings.add(ticket)
-            ticketed = isinstance(ticket, VerifiedRecord)
+    valid_chain, ticketed = _check_requester(context, dependency_records, findings)
     appraisal, evidence_problem = appraise_evidence(
         intent, dependency_records, governance.epoch, t, governance.edition
     )
@@ -337,6 +314,41 @@ def _build_request_facts(context: EvaluationContext, adverse: AdverseEffects) ->
         statements=code_statements,
         vouchers=vouchers,
     )
+
+
+def _check_requester(
+    context: EvaluationContext, dependency_records: Mapping[bytes, AnyRecord], findings: FindingCollector
+) -> tuple[CredentialChain | None, bool]:
+    """Check the requester's credential chain and launch ticket, and add any problems to `findings`.
+
+    Return the chain, or `None` if it is invalid, and whether the request counts as having a launch ticket.
+    """
+    governance, intent, t = context.governance, context.intent, context.vote_request.body.t
+    chain = verify_credential_chain(
+        intent.body.credential, dependency_records, governance.epoch, governance.taxonomy, t
+    )
+    ticketed = context.assumed_needs.ticket
+    if isinstance(chain, Finding):
+        is_revoked = (
+            intent.body.credential in context.dependency_records
+            and intent.body.credential not in dependency_records
+        )
+        findings.add(
+            refuse("credential_revoked", id=shorten_record_id(intent.body.credential))
+            if is_revoked
+            else chain
+        )
+        valid_chain = None
+    else:
+        valid_chain = chain
+        if chain.subject != intent.body.requester or chain.links[0].member != intent.member:
+            findings.add(refuse("requester_wrong", wanted=intent.body.requester, subject=chain.subject))
+        if not ticketed:
+            ticket = find_launch_ticket(intent, chain, dependency_records, t)
+            if isinstance(ticket, Finding):
+                findings.add(ticket)
+            ticketed = isinstance(ticket, VerifiedRecord)
+    return valid_chain, ticketed
 
 
 def _group_statements_by_digest(
@@ -471,12 +483,25 @@ def _evaluate_group(
     outputs.append(
         ParentOutput(group.asset, outcome, add_obligations_to_state(state, outcome.obligations), is_tainted)
     )
+    return _build_group_trace(facts, request, outcome, state, supports, evaluations, code_statements)
+
+
+def _build_group_trace(
+    facts: _RequestFacts,
+    request: PartitionGroupFacts,
+    outcome: Outcome,
+    state: GovernanceState,
+    supports: tuple[WeightContribution, ...],
+    evaluations: tuple[PolicyTrace, ...],
+    code_statements: tuple[bytes, ...],
+) -> GroupTrace:
+    governance, t = facts.context.governance, facts.context.vote_request.body.t
     evaluation = GroupEvaluation(
         outcome=outcome,
-        weight=weight,
+        weight=request.weight,
         state=state,
         # A permit requires the votes of these owners. Owners that were never members consent in their own coalition.
-        live=filter_to_member_owners(governance, list_required_owners(sources, facts.policies, t))[
+        live=filter_to_member_owners(governance, list_required_owners(request.inputs, facts.policies, t))[
             :OWNERS_MAX
         ],
     )

@@ -296,7 +296,6 @@ def collect_input_column_classes(
     """
     input_labels: ColumnsByLabel = defaultdict(set)
     seen: set[object] = set()
-    is_fifth = governance.edition >= Edition.FIFTH
     for source in sources:
         version = source.actuation.body if isinstance(source, VerifiedInput) else None
         version_key = version and (version.permit, version.asset, version.content.columns)
@@ -325,30 +324,9 @@ def collect_input_column_classes(
             )
             names = declared or version.content.columns
             if keys_by_label and names:
-                present_keys = {compute_column_key(name) for name in names}
-                # If the columns were declared, each was already evaluated under its own name when the state was built.
-                is_open = not declared and governance.edition >= Edition.FOURTH
-                keys_by_column = (
-                    {compute_column_key(name): compute_matching_keys(name) for name in names}
-                    if is_open
-                    else {}
+                _narrow_to_present_columns(
+                    governance, keys_by_label, version.asset, names, is_declared=bool(declared)
                 )
-                exempting = {
-                    compute_exemption_key(version.asset, name): compute_column_key(name)
-                    for name in names
-                    if is_fifth
-                }
-                for keys in keys_by_label.values():
-                    exempt = {exempting[key] for key in keys & exempting.keys()}
-                    keys.update(
-                        [
-                            key
-                            for key, matching_keys in keys_by_column.items()
-                            if not keys.isdisjoint(matching_keys)
-                        ]
-                    )
-                    keys.update(present_keys if ALL_COLUMNS_KEY in keys else ())
-                    keys.intersection_update(present_keys - exempt)
             _merge_labels_into(
                 keys_by_label,
                 _match_column_patterns(governance, pattern_labels, names, version.asset)
@@ -360,6 +338,32 @@ def collect_input_column_classes(
             )
         _merge_labels_into(input_labels, keys_by_label)
     return input_labels
+
+
+def _narrow_to_present_columns(
+    governance: Governance,
+    keys_by_label: ColumnsByLabel,
+    asset: str,
+    names: Collection[str],
+    *,
+    is_declared: bool,
+) -> None:
+    """Update `keys_by_label` in place, so that each label has only the keys of the columns in `names` that carry it."""
+    is_fifth = governance.edition >= Edition.FIFTH
+    present_keys = {compute_column_key(name) for name in names}
+    # If the columns were declared, each was already evaluated under its own name when the state was built.
+    is_open = not is_declared and governance.edition >= Edition.FOURTH
+    keys_by_column = (
+        {compute_column_key(name): compute_matching_keys(name) for name in names} if is_open else {}
+    )
+    exempting = {compute_exemption_key(asset, name): compute_column_key(name) for name in names if is_fifth}
+    for keys in keys_by_label.values():
+        exempt = {exempting[key] for key in keys & exempting.keys()}
+        keys.update(
+            [key for key, matching_keys in keys_by_column.items() if not keys.isdisjoint(matching_keys)]
+        )
+        keys.update(present_keys if ALL_COLUMNS_KEY in keys else ())
+        keys.intersection_update(present_keys - exempt)
 
 
 def _match_column_patterns(

@@ -88,6 +88,21 @@ def verify_report(
     if policy & _DEBUG:
         raise InvalidEvidenceError("debug", "The guest allows debugging, so its host can read its memory.")
     verdict.add_line("debug", "Debugging is disabled for the guest.")
+    _report_guest_configuration(verdict, policy, vmpl)
+    verdict.boot["measurement"] = report[0x90:0xC0]
+    numbers = [report[at] for at in _get_tcb_layout(leaf).values()]
+    if search.has_fourth_edition:
+        if any(host_data := report[0xC0:0xE0]):
+            verdict.boot["host_data"] = host_data
+        # Use the older of the two versions, because a guest that launched on older firmware may have been attacked
+        # then.
+        numbers = [min(report[at], report[at + _LAUNCH_TCB_OFFSET]) for at in _get_tcb_layout(leaf).values()]
+        verdict.alias_check = bool(report[0x40] & _ALIAS_CHECK)
+    verdict.firmware = f"{product.lower()}:" + ".".join(map(str, numbers))
+
+
+def _report_guest_configuration(verdict: EvidenceVerdict, policy: int, vmpl: int) -> None:
+    """Add a line to `verdict` on whether a migration agent or more privileged code could access the guest."""
     if policy & _MIGRATION:
         verdict.add_line(
             "configuration", "The guest allows a migration agent, which can export its memory.", 2
@@ -103,16 +118,6 @@ def verify_report(
         verdict.add_line(
             "configuration", "The report is from VMPL 0, and the guest does not allow a migration agent."
         )
-    verdict.boot["measurement"] = report[0x90:0xC0]
-    numbers = [report[at] for at in _get_tcb_layout(leaf).values()]
-    if search.has_fourth_edition:
-        if any(host_data := report[0xC0:0xE0]):
-            verdict.boot["host_data"] = host_data
-        # Use the older of the two versions, because a guest that launched on older firmware may have been attacked
-        # then.
-        numbers = [min(report[at], report[at + _LAUNCH_TCB_OFFSET]) for at in _get_tcb_layout(leaf).values()]
-        verdict.alias_check = bool(report[0x40] & _ALIAS_CHECK)
-    verdict.firmware = f"{product.lower()}:" + ".".join(map(str, numbers))
 
 
 def matches_report_chip(leaf: Certificate, report: bytes) -> bool:

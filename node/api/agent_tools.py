@@ -547,20 +547,12 @@ class _ToolCall(PermittedCall):
             )
         if deadline is not None:
             await require_unchanged_decisions(extract, may_have_waited=True)
-        described = await self._call_on_worker_thread(
-            lambda: [table.to_runner_table() for table in extract_tables]
-        )
-        outdated = sorted({*self.outdated} - {extract.answer.intent})
-        job = QueryJob(tool_arguments.sql, extract, described, names, outdated=outdated)
+        job = await self._build_query_job(tool_arguments, extract, extract_tables, names)
         hint = (
             "The policy withholds some columns. Call `explain` to find out why."
             if extract.answer.outcome == "restrict"
             else ""
         )
-        if isinstance(tool_arguments, forms.QueryArguments):
-            rows = min(tool_arguments.rows, await self._call_on_worker_thread(self.agent.get_row_limit))
-            size = forms.BYTES_MAX if tool_arguments.rows > forms.ROWS_DEFAULT else forms.BYTES_DEFAULT
-            job = msgspec.structs.replace(job, rows=rows, rows_bytes=size)
         try:
             job_result = await self._run_job(job, hint)
         except _JobError as exc:
@@ -602,6 +594,24 @@ class _ToolCall(PermittedCall):
         return await self._call_on_worker_thread(
             self._build_result_response, job_result, tables, asset, decision
         )
+
+    async def _build_query_job(
+        self,
+        tool_arguments: forms.QueryArguments | forms.MakeArguments,
+        extract: PermittedStep,
+        extract_tables: list[QueryTable],
+        names: list[tuple[list[str], str]],
+    ) -> QueryJob:
+        described = await self._call_on_worker_thread(
+            lambda: [table.to_runner_table() for table in extract_tables]
+        )
+        outdated = sorted({*self.outdated} - {extract.answer.intent})
+        job = QueryJob(tool_arguments.sql, extract, described, names, outdated=outdated)
+        if isinstance(tool_arguments, forms.QueryArguments):
+            rows = min(tool_arguments.rows, await self._call_on_worker_thread(self.agent.get_row_limit))
+            size = forms.BYTES_MAX if tool_arguments.rows > forms.ROWS_DEFAULT else forms.BYTES_DEFAULT
+            job = msgspec.structs.replace(job, rows=rows, rows_bytes=size)
+        return job
 
     def _build_authorized_rows_response(
         self,

@@ -267,14 +267,7 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
         ),
         closed=tuple(sorted(set(parsed_file.closed))),
         column_classes=shared,
-        purposes=tuple(
-            Purpose(
-                name=e.name,
-                columns=tuple(map(escape_column_name, e.columns)),
-                ways=sort_modes_by_impact(e.ways),
-            )
-            for e in parsed_file.purposes or ([] if parsed_file.rules else [PurposeEntry(purpose)])
-        ),
+        purposes=_build_purposes(parsed_file, purpose),
         observers=tuple(sorted(set(parsed_file.observers))),
         weight_min=parsed_file.weight_min,
         observation_weight=parsed_file.observation_weight,
@@ -289,6 +282,17 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
     )
     lines.lint_generated_rules(policy)
     return PolicySource(parsed_file.name, policy, rules_path, lines)
+
+
+def _build_purposes(parsed_file: PolicyFile, default_purpose: str) -> tuple[Purpose, ...]:
+    return tuple(
+        Purpose(
+            name=e.name,
+            columns=tuple(map(escape_column_name, e.columns)),
+            ways=sort_modes_by_impact(e.ways),
+        )
+        for e in parsed_file.purposes or ([] if parsed_file.rules else [PurposeEntry(default_purpose)])
+    )
 
 
 def _build_release(entry: ReleaseEntry) -> Release:

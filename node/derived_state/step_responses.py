@@ -135,24 +135,7 @@ def build_step_response(
     )
     needs = [convert_need_to_reason(need) for need in tracked.needs]
     if tracked.status == "permitted" and tracked.permit is not None:
-        outputs = _build_permit_outputs(core, tracked.intent, tracked.permit.body)
-        covers_all_outputs = len(tracked.permit.body.claims) == len(tracked.intent.body.classes)
-        restricted = not covers_all_outputs or any(output.mode != "execute" for output in outputs)
-        return StepResponse(
-            outcome="restrict" if restricted else "execute",
-            outputs=outputs,
-            permit=tracked.permit.id.hex(),
-            expires=tracked.permit.body.expires,
-            holds_sources=_depends_on_code_reviews(core, tracked.permit.body),
-            causes=causes,
-            left_waiting=[]
-            if covers_all_outputs
-            else _list_deferred_partitions(core, tracked.intent.body, tracked.permit.body),
-            left_out=[]
-            if covers_all_outputs
-            else _list_unpermitted_outputs(core, tracked, tracked.permit.body.claims),
-            **common,
-        )
+        return _build_permitted_response(core, tracked, tracked.permit, causes, common)
     if tracked.status == "refused":
         return StepResponse(
             outcome="refuse", causes=causes, left_out=_list_unpermitted_outputs(core, tracked, ()), **common
@@ -185,6 +168,31 @@ def build_step_response(
         needs=add_review_details_to_needs(core, tracked.intent, needs),
         left_out=left_out,
         attest=needs_fresh_evidence(core, tracked),
+        **common,
+    )
+
+
+def _build_permitted_response(
+    core: CoalitionCore,
+    tracked: TrackedIntent,
+    permit: VerifiedRecord[Permit],
+    causes: list[CodedReason],
+    common: dict[str, Any],
+) -> StepResponse:
+    outputs = _build_permit_outputs(core, tracked.intent, permit.body)
+    covers_all_outputs = len(permit.body.claims) == len(tracked.intent.body.classes)
+    restricted = not covers_all_outputs or any(output.mode != "execute" for output in outputs)
+    return StepResponse(
+        outcome="restrict" if restricted else "execute",
+        outputs=outputs,
+        permit=permit.id.hex(),
+        expires=permit.body.expires,
+        holds_sources=_depends_on_code_reviews(core, permit.body),
+        causes=causes,
+        left_waiting=[]
+        if covers_all_outputs
+        else _list_deferred_partitions(core, tracked.intent.body, permit.body),
+        left_out=[] if covers_all_outputs else _list_unpermitted_outputs(core, tracked, permit.body.claims),
         **common,
     )
 

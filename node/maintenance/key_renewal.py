@@ -11,7 +11,7 @@ When records are reissued this way, the node keeps its own key if its certificat
 from __future__ import annotations
 
 import secrets
-from collections.abc import Collection, Container, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -133,8 +133,8 @@ def renew_node_keys(
     Args:
         organization_key: The organization key, if the node directory has neither the key nor its saved address.
         days: How long the new certificate is valid.
-        reissue_ids: The records to reissue, among those signed by a removed organization key. Each entry is an ID prefix or
-            `ALL_RECORDS`.
+        reissue_ids: The records to reissue, among those signed by a removed organization key. Each entry is an ID
+            prefix or `ALL_RECORDS`.
         theft: Pass this if the old keys were stolen. The transport key is then replaced too, and the records that
             certify the old keys are revoked as soon as the node starts. The members learn the new keys from the running
             node.
@@ -186,19 +186,8 @@ def renew_node_keys(
             _sign_renewal_records(coalition_signing, identity, (card, new_card), certificate, records, theft)
         )
     # Write nothing until everything is signed, because the organization key may be on a device that fails.
-    _stage_new_keys(signing.home, seeds, theft)
-    for coalition_signing, renewal in zip(identities, signed, strict=True):
-        issued = (renewal.certificate, *renewal.reissued.values())
-        add_records_to_coalition_file(
-            coalition_signing.home,
-            coalition_signing.read_coalition_file(),
-            new_card,
-            (*issued, *renewal.revocations),
-        )
-        if running:
-            _publish_through_node(coalition_signing, issued)
-    write_card(signing.home.card, new_card)
-    _install_staged_keys(signing.home, names, theft)
+    renewals = zip(identities, signed, strict=True)
+    _save_renewal(signing.home, renewals, new_card, seeds, theft, running=running)
     reissued = {old_id: new for renewal in signed for old_id, new in renewal.reissued.items()}
     automation = reissued.get(signing.read_config().automation or b"")
     return KeyRenewal(
@@ -217,6 +206,31 @@ def renew_node_keys(
             signing.home, signing.read_config(), compute_key_id(new_card.node_key)
         ),
     )
+
+
+def _save_renewal(
+    home: NodeDirectory,
+    renewals: Iterable[tuple[SigningContext, _RenewalRecords]],
+    new_card: Card,
+    seeds: Mapping[str, bytes],
+    theft: KeyTheft | None,
+    *,
+    running: bool,
+) -> None:
+    """Stage the new keys, save and publish each coalition's records, and then install the new card and keys."""
+    _stage_new_keys(home, seeds, theft)
+    for coalition_signing, renewal in renewals:
+        issued = (renewal.certificate, *renewal.reissued.values())
+        add_records_to_coalition_file(
+            coalition_signing.home,
+            coalition_signing.read_coalition_file(),
+            new_card,
+            (*issued, *renewal.revocations),
+        )
+        if running:
+            _publish_through_node(coalition_signing, issued)
+    write_card(home.card, new_card)
+    _install_staged_keys(home, tuple(seeds), theft)
 
 
 @dataclass(frozen=True, slots=True)

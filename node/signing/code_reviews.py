@@ -429,17 +429,7 @@ def build_signing_plan(
             credential=coalition_credential.id.hex() if coalition_credential is not None else "",
             claim=options.claim,
         )
-        sources = (
-            _fetch_intent_sources(coalition_signing, intent_details, request)
-            if intent_details is not None
-            else _fetch_code_details(coalition_signing, asset_sources, request)
-        )
-        # A coalition must not learn the names of assets that it doesn't govern.
-        sources = [
-            asset_source
-            for asset_source in sources
-            if asset_source.code_details["is_decided_here"] or not signing.home.has_multiple_coalitions
-        ]
+        sources = _fetch_sources_to_sign(signing, coalition_signing, intent_details, asset_sources, request)
         credential_problem = (
             ""
             if coalition_credential
@@ -467,6 +457,27 @@ def build_signing_plan(
         raise ConfigError(f"Nothing was signed, because the signed statement would not be valid: {problem}")
     plan.notes = [f"Skipped {reason}" for reason in skipped]
     return plan
+
+
+def _fetch_sources_to_sign(
+    signing: SigningContext,
+    coalition_signing: SigningContext,
+    intent_details: IntentDetails | None,
+    asset_sources: Sequence[AssetSource],
+    request: CodeRequest,
+) -> list[AssetSource]:
+    """Fetch one coalition's code details for `intent_details` if it is given, and otherwise for `asset_sources`."""
+    sources = (
+        _fetch_intent_sources(coalition_signing, intent_details, request)
+        if intent_details is not None
+        else _fetch_code_details(coalition_signing, asset_sources, request)
+    )
+    # A coalition must not learn the names of assets that it doesn't govern.
+    return [
+        asset_source
+        for asset_source in sources
+        if asset_source.code_details["is_decided_here"] or not signing.home.has_multiple_coalitions
+    ]
 
 
 def _require_eligible_credential(credential: SignedRecord, options: StatementOptions) -> None:

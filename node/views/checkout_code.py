@@ -154,30 +154,7 @@ def _inspect_asset_code(
     problem = chain if isinstance(chain, str) else code.explain_invalid_statement(chain, claim)
     note = ""
     if isinstance(chain, CredentialChain) and claim == REVIEWED and same_code and not problem:
-        # A review that doesn't apply to a preview is still valid in the environments that its credential covers.
-        realms = {intent.header.realm for intent, source, _ in waiting if source == code.source}
-        if uncovered := {
-            realm
-            for realm in realms
-            if realm.startswith("preview/") and realm not in chain.subject_credential.realms
-        }:
-            note = (
-                f"the review will not apply to the request in {min(uncovered)}, because the credential does not"
-                " cover that environment"
-            )
-        applicable = [
-            (other, need)
-            for other, need in same_code
-            if other.intent and other.intent.header.realm not in uncovered
-        ]
-        if applicable and not any(
-            other.can_satisfy_need(chain, other_need) for other, other_need in applicable
-        ):
-            pending_code, need = applicable[0]
-            problem = (
-                pending_code.explain_invalid_statement(chain)
-                or f"the request is waiting for {need.message}, and this review does not qualify"
-            )
+        problem, note = _check_review_against_requests(code, chain, waiting, same_code)
     if waiting and not same_code and code.intent is None:
         intent, source, _ = waiting[0]
         changes = diff_file_lists(core, find_stored_file_lists(core, asset, source), code.file_lists)
@@ -212,6 +189,42 @@ def _inspect_asset_code(
         "problem": problem,
         "note": note,
     }
+
+
+def _check_review_against_requests(
+    code: CodeReviewState,
+    chain: CredentialChain,
+    waiting: list[_PendingReview],
+    same_code: list[tuple[CodeReviewState, CodedReason]],
+) -> tuple[str, str]:
+    """Check whether a review signed under `chain` would satisfy the pending requests that have the same code.
+
+    Return a problem and a note, either of which may be empty.
+    """
+    problem = note = ""
+    # A review that doesn't apply to a preview is still valid in the environments that its credential covers.
+    realms = {intent.header.realm for intent, source, _ in waiting if source == code.source}
+    if uncovered := {
+        realm
+        for realm in realms
+        if realm.startswith("preview/") and realm not in chain.subject_credential.realms
+    }:
+        note = (
+            f"the review will not apply to the request in {min(uncovered)}, because the credential does not"
+            " cover that environment"
+        )
+    applicable = [
+        (other, need)
+        for other, need in same_code
+        if other.intent and other.intent.header.realm not in uncovered
+    ]
+    if applicable and not any(other.can_satisfy_need(chain, other_need) for other, other_need in applicable):
+        pending_code, need = applicable[0]
+        problem = (
+            pending_code.explain_invalid_statement(chain)
+            or f"the request is waiting for {need.message}, and this review does not qualify"
+        )
+    return problem, note
 
 
 def describe_code_statements(core: CoalitionCore) -> list[CodeStatement]:

@@ -7,7 +7,7 @@ every requirement, such as an approval, were met. The functions run on the node'
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from typing import Final
@@ -110,33 +110,15 @@ def build_request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFa
             )
         )
         recipients.append((group.asset, recipient_lines))
-    undecided_coalitions = words.join_items(
-        words.mark_name(other.name)
-        for other, entries in other_permits.items()
-        if not entries or None in entries.values()
-    )
-    realm = intent.header.realm
-    preview = (
-        f" This request is for the preview {words.mark_name(realm.removeprefix(_PREVIEW_PREFIX))}, whose outputs are"
-        " never used in production."
-    )
     facts = {
         **describe_pooled_query(core, intent),
         "Requester": [_describe_requester(core, intent)],
-        "Purpose": [
-            words.mark_name(intent.body.purpose)
-            + (f".{preview}" if realm.startswith(_PREVIEW_PREFIX) else "")
-        ],
+        "Purpose": [_describe_purpose(intent)],
         "Data read": [*describe_data(input_data, "Your node has no record of its columns.")]
         or ["The request does not list any inputs."],
         "Data written": _describe_extract_outputs(intent.body)
         + [line for entries in written.values() for line in describe_data(entries)],
-        "Withheld or masked": words.merge_asset_lines(limits)
-        + (
-            [f"The rules of the coalition {undecided_coalitions} may withhold more."]
-            if undecided_coalitions
-            else []
-        ),
+        "Withheld or masked": words.merge_asset_lines(limits) + _describe_undecided_coalitions(other_permits),
         "Recipients": [
             *words.merge_asset_lines(recipients),
             (
@@ -150,6 +132,30 @@ def build_request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFa
         ),
     }
     return [{"label": label, "lines": words.to_api_segments(lines)} for label, lines in facts.items()]
+
+
+def _describe_purpose(intent: VerifiedRecord[Intent]) -> str:
+    realm = intent.header.realm
+    preview = (
+        f" This request is for the preview {words.mark_name(realm.removeprefix(_PREVIEW_PREFIX))}, whose outputs are"
+        " never used in production."
+    )
+    return words.mark_name(intent.body.purpose) + (f".{preview}" if realm.startswith(_PREVIEW_PREFIX) else "")
+
+
+def _describe_undecided_coalitions(
+    other_permits: Mapping[CoalitionCore, Mapping[str, PermittedGroup | None]],
+) -> list[str]:
+    undecided_coalitions = words.join_items(
+        words.mark_name(other.name)
+        for other, entries in other_permits.items()
+        if not entries or None in entries.values()
+    )
+    return (
+        [f"The rules of the coalition {undecided_coalitions} may withhold more."]
+        if undecided_coalitions
+        else []
+    )
 
 
 def _describe_extract_outputs(intent: Intent) -> list[str]:

@@ -211,6 +211,7 @@ class WebUi:
                 _build_login_routes(self.sessions, self._logins),
                 self._build_overview_routes(),
                 _build_view_routes(selected),
+                _build_agent_routes(selected),
                 _build_user_routes(selected, self.coalitions, self.sessions),
                 build_result_routes(selected.service, selected.runners, require_in_coalition),
                 build_pooled_query_routes(selected.service, selected.site, require_in_coalition),
@@ -367,6 +368,14 @@ def _build_view_routes(coalition: WebUiCoalition) -> OperationGroup:
         return build_json_response(
             view | await fetch_statement_field(service, intent_id) | {"role": _require_session(request).role}
         )
+
+    return router
+
+
+def _build_agent_routes(coalition: WebUiCoalition) -> OperationGroup:
+    """Return the route that lists the agents or shows one agent's details."""
+    router = OperationGroup(prefix="/api")
+    service, core = coalition.service, coalition.service.core
 
     @router.get("/agents")
     async def get_agents(name: Name = "", before: Name = "") -> Response:

@@ -279,33 +279,7 @@ def draft_intent(
         copies=get_applicable_column_copies(core, request),
     )
     code = parse_hex_id(request.code, "code")
-    digests = [sha256(encode(group)) for group in partition_groups]
-
-    def compute_dedup_key(digest: bytes) -> bytes:
-        """Compute a hash that is equal for all intents that request the same work with the code digest `digest`."""
-        key_fields = {
-            "classes": digests,
-            "code": digest,
-            "credential": credential.id,
-            "job": request.job,
-            "purpose": purpose,
-            "step": request.step,
-        }
-        if request.column_copies:
-            key_fields["column_copies"] = sha256(msgspec.json.encode(request.column_copies))
-        if way != "staged":
-            key_fields["way"] = way
-        if request.configuration:
-            key_fields["configuration"] = parse_hex_id(request.configuration, "configuration")
-        return sha256(encode(key_fields))
-
-    dedup = compute_dedup_key(code)
-    # Version 0.1.0 of the pipeline integration used the evidence's code digest, which includes unused files.
-    legacy_dedup = (
-        compute_dedup_key(parse_hex_id(request.context.code, "context.code"))
-        if request.context is not None
-        else dedup
-    )
+    dedup, legacy_dedup = _compute_dedup_keys(request, partition_groups, code, credential.id, purpose, way)
     now = core.clock.now()
     # A withdrawn intent stays withdrawn, so an identical intent drafted in the same second needs a different `expires`.
     # The same applies to a follow-up intent in a coalition that learns nothing about its copied columns.
@@ -345,6 +319,45 @@ def draft_intent(
         legacy_dedup,
         request.vouchable if isinstance(request, CoalitionStepRequest) else frozenset(),
     )
+
+
+def _compute_dedup_keys(
+    request: StepRequest,
+    partition_groups: tuple[PartitionGroup, ...],
+    code: bytes,
+    credential_id: bytes,
+    purpose: str,
+    way: ExecutionMode,
+) -> tuple[bytes, bytes]:
+    """Return an intent's deduplication key and its legacy deduplication key."""
+    digests = [sha256(encode(group)) for group in partition_groups]
+
+    def compute_dedup_key(digest: bytes) -> bytes:
+        """Compute a hash that is equal for all intents that request the same work with the code digest `digest`."""
+        key_fields = {
+            "classes": digests,
+            "code": digest,
+            "credential": credential_id,
+            "job": request.job,
+            "purpose": purpose,
+            "step": request.step,
+        }
+        if request.column_copies:
+            key_fields["column_copies"] = sha256(msgspec.json.encode(request.column_copies))
+        if way != "staged":
+            key_fields["way"] = way
+        if request.configuration:
+            key_fields["configuration"] = parse_hex_id(request.configuration, "configuration")
+        return sha256(encode(key_fields))
+
+    dedup = compute_dedup_key(code)
+    # Version 0.1.0 of the pipeline integration used the evidence's code digest, which includes unused files.
+    legacy_dedup = (
+        compute_dedup_key(parse_hex_id(request.context.code, "context.code"))
+        if request.context is not None
+        else dedup
+    )
+    return dedup, legacy_dedup
 
 
 def _must_hide_other_coalitions(core: CoalitionCore) -> bool:
