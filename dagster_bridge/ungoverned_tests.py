@@ -33,6 +33,11 @@ _test_folders: list[Path] = []
 def ungoverned_tests() -> Generator[None]:
     """Allow governed steps to run without a node. This affects only the current process.
 
+    ```python
+    with ungoverned_tests():
+        assert dg.materialize([patients, partner_export]).success
+    ```
+
     While this context manager is active, Comity's IO managers write tables to a temporary directory, and read only from
     that directory.
     """

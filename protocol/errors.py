@@ -70,7 +70,7 @@ class ConfigError(ComityError):
     """Raised when configuration or input is invalid. The message gives the file, key, and allowed values.
 
     Attributes:
-        command: a command that fixes the problem. It is appended to the message, and the CLI prints it on its own line.
+        command: A command that fixes the problem. It is appended to the message, and the CLI prints it on its own line.
     """
 
     command: str = ""

@@ -92,6 +92,10 @@ def govern(  # noqa: PLR0913  # every option is keyword-only and has a default
 ) -> dg.Definitions:
     """Return the definitions with a policy check added before every step, regardless of how a run is launched.
 
+    ```python
+    defs = govern(dg.Definitions(assets=[patients, partner_export]), purpose="research")
+    ```
+
     Args:
         definitions: All of the code location's definitions. Their ops are modified in place, so call `govern` last.
         home: The node directory. Defaults to `COMITY_HOME`, a worker's environment variables, or a local node.

@@ -18,6 +18,11 @@ from comity.steps.storage.duckdb.store import DuckDB
 class GovernedDuckDBIOManager(GovernedIOManager):
     """An IO manager that stores tables in a single DuckDB database file.
 
+    ```python
+    resources = {"io_manager": GovernedDuckDBIOManager(database="clinic.duckdb")}
+    defs = govern(dg.Definitions(assets=[patients, partner_export], resources=resources))
+    ```
+
     Each asset is exposed as a view that shows its current version. For example, the asset `reports/daily` is the view
     `daily` in the schema `reports`. The view combines up to 1,000 partitions that have the same column types, and its
     `comity_partition` column contains the partition key.

@@ -27,7 +27,12 @@ log = logging.getLogger("comity.dagster_bridge")
 class GovernedFilesIOManager(GovernedIOManager):
     """An IO manager that stores tables as Parquet or CSV files in a directory, and exchanges copies with partners.
 
-    It uses the following layout:
+    ```python
+    files = GovernedFilesIOManager(base="data", exchange="s3://study/exchange", publish=["partner_export"])
+    defs = govern(dg.Definitions(assets=[patients, partner_export], resources={"io_manager": files}))
+    ```
+
+    The IO manager uses the following layout:
 
         BASE/ASSET[/partition=KEY].parquet              your organization's tables
         EXCHANGE/MEMBER/ASSET[/partition=KEY].parquet   copies to and from partners, in an exchange directory

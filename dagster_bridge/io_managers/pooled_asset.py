@@ -68,6 +68,12 @@ def pooled_asset(  # every option is keyword-only and has a default
 ) -> dg.AssetsDefinition:
     """Create an asset that contains the result of a pooled query.
 
+    ```python
+    by_ward = pooled_asset("by_ward", "SELECT ward, count(*) AS visits FROM visits GROUP BY ALL")
+    resources = {"io_manager": GovernedFilesIOManager(base="data")}
+    defs = govern(dg.Definitions(assets=[by_ward], resources=resources))
+    ```
+
     The sites that respond become owners of this asset and of everything downstream of it. Pass the asset to `govern`
     along with your other assets.
 

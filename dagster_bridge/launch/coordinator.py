@@ -82,7 +82,16 @@ STARTING_MAX: Final = 256
 class GovernedRunCoordinator(dg.QueuedRunCoordinator):
     """A queued run coordinator that also pauses runs while they wait for a decision.
 
-    It accepts the same configuration as Dagster's `QueuedRunCoordinator`.
+    It accepts the same configuration as Dagster's `QueuedRunCoordinator`. Configure it in `dagster.yaml`, along with
+    `GovernedRunLauncher`:
+
+    ```yaml
+    run_launcher: {module: comity.dagster_bridge, class: GovernedRunLauncher}
+    run_coordinator:
+      module: comity.dagster_bridge
+      class: GovernedRunCoordinator
+      config: {max_concurrent_runs: 10}
+    ```
     """
 
     holds_governed_runs: Final = True

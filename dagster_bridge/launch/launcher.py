@@ -150,12 +150,14 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
 
     Configure it in `dagster.yaml`:
 
-        run_coordinator: {module: comity.dagster_bridge, class: GovernedRunCoordinator}
-        run_launcher:
-          module: comity.dagster_bridge
-          class: GovernedRunLauncher
-          config:
-            inner: {module: dagster_k8s, class: K8sRunLauncher, config: {...}}
+    ```yaml
+    run_coordinator: {module: comity.dagster_bridge, class: GovernedRunCoordinator}
+    run_launcher:
+      module: comity.dagster_bridge
+      class: GovernedRunLauncher
+      config:
+        inner: {module: dagster_k8s, class: K8sRunLauncher, config: {...}}
+    ```
 
     Executors such as `k8s_job_executor` can still read the inner launcher's settings.
 

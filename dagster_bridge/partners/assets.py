@@ -79,6 +79,15 @@ def partner_assets(
 ) -> list[dg.AssetSpec]:
     """Return an external asset, keyed `<member>/<path>`, for each asset that your partners share or publish.
 
+    ```python
+    @dg.asset(ins={"clinic": dg.AssetIn(["clinic.example", "partner_export"])})
+    def survival(clinic: pd.DataFrame) -> pd.DataFrame:
+        return clinic.groupby("ward", as_index=False).days.mean()
+
+
+    defs = govern(dg.Definitions(assets=[*partner_assets(), survival]))
+    ```
+
     An asset that a partner shares with `comity share` is listed as soon as it has a version, and requires no options or
     IO manager. It uses the partner's partitions definition or, if the partner doesn't report one, static partitions for
     the existing keys. An asset counts as published if it is in the exchange along with its records.

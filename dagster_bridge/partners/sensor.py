@@ -69,6 +69,11 @@ def partner_sensor(  # noqa: PLR0913  # Dagster's sensor options plus those of `
 ) -> dg.SensorDefinition:
     """Create a sensor that requests a run once all watched assets exist, and whenever any of them has a new version.
 
+    ```python
+    sensor = partner_sensor("on_new_export", watch=["clinic.example/partner_export"], target=[survival])
+    defs = govern(dg.Definitions(assets=[*partner_assets(), survival], sensors=[sensor]))
+    ```
+
     The sensor polls the records that your node has verified, rather than files. If a version is rolled back, the sensor
     uses the previous version. It follows the partition mappings of the target's inputs, so a monthly target runs once
     every day of the month exists. An unpartitioned watched asset applies to all partitions of the other watched assets.

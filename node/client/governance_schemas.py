@@ -37,7 +37,7 @@ ALL_MEMBERS = "*"
 
 @dataclass(frozen=True, slots=True)
 class ReleaseRequest:
-    """A version written by your organization, and the member (or `ALL_MEMBERS`) that would receive a copy."""
+    """A version written by your organization, and the member (or `*` for all members) that would receive a copy."""
 
     actuation: str
     member: str

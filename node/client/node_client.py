@@ -173,6 +173,12 @@ T = TypeVar("T")
 class NodeClient:
     """A synchronous, thread-safe client for one node. Its token determines its role.
 
+    ```python
+    client = NodeClient.from_directory(Path.home() / ".comity", role="reader")
+    for intent in client.list_intents():
+        print(intent["step"], intent["standing"])
+    ```
+
     Every method raises a `NodeError` on failure. The subclass indicates whether the problem is the connection, the
     token, the request, or a decision.
     """

@@ -164,11 +164,17 @@ _T = TypeVar("_T")
 class Webserver:
     """A client for the Dagster webserver at a URL such as `http://127.0.0.1:3000`.
 
+    ```python
+    webserver = Webserver("http://127.0.0.1:3000")
+    run = webserver.launch(Launch(webserver.find("__ASSET_JOB"), assets=("partner_export",)))
+    print(webserver.get_run_state(run).status)
+    ```
+
     `headers` are sent with every request. The client uses the proxy configured in the environment, such as in
     `HTTPS_PROXY`.
 
     Raises:
-        ConfigError: the URL or a header is invalid.
+        ConfigError: The URL or a header is invalid.
     """
 
     url: str

@@ -18,7 +18,12 @@ PART_CHARACTERS: Final = 2_000
 
 
 def build_ticket_tags(ticket: bytes) -> dict[str, str]:
-    """Return the tags (`comity/ticket`, `comity/ticket_2`, and so on) for a ticket given as an encoded record."""
+    """Return the tags (`comity/ticket`, `comity/ticket_2`, and so on) for a ticket given as an encoded record.
+
+    ```python
+    launch = Launch(webserver.find("__ASSET_JOB"), tags=build_ticket_tags(ticket.to_bytes()))
+    ```
+    """
     text = base64.b64encode(ticket).decode()
     parts = [text[at : at + PART_CHARACTERS] for at in range(0, len(text), PART_CHARACTERS)]
     return dict(zip(_iter_tag_keys(), parts, strict=False))

@@ -238,6 +238,12 @@ class TicketOptions:
 def sign_launch_ticket(holder: SigningIdentity, words: TicketOptions) -> SignedRecord:
     """Sign a launch ticket as the holder of a credential.
 
+    ```python
+    context = SigningContext.from_directory(None)
+    holder = context.load_holder_identity(Path("op.pem"), context.load_credential("me.credential"))
+    ticket = sign_launch_ticket(holder, TicketOptions(run="", job="__ASSET_JOB", assets=("partner_export",)))
+    ```
+
     Raises:
         ConfigError: A value in `words` is invalid.
     """

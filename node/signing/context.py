@@ -98,6 +98,12 @@ def make_passphrase_reader(file: Path | None) -> PassphraseCallback:
 class SigningContext:
     """A signing context: the node directory that a command or program uses to sign records.
 
+    ```python
+    context = SigningContext.from_directory(None)
+    credential = context.load_credential("me.credential")
+    holder = context.load_holder_identity(Path("op.pem"), credential)
+    ```
+
     Attributes:
         asks: The ID, in hex, of the coalition to specify in requests to the node. If empty, the node chooses.
         resumes: Whether to restart a local node that has stopped, even for operator requests.
@@ -118,8 +124,8 @@ class SigningContext:
     ) -> SigningContext:
         """Open a node directory. If `home` is None, use the same directory as the CLI, such as `COMITY_HOME`.
 
-        If `coalition` doesn't identify exactly one of the directory's coalitions, `RequestRefusedError` is raised
-        later, when one of the coalition's files is first needed.
+        If `coalition` doesn't identify exactly one of the directory's coalitions, the error is raised later, when
+        one of the coalition's files is first needed.
         """
         is_home_explicit = home is not None or HOME_VARIABLE in os.environ
         directory, request_coalition = find_node_directory(home, os.environ), ""

@@ -24,6 +24,14 @@ _DOTTED: Final = re.compile(rf"(?:{_PART.pattern})(?:\.(?:{_PART.pattern}))*")
 class Table:
     """A table in a database, a warehouse, or Spark. Comity writes and verifies it in place, using your connection.
 
+    ```python
+    connection = duckdb.connect("warehouse.duckdb")
+    export = comity.Asset("partner_export", table=comity.Table("partner_export", connection))
+
+    # In Dagster, store every asset in a table of the same name, using the `warehouse` resource.
+    defs = govern(defs, data={"*": comity.Table("{name}", "warehouse")})
+    ```
+
     Attributes:
         name: The table name as you would write it in SQL, such as `analytics.export` or `analytics."Q3.final"`. You can
             also pass a tuple of the exact name parts, without quotes. The placeholder `{name}` is replaced by the last
@@ -103,6 +111,14 @@ class Table:
 @dataclass(frozen=True, slots=True)
 class Query:
     """A `SELECT` statement whose result becomes the new version of an asset that is stored in a `comity.Table`.
+
+    ```python
+    patients = comity.Asset("patients", table=comity.Table("patients", connection))
+    export = comity.Asset("partner_export", table=comity.Table("partner_export", connection))
+
+    with comity.step(inputs=[patients], outputs=[export]) as step:
+        step.write("partner_export", comity.Query("select * from patients where days > 0"))
+    ```
 
     Comity applies the permit to the query, runs it in the table's engine, and replaces the table's rows in a single
     transaction.

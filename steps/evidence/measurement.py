@@ -54,7 +54,7 @@ LOCK_FILES: Final = (
     "requirements.lock", "requirements.txt",
 )  # fmt: skip
 IMAGE_VARIABLE: Final = "COMITY_IMAGE"
-"""The environment variable that specifies the step's container image, as `NAME@sha256:HEX`."""
+"""Environment variable: the container image that the step runs in, in the form `NAME@sha256:HEX`."""
 MEASUREMENT_VARIABLE: Final = "COMITY_MEASURED"
 """The internal environment variable that passes a measurement to child processes. Users don't set it."""
 MEASUREMENT_AGE_NS_MAX: Final = 300 * 10**9

@@ -40,8 +40,8 @@ class StepError(ComityError):
     """The base class for errors that are raised when Comity stops a step. These errors can be pickled.
 
     Attributes:
-        causes: The reasons why the step was stopped. Each cause has a stable `code`, `parameters`, and a `rule`. Its
-            `CodedReason.describe` method returns a human-readable message.
+        causes: The reasons why the step was stopped. Each cause has a stable `code`, `parameters`, a `rule`, and a
+            `describe()` method that returns a human-readable message.
         answer: The node's most recent response about the step, or None if there is no response.
         is_local: Whether the step was stopped by its own process, in which case the node doesn't know about it yet.
         details: Additional information keyed by name, such as the digest of a rejected input.

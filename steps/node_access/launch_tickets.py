@@ -44,8 +44,22 @@ class TicketFacts:
 class Requester:
     """A person or agent who requests runs under their own credential.
 
+    ```python
+    context = SigningContext.from_directory(None)
+    credential = context.load_credential("me.credential")
+    holder = context.load_holder_identity(Path("op.pem"), credential)
+
+
+    def sign_ticket(facts: TicketFacts) -> bytes:
+        options = TicketOptions(facts.run, facts.job, facts.assets, facts.partitions, facts.purpose)
+        return sign_launch_ticket(holder, options).to_bytes()
+
+
+    defs = govern(defs, requester=Requester(credential.id.hex(), sign_ticket))
+    ```
+
     `credential` is the credential's ID. `sign_ticket` is a function that returns a signed `launch_ticket` record as
-    bytes. In each process, it is called once for each purpose in a run.
+    bytes. In each process, it is called once for each purpose and set of partitions in a run.
     """
 
     credential: str

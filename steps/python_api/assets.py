@@ -39,6 +39,13 @@ StoreOrPath: TypeAlias = Store | Path | str
 class Asset:
     """An input or output with additional options. Set at most one of `store`, `file`, `table`, and `load`.
 
+    ```python
+    export = comity.Asset("partner_export", file="export.csv", columns=["ward", "days"])
+
+    with comity.step(inputs=["patients"], outputs=[export]) as step:
+        step.write("partner_export", step.read("patients"))
+    ```
+
     Attributes:
         name: The asset's name, such as `patients` or `raw/orders`. For a partner's asset, start with the partner's
             domain. A partner's asset is fetched from the partner's node, unless the store is a `comity.Files` that has

@@ -196,6 +196,13 @@ class StoredVersion(Generic[C]):
 class WrittenFile(CsvSettings):
     """The path to a table that a step wrote to a file. Return this from the step's function instead of a table.
 
+    ```python
+    @dg.asset
+    def days(patients: pd.DataFrame) -> comity.WrittenFile:
+        patients[["ward", "days"]].to_csv("days.csv", sep=";", index=False)
+        return comity.WrittenFile("days.csv", separator=";")
+    ```
+
     If a CSV file can be parsed in more than one way, use the CSV options to specify how to read it.
 
     Comity copies the file to a staging area and checks it against the permit. If the table contains more than the

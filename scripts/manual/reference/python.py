@@ -10,6 +10,7 @@ import re
 import textwrap
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
+from types import ModuleType
 from typing import Any, Final
 
 from manual import ROOT
@@ -17,16 +18,16 @@ from manual.markdown import escape_prose, format_table
 
 _INTRODUCTION: Final = """# Python reference
 
-This page documents the public Python API, grouped by module. Anything not listed here is internal. For examples, see
-the guides to [Python](../python.md), [Dagster](../dagster.md), [stores](../stores.md), and
+This page documents the public Python API, grouped by module. Anything not listed here is internal. For complete
+examples, see the guides to [Python](../python.md), [Dagster](../dagster.md), [stores](../stores.md), and
 [launching runs](../launch.md)."""
 
 _MODULES: Final[dict[str, tuple[str, ...]]] = {
     "comity": (),
     "comity.dagster_bridge": (),
     "comity.dagster_bridge.ungoverned_tests": ("ungoverned_tests",),
-    "comity.node.signing.context": ("Hand",),
-    "comity.node.signing.approvals_and_tickets": ("TicketWords", "launch_ticket"),
+    "comity.node.signing.context": ("SigningContext",),
+    "comity.node.signing.approvals_and_tickets": ("TicketOptions", "sign_launch_ticket"),
     "comity.node.launching.dagster_webserver": (),
 }
 """The public names of each module. An empty tuple means the names in the module's `__all__`."""
@@ -34,12 +35,12 @@ _MEMBERS: Final[dict[str, tuple[str, ...]]] = {
     "Files": ("copy_approved",),
     "Step": (),
     "StepError": (),
-    "Hand": ("of", "credential", "holder"),
-    "Webserver": ("find", "launch", "state"),
+    "SigningContext": ("from_directory", "load_credential", "load_holder_identity"),
+    "Webserver": ("find", "launch", "get_run_state"),
 }
 """The classes whose methods and properties are public. An empty tuple means every member without a leading underscore.
 """
-_NO_PUBLIC_CONSTRUCTOR: Final = ("Step", "Hand", "GovernedRunLauncher", "GovernedRunCoordinator")
+_NO_PUBLIC_CONSTRUCTOR: Final = ("Step", "SigningContext", "GovernedRunLauncher", "GovernedRunCoordinator")
 """The classes that user code never instantiates, because Comity or Dagster creates their instances."""
 _KEY_PACKAGES: Final = (
     "dagster_bridge",
@@ -76,10 +77,10 @@ def page() -> str:
 def _render_module(name: str, names: Sequence[str], shown: dict[int, str]) -> Iterator[str]:
     """Yield a Markdown section for each public function and class of a module, with functions first and errors last.
 
-    `shown` maps the ID of each object that is already documented to its title, so that aliases can refer to it.
+    `shown` maps the ID of each object that is already documented to its title, so that a re-export can refer to it.
     """
     module = importlib.import_module(name)
-    values = {export: getattr(module, export) for export in names or module.__all__}
+    values = {export: getattr(module, export) for export in names or _list_exports(module)}
     callables = [export for export, value in values.items() if callable(value)]
     for symbol in sorted(
         callables, key=lambda symbol: (symbol[0].isupper(), _get_exception_depth(values[symbol]), symbol)
@@ -95,6 +96,15 @@ def _render_module(name: str, names: Sequence[str], shown: dict[int, str]) -> It
             yield from _render_function(title, value)
     if constants := [f"`{export}`" for export in values if export not in callables]:
         yield from ("### Constants", ", ".join(constants))
+
+
+def _list_exports(module: ModuleType) -> list[str]:
+    """Return the names that a module assigns to `__all__`, without the aliases that it appends with `+=`."""
+    return next(
+        ast.literal_eval(statement.value)
+        for statement in ast.parse(inspect.getsource(module)).body
+        if isinstance(statement, ast.Assign) and ast.unparse(statement.targets[0]) == "__all__"
+    )
 
 
 def _get_exception_depth(value: object) -> int:
@@ -142,13 +152,17 @@ def _render_class(title: str, kind: Any) -> Iterator[str]:
 
 
 def _list_public_members(kind: type, names: Sequence[str] = ()) -> list[tuple[str, Any]]:
-    return [(name, getattr(kind, name)) for name in names or vars(kind) if not name.startswith("_")]
+    """Return the members called `names`, or by default every public member that isn't an alias of an earlier one."""
+    first_names: dict[int, str] = {}
+    for name, member in vars(kind).items():
+        first_names.setdefault(id(member), name)
+    return [(name, getattr(kind, name)) for name in names or first_names.values() if not name.startswith("_")]
 
 
 def _render_client() -> Iterator[str]:
     """Yield the Markdown for the local API client, as tables because it has many small methods and types."""
     module = importlib.import_module("comity.node.client")
-    values = {name: getattr(module, name) for name in module.__all__}
+    values = {name: getattr(module, name) for name in _list_exports(module)}
     client = values.pop("NodeClient")
     yield "## Module `comity.node.client`"
     yield "`comity.node.client.NodeClient` is the Python client for the [local API](local-api.md)."

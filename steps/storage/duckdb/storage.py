@@ -78,6 +78,14 @@ _ABANDONED_AFTER_MS: Final = ABANDONED_AFTER_S * 1_000
 class WrittenTable:
     """A table that a step wrote to a separate DuckDB database. Return this from the step's function to use that table.
 
+    ```python
+    @dg.asset
+    def wards() -> WrittenTable:
+        with duckdb.connect("scratch.duckdb") as connection:
+            connection.execute("create or replace table wards as select * from 'wards.csv'")
+        return WrittenTable("scratch.duckdb", "wards")
+    ```
+
     Comity copies the table to a staging area and checks it against the permit. Comity never removes data from the
     table, so if it contains more than the permit allows, the whole table is discarded.
 

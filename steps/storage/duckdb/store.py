@@ -19,6 +19,13 @@ from comity.steps.storage.store import DEFAULT_RETAINED_VERSIONS, Store, validat
 class DuckDB(Store):
     """A store that saves tables in a single DuckDB database file.
 
+    ```python
+    store = comity.DuckDB("clinic.duckdb", versions=5)
+
+    with comity.step(inputs=["patients"], outputs=["partner_export"], store=store) as step:
+        step.write("partner_export", step.read("patients"))
+    ```
+
     Each asset is exposed as a view that has the asset's name and shows its current version. A `GovernedDuckDBIOManager`
     that uses the same database sees the same tables.
 

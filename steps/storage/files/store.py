@@ -93,6 +93,13 @@ class PartnerInput:
 class Files(Store):
     """A store that saves tables as Parquet or CSV files in a directory.
 
+    ```python
+    store = comity.Files("data", format="csv")
+
+    with comity.step(inputs=["patients"], outputs=["partner_export"], store=store) as step:
+        step.write("partner_export", step.read("patients"))
+    ```
+
     A `GovernedFilesIOManager` with the same options reads and writes the same files.
 
     Attributes:
@@ -251,7 +258,7 @@ class Files(Store):
         `comity_copies` sensor calls it for you.
 
         Args:
-            client: A client for the node, such as `NodeClient.of_home(NODE_DIRECTORY)`.
+            client: A client for the node, such as `NodeClient.from_directory(NODE_DIRECTORY)`.
             within_s: A time limit in seconds, after which the method doesn't start on any more partitions.
 
         Returns:
