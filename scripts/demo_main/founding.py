@@ -218,8 +218,8 @@ def _publish_credentials_and_consents(stage: DemoState, pool: ThreadPoolExecutor
             *(pool.submit(issue_person_credential, stage, steward, "--class", "data-steward",
                           "--asset", f"{steward.organization.member}/**", "--purpose", PURPOSE)
               for steward in cast.stewards.values()),
-            pool.submit(issue_person_credential, stage, cast.officer, "--class", "data-protection-officer", "--action", "approve",
-                        "--asset", f"{cast.institute.member}/pooled", "--purpose", PURPOSE),
+            pool.submit(issue_person_credential, stage, cast.officer, "--class", "data-protection-officer",
+                        "--action", "approve", "--asset", f"{cast.institute.member}/pooled", "--purpose", PURPOSE),
             pool.submit(issue_person_credential, stage, cast.operator, "--class", "analyst", "--class", "analyst/agent",
                         "--asset", f"{cast.institute.member}/**", "--purpose", PURPOSE, "--delegations", "1"),
         ]  # fmt: skip

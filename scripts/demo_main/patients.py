@@ -84,7 +84,7 @@ def extract_estimates(table: pd.DataFrame) -> Fits:
 
 
 def compute_max_difference(left: Fits, right: Fits) -> float:
-    """Return the largest difference between two sets of estimates, or infinity if they are empty or their keys differ."""
+    """Return the largest difference between two sets of estimates, or infinity if they are empty or keys differ."""
     if left.keys() != right.keys() or not left:
         return float("inf")
     return max(abs(left[key] - right[key]) for key in left)

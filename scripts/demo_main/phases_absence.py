@@ -222,7 +222,7 @@ def defer_with_owner_offline(stage: DemoState) -> None:
 
 
 def run_without_quorum(stage: DemoState) -> None:
-    """Kill a second node so that no quorum is possible, and check that the waiting intent lists both offline members."""
+    """Kill a second node to prevent a quorum, and check that the waiting intent lists both offline members."""
     cast, story = stage.cast, stage.story
     with story.track_phase(
         "two_down", "The Ethics Board's node is also killed. Two of four members are not enough for a quorum"

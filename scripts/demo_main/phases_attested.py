@@ -8,12 +8,15 @@ import sys
 import uuid
 from collections.abc import Generator
 from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from comity.node.dev.lifeline import build_lifeline_command
 from demo_main.commands import COMMAND_TIMEOUT_S, get_program_path
 from demo_main.founding import create_additional_coalition
 from demo_main.nodes import CONNECT_TIMEOUT_S, build_command_environment, poll_until
+from demo_main.organizations import Organization
 from demo_main.processes import DemoError
 from demo_main.stage import DemoState
 
@@ -43,19 +46,7 @@ def demonstrate_attestation(stage: DemoState) -> None:
         stage.get_node(member).create_client().with_coalition(REVIEWED) for member in (institute, board)
     )
     decisions: list[dict[str, Any]] = []
-
-    def run_step(wait_s: int = 1, **variables: str) -> int:
-        """Run `comity exec` in a new process, which measures its own code, and return the exit status."""
-        arguments = f"exec --intent report.toml --run {run} --wait {wait_s} -- python report.py".split()
-        env = build_command_environment(institute) | {
-            "COMITY_HOME": str(institute.home),
-            "PYTHONPATH": "reviewed",
-        }
-        command = [get_program_path("comity"), *arguments]
-        result = stage.supervisor.run(command, institute.account, env | variables, folder, COMMAND_TIMEOUT_S)
-        if result.status not in (0, os.EX_TEMPFAIL):
-            raise DemoError(f"`comity exec` exited with status {result.status}:\n{result.errors}")
-        return result.status
+    run_step = partial(_run_report_step, stage, folder, run)
 
     def report_decision(what: str, standing: str) -> None:
         poll_until(
@@ -74,12 +65,7 @@ def demonstrate_attestation(stage: DemoState) -> None:
         "attested", "The institute's report requires tier 1, which means code that the board recognizes"
     ):
         create_additional_coalition(stage, REVIEWED, institute, board, publisher=board.member)
-        for name, text in FILES.items():
-            for parent in (folder / name).parents[: name.count("/")]:
-                institute.account.create_folder(parent)
-            institute.account.write_file(folder / name, text.encode())
-        # Outside its virtual environment, the interpreter sees different packages, which `comity exec` cannot measure.
-        (folder / "python").symlink_to(sys.executable)
+        _write_report_project(institute, folder)
         stage.run_comity(institute, "node", "status", "--until", "all", *institute_options)
         run_step(PATH=str(folder))
         report_decision("`comity exec` runs with a Python interpreter that it cannot measure", "deferred")
@@ -119,6 +105,31 @@ def demonstrate_attestation(stage: DemoState) -> None:
         )
         if attester:
             _check_quote(stage, decisions[3])
+
+
+def _write_report_project(institute: Organization, folder: Path) -> None:
+    """Write `FILES` to `folder`, and add a link to the Python interpreter."""
+    for name, text in FILES.items():
+        for parent in (folder / name).parents[: name.count("/")]:
+            institute.account.create_folder(parent)
+        institute.account.write_file(folder / name, text.encode())
+    # Outside its virtual environment, the interpreter sees different packages, which `comity exec` cannot measure.
+    (folder / "python").symlink_to(sys.executable)
+
+
+def _run_report_step(stage: DemoState, folder: Path, run: str, wait_s: int = 1, **variables: str) -> int:
+    """Run `comity exec` in a new process, which measures its own code, and return the exit status."""
+    institute = stage.cast.institute
+    arguments = f"exec --intent report.toml --run {run} --wait {wait_s} -- python report.py".split()
+    env = build_command_environment(institute) | {
+        "COMITY_HOME": str(institute.home),
+        "PYTHONPATH": "reviewed",
+    }
+    command = [get_program_path("comity"), *arguments]
+    result = stage.supervisor.run(command, institute.account, env | variables, folder, COMMAND_TIMEOUT_S)
+    if result.status not in (0, os.EX_TEMPFAIL):
+        raise DemoError(f"`comity exec` exited with status {result.status}:\n{result.errors}")
+    return result.status
 
 
 def _check_quote(stage: DemoState, evidence: dict[str, Any]) -> None:

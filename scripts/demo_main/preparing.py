@@ -114,7 +114,7 @@ def _warm_bytecode_cache(supervisor: Supervisor) -> ProcessResult:
 
 
 def load_patients(cast: Participants) -> pd.DataFrame:
-    """Load all the study's patients, write each clinic's share to a registry file in its folder, and return them all."""
+    """Load the study's patients, write each clinic's share to a registry file in its folder, and return them all."""
     patients = load_all_patients()
     for organization, institutions in ((cast.north, NORTH_INSTITUTIONS), (cast.south, SOUTH_INSTITUTIONS)):
         registry = organization.account.create_folder(organization.place / "registry")

@@ -102,7 +102,7 @@ class Study:
         _stop_processes(self.nodes)
 
     def create_coalition(self, options: str = "") -> str:
-        """Create the coalition with one invitation. Return the invite command, without the options that skip prompts."""
+        """Create the coalition with one invitation. Return the invite command, without options that skip prompts."""
         self.institute.write_visits("visits.csv", 1_000, 50)
         # In practice, people would compare the fingerprint over the phone.
         fingerprint = compute_founders_fingerprint(

@@ -55,7 +55,7 @@ class CommandFolder:
         return child
 
     def run(self, command: str, status: int = 0) -> str:
-        """Run a command, check that it exits with `status`, and return its output, plus stderr if `status` is nonzero."""
+        """Run a command, check that it exits with `status`, and return stdout, plus stderr if `status` is nonzero."""
         log = self.path / f"{command.split(maxsplit=1)[0]}.log"
         log_offset = log.stat().st_size if log.exists() else 0
         child = self.start(command, speaks=True)

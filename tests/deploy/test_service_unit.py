@@ -1,4 +1,4 @@
-"""Tests that the systemd unit is valid and grants few privileges, and that the node sends the notifications it needs."""
+"""Tests that the systemd unit is valid and grants few privileges, and that the node sends required notifications."""
 
 from __future__ import annotations
 

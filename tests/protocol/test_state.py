@@ -1,4 +1,4 @@
-"""Tests that governance state depends only on the set of records, not on their arrival order (law 5)."""
+"""Tests that governance state depends only on the set of records, not on their arrival order."""
 
 from __future__ import annotations
 

@@ -271,7 +271,7 @@ class AccessCheckClinic:
         return step.versions[0].record
 
     def _write_cross_coalition_version(self, asset):
-        """Write a version of `asset` derived from the other clinic's table, and return its record ID in the alliance."""
+        """Write a version of `asset` derived from the other clinic's table. Return its record ID in the alliance."""
         run_source_step("source", self._build_table(), home=self.south.home, store=self._south_store)
         store = replace(self.store, read_from={SOUTH: self._south_store.exchange})
         run_copy_step(f"{SOUTH}/source", asset, home=self.north.home, store=store, wait_max_s=15)
@@ -427,7 +427,10 @@ class AccessCheckClinic:
     def voucher(self):
         """Request this clinic's voucher signature as the other clinic, and check whether the signature is returned."""
         service = self.services[SOUTH, "region"]
-        epoch, entries = service.core.record_set.epoch, (self.crossed.compute_entry_digest(OTHER_COALITION_ID),)
+        epoch, entries = (
+            service.core.record_set.epoch,
+            (self.crossed.compute_entry_digest(OTHER_COALITION_ID),),
+        )
         expires_at = service.core.clock.now() + 3_600
         statement = VoucherStatement(
             epoch.coalition, epoch.id, OTHER_COALITION_ID, SOUTH, entries, expires_at, ()

@@ -417,7 +417,7 @@ class BallotSimulation(CrashSimulation):
     # Dishonest members
 
     def send_conflicting_statements(self, previous: bytes, ballot: int) -> None:
-        """Have each dishonest signer prepare and commit every draft in a ballot, sending each record to some members."""
+        """Have each dishonest signer prepare and commit all drafts in a ballot, sending each record to some members."""
         for (name, signer), epoch in itertools.product(self._lying.values(), sorted(self.drafts[previous])):
             if name in self.honest_members and self._is_valid_ballot_key(name, signer.key_id, previous):
                 # Only an honest member itself may sign with a key that is valid for it. Otherwise, the member would

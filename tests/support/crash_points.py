@@ -177,7 +177,7 @@ class CrashScenario:
             raise StoreError("no space is left") if self.death == "disk" else ProcessKilledError
 
     def call_node(self, name: str, call: Callable[[CoalitionCore], T]) -> T | None:
-        """Call `call` with a node's core and queue its outgoing messages. Return `None` if the call crashed the node."""
+        """Call `call` with a node's core and queue its outgoing messages. Return `None` if the node crashed."""
         try:
             result = call(self.cores[name])
             outgoing = self.cores[name].drain_outbox()

@@ -406,7 +406,7 @@ class CrashSimulation:
             self.observe_sent_record(name, decode_record(answer.vote))
 
     def observe_sent_record(self, name: str, record: SignedRecord) -> None:
-        """Report to the observer that the node `name` has sent `record`, which the node must never lose or contradict."""
+        """Report to the observer that the node `name` sent `record`, which the node must never lose or contradict."""
         self._trace.update(record.id)
         self.onlooker.observe_record(record)
         if record.header.member == name:

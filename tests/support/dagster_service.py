@@ -69,7 +69,7 @@ class DagsterDeployment:
         process.wait(30)
 
     def wait_until(self, condition: Callable[[], Any], what: str) -> Any:
-        """Poll `condition` until it returns a true value, and return that value. Fail on timeout or if a process exits."""
+        """Poll `condition` until its result is truthy and return the result. Fail on timeout or if a process exits."""
         deadline = time.monotonic() + DEADLINE_S
         while True:
             try:

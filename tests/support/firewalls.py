@@ -49,7 +49,7 @@ class Host:
         return [require_tool("nsenter", "util-linux"), f"--net={self.network}", *words]
 
     def enable_firewall(self, *, port: int | None = None, only_to: Host | None = None) -> None:
-        """Drop new inbound connections except to `port`. If `only_to` is set, also drop outbound ones to other hosts."""
+        """Drop new inbound connections except to `port`. With `only_to`, also drop outbound ones to other hosts."""
         inbound = f"tcp dport {port} accept;" if port else ""
         outbound = f"ip daddr {only_to.address} accept;" if only_to else "accept;"
         run_tool(

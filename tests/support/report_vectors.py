@@ -65,70 +65,76 @@ def verify_vector(folder, vector):
     return {"status": 0, **facts, **headline, "unwitnessed": run.json["log"]["unwitnessed"]}
 
 
+def _generate_tampered_reports(days):
+    """Yield the vectors in which a report of the second day was edited and signed again."""
+    node, short = days.clinic, days.short
+
+    def edit_and_sign_report(*edit, with_page=True):
+        return resign_report(tamper_and_resign_report(short, node, *edit), node, with_page=with_page)
+
+    yield (
+        "page",
+        "a sentence of the page",
+        edit_and_sign_report("report.html", "was refused", "was welcome", with_page=False),
+        {},
+    )
+    yield (
+        "table",
+        "a cell of the CSV",
+        edit_and_sign_report("decisions.csv", '"refuse"', '"execute"', with_page=False),
+        {},
+    )
+    yield (
+        "row",
+        "an outcome in all files",
+        edit_and_sign_report("decisions.jsonl", '"refuse"', '"execute"'),
+        {},
+    )
+    (row,) = (row for row in read_decision_rows(short) if row["outcome"] == "refuse")
+    unproved = load_wording(CURRENT_FORMAT)("own.unproved")
+    line, false_line = (
+        msgspec.json.encode(row | more).decode() + "\n"
+        for more in ({}, {"outcome": "execute", "bundle": "", "own_word": unproved})
+    )
+    yield (
+        "hidden",
+        "a refusal is left out of all files",
+        edit_and_sign_report("decisions.jsonl", line, ""),
+        {},
+    )
+    yield (
+        "unproved",
+        "a false row names no bundle",
+        edit_and_sign_report("decisions.jsonl", line, false_line),
+        {},
+    )
+    (rules,) = short.glob("policies/*.cedar")
+    yield "policy", "a rule", edit_and_sign_report(f"policies/{rules.name}", "forbid", "permit"), {}
+    ((subtree, *_),) = json.loads((short / "statement.json").read_text())["log"]["subtrees"].values()
+    yield (
+        "subtree",
+        "the root of a subtree",
+        edit_and_sign_report("statement.json", subtree[2], "0" * 64),
+        {},
+    )
+    yield (
+        "form",
+        "the statement claims the form before",
+        tamper_and_resign_report(
+            days.whole, node, "statement.json", f'"v": {CURRENT_FORMAT}', f'"v": {CURRENT_FORMAT - 1}'
+        ),
+        {},
+    )
+
+
 def _generate_two_day_reports(place):
     with create_two_day_reports(place, versions=3) as days:
         node, short = days.clinic, days.short
-
-        def edit_and_sign_report(*edit, with_page=True):
-            return resign_report(tamper_and_resign_report(short, node, *edit), node, with_page=with_page)
-
         yield "earlier", "the first day", days.earlier, {}
         yield "short", "the second day", short, {"after": "earlier.zip"}
         yield "whole", "the second day, with all ids", days.whole, {"after": "earlier.zip"}
         yield "short", "compared with a report that it does not name", short, {"after": "short.zip"}
-        yield (
-            "page",
-            "a sentence of the page",
-            edit_and_sign_report("report.html", "was refused", "was welcome", with_page=False),
-            {},
-        )
-        yield (
-            "table",
-            "a cell of the CSV",
-            edit_and_sign_report("decisions.csv", '"refuse"', '"execute"', with_page=False),
-            {},
-        )
-        yield (
-            "row",
-            "an outcome in all files",
-            edit_and_sign_report("decisions.jsonl", '"refuse"', '"execute"'),
-            {},
-        )
-        (row,) = (row for row in read_decision_rows(short) if row["outcome"] == "refuse")
-        unproved = load_wording(CURRENT_FORMAT)("own.unproved")
-        line, false_line = (
-            msgspec.json.encode(row | more).decode() + "\n"
-            for more in ({}, {"outcome": "execute", "bundle": "", "own_word": unproved})
-        )
-        yield (
-            "hidden",
-            "a refusal is left out of all files",
-            edit_and_sign_report("decisions.jsonl", line, ""),
-            {},
-        )
-        yield (
-            "unproved",
-            "a false row names no bundle",
-            edit_and_sign_report("decisions.jsonl", line, false_line),
-            {},
-        )
-        (rules,) = short.glob("policies/*.cedar")
-        yield "policy", "a rule", edit_and_sign_report(f"policies/{rules.name}", "forbid", "permit"), {}
-        ((subtree, *_),) = json.loads((short / "statement.json").read_text())["log"]["subtrees"].values()
-        yield (
-            "subtree",
-            "the root of a subtree",
-            edit_and_sign_report("statement.json", subtree[2], "0" * 64),
-            {},
-        )
-        yield (
-            "form",
-            "the statement claims the form before",
-            tamper_and_resign_report(
-                days.whole, node, "statement.json", f'"v": {CURRENT_FORMAT}', f'"v": {CURRENT_FORMAT - 1}'
-            ),
-            {},
-        )
+        yield from _generate_tampered_reports(days)
         period = ("--since", days.since)
         stopped = int(time.time())
         wait_until_truthy(lambda: int(time.time()) > stopped)

@@ -33,7 +33,8 @@ WHERE own_index IS NOT NULL;
 UPDATE records SET own_index = NULL; UPDATE records SET own_index = (SELECT n FROM numbers WHERE row = records.row);
 """
 REMOVE_REFUSAL_SQL = f"""
-DELETE FROM leaves WHERE id IN (SELECT id FROM records WHERE {REFUSAL_FILTER}); DELETE FROM records WHERE {REFUSAL_FILTER}; {RENUMBER_LOG_SQL}
+DELETE FROM leaves WHERE id IN (SELECT id FROM records WHERE {REFUSAL_FILTER});
+DELETE FROM records WHERE {REFUSAL_FILTER}; {RENUMBER_LOG_SQL}
 """
 TRUNCATE_LOG_SQL = f"""
 DELETE FROM leaves WHERE position >= (SELECT position FROM leaves JOIN records USING (id) WHERE {REFUSAL_FILTER});

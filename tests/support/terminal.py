@@ -74,7 +74,7 @@ class Terminal:
         return done.returncode, done.stdout + done.stderr
 
     def _start(self, command: str, ready: str) -> str:
-        """Start a long-running command, and return its output once it prints `ready`. Later output goes to `node.log`."""
+        """Start a long-running command. Return its output once it prints `ready`. Later output goes to `node.log`."""
         with (self.folder / "node.log").open("a") as log:
             node = self._spawn(command, log)
         self.nodes.append(node)

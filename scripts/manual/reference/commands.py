@@ -116,7 +116,10 @@ def _format_parameter_usage(parameter: Any) -> str:
     names = ", ".join([*parameter.opts[:1], *parameter.secondary_opts[:1]])
     if parameter.is_flag:
         return names
-    return f"{names} {parameter.metavar or ('N' if _describe_range(parameter) else parameter.opts[0].lstrip('-').upper())}"
+    metavar = parameter.metavar or (
+        "N" if _describe_range(parameter) else parameter.opts[0].lstrip("-").upper()
+    )
+    return f"{names} {metavar}"
 
 
 def _describe_range(parameter: Any) -> str:

@@ -174,7 +174,7 @@ def test_declines_vote_request_for_non_intent_record(door: Door) -> None:
 
 
 def test_abstains_on_evaluation_fault(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Law 4: whoever cannot judge abstains, and abstention supports nothing."""
+    """A voter that cannot evaluate a request abstains, and an abstention supports no outcome."""
     fault = EvaluationFault("policy_fault", "policy_rule_error")
     monkeypatch.setattr("comity.attestation.state_machines.voter.evaluate_vote_request", lambda case: fault)
     assert door.answer(door.ask()) == "policy_fault"

@@ -214,7 +214,9 @@ from types import SimpleNamespace
 import pandas as pd
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.files.storage import FilesStorage
-from comity.steps.lifecycle.versions import NewVersion, record_and_commit, verify_staged_versions, release_versions, stage_versions
+from comity.steps.lifecycle.versions import (
+    NewVersion, record_and_commit, verify_staged_versions, release_versions, stage_versions
+)
 from comity.steps.lifecycle.starts import StartedOutput
 from comity.steps.storage.interfaces import AssetPartition
 from comity.steps.tables.arrow import convert_to_arrow

@@ -1,4 +1,4 @@
-"""Tests that large tables are written, restricted, verified, and read in batches, with the same results as small ones."""
+"""Tests that writing, restricting, verifying, and reading large tables in batches does not change the results."""
 
 from __future__ import annotations
 

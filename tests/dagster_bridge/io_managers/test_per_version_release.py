@@ -146,6 +146,18 @@ async def see_nothing_else_count(north: Project, south: InProcessNode, key: Path
     assert await north.copied() is None
 
 
+async def assert_list_change_invalidates_approval(north: Project, approve) -> None:
+    # The same list again changes nothing. A withdrawal of consent outdates the approved version.
+    await north.make("plain/withdrawn")
+    await approve("--yes")
+    north.listed = ["p2"]
+    await north.make("plain/withdrawn")
+    assert (await north.copied(), north.kept()) == (2, [2])
+    said = await north.run("release", "list")
+    assert "not stored on this node" not in said
+    assert "the list plain/withdrawn has changed since the permit for pooled was issued. Materialize" in said
+
+
 async def test_version_is_retained_and_released_only_after_approval(place: Path) -> None:
     homes, key = create_coalition(place, (NORTH, SOUTH), policy=POLICY), place / "officer.pem"
     async with run_connected_nodes(homes) as houses:
@@ -186,17 +198,7 @@ async def test_version_is_retained_and_released_only_after_approval(place: Path)
 
         await north.run("release", "decline", "pooled", "--reason", "too few", "--yes", *officer)
         assert "declined it: " in await north.run("why", "pooled")
-        # The same list again changes nothing. A withdrawal of consent outdates the approved version.
-        await north.make("plain/withdrawn")
-        await approve("--yes")
-        north.listed = ["p2"]
-        await north.make("plain/withdrawn")
-        assert (await north.copied(), north.kept()) == (2, [2])
-        said = await north.run("release", "list")
-        assert "not stored on this node" not in said
-        assert (
-            "the list plain/withdrawn has changed since the permit for pooled was issued. Materialize" in said
-        )
+        await assert_list_change_invalidates_approval(north, approve)
 
         await north.make()
         await approve("--yes")

@@ -58,6 +58,23 @@ def looks_without_rows(monkeypatch) -> None:
     monkeypatch.setattr("comity.node.intents.submitted_records.PREVIEW_CLAIM", "no claim")
 
 
+async def materialize_versions_awaiting_approval(north) -> list[str]:
+    """Materialize two versions of `plain/a`, request the release of each, and return their IDs."""
+    versions = []
+    for content in (b"declined", b"approved"):
+        await materialize_output(
+            north,
+            await submit_step(north, build_step_request("plain/a", run=content.decode(), sources=SOURCES)),
+            content,
+            copies=True,
+        )
+        versions.append((await run_cli(north, "lineage", "show", "plain/a", "--json")).json["target"])
+        await north.call_api(
+            lambda client: client.check_release(ReleaseRequest(versions[-1], SOUTH, copying=True))
+        )
+    return versions
+
+
 async def test_reviewers_and_result_approvals_are_derived_from_report_records(place: Path) -> None:
     async with run_connected_nodes(create_coalition(place, (NORTH, SOUTH), policy=POLICY)) as houses:
         north, now = houses[NORTH], int(time.time())
@@ -79,20 +96,7 @@ async def test_reviewers_and_result_approvals_are_derived_from_report_records(pl
         await say(ben, "reviewed")
         await say(forge, "reviewed")
         review = await say(anna, "reviewed", f"spiffe://{NORTH}/person/cleo")
-        versions = []
-        for content in (b"declined", b"approved"):
-            await materialize_output(
-                north,
-                await submit_step(
-                    north, build_step_request("plain/a", run=content.decode(), sources=SOURCES)
-                ),
-                content,
-                copies=True,
-            )
-            versions.append((await run_cli(north, "lineage", "show", "plain/a", "--json")).json["target"])
-            await north.call_api(
-                lambda client: client.check_release(ReleaseRequest(versions[-1], SOUTH, copying=True))
-            )
+        versions = await materialize_versions_awaiting_approval(north)
         declined, approved = map(bytes.fromhex, versions)
         await submit_record(north, sign_version_release_decline(anna, declined, SOUTH, "too small", now))
         look = Observation(NO_SALT, "looked")

@@ -1,4 +1,4 @@
-"""Tests that a long-running node's memory and CPU use depend only on active intents, and that old intents still work."""
+"""Tests that a long-running node's memory and CPU use depend only on active intents, and old intents still work."""
 
 from __future__ import annotations
 

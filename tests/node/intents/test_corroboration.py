@@ -1,4 +1,4 @@
-"""Tests that passed checks and verifications of a version add to its evidence weight, and that rules can require them."""
+"""Tests that passed checks and verifications of a version add evidence weight, and that rules can require them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that a deferred intent that can no longer run is withdrawn or refused, so that nobody is asked to approve it."""
+"""Tests that a deferred intent that can no longer run is withdrawn or refused, so nobody is asked to approve it."""
 
 from __future__ import annotations
 

@@ -181,6 +181,21 @@ def test_table_written_after_backup_must_be_rematerialized(here: StudyHarness) -
     assert "was restored" in run_comity("verify", report).output
 
 
+def assert_revoked_while_study_is_unavailable(
+    here: StudyHarness, north: StudyMember, stolen: CredentialHolder
+) -> None:
+    """Check that the revocation still applies while the store that contains it is damaged, then repair the store."""
+    north.stop()
+    study = NodeDirectory(north.home).list_coalitions()[1].store
+    sound = study.read_bytes()
+    study.write_bytes(b"damaged" * 1_000)
+    here.start(north)
+    assert states(north, stolen) == {"revoked"}
+    north.stop()
+    study.write_bytes(sound)
+    here.start(north)
+
+
 def test_restored_credentials_are_blocked_and_recovered_revocations_apply_locally(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here, build_asset_rule("letters", DEFERRED, APPROVED))
     approves = ("--class", "officer", "--action", "approve", "--asset", "*/**")
@@ -246,16 +261,7 @@ def test_restored_credentials_are_blocked_and_recovered_revocations_apply_locall
     listed = north.comity("node", "restore", "--confirm")["taken_back"]
     assert sorted(each["state"] for each in listed) == ["revoked", "suspended"]
 
-    # It also holds while the coalition with the records is out.
-    north.stop()
-    study = NodeDirectory(north.home).list_coalitions()[1].store
-    sound = study.read_bytes()
-    study.write_bytes(b"damaged" * 1_000)
-    here.start(north)
-    assert states(north, stolen) == {"revoked"}
-    north.stop()
-    study.write_bytes(sound)
-    here.start(north)
+    assert_revoked_while_study_is_unavailable(here, north, stolen)
     for finding in warnings(north):
         run_comity(*shlex.split(finding["command"])[1:])
     assert not warned(north)

@@ -93,6 +93,19 @@ def refused(request: Callable[[], object]) -> list[str]:
     return shlex.split(raised.value.hint.split("`")[1])[1:]
 
 
+def trigger_automatic_signing(here: StudyHarness, north: StudyMember, institute: StudyMember) -> None:
+    """Cause a vote request, a revocation, and an address change, which each normally make `north` sign a record."""
+    (credential,) = (each for each in institute.reader().list_credentials() if each["member"] == INSTITUTE)
+    asked = institute.step("pooled", wait_s=0.0).intent
+    wait_until_truthy(lambda intent=asked: institute.bridge.get_step(intent).votes[NORTH] == "store_set_back")
+    assert "its disk was reverted" in institute.run_for_output("why", asked, status=None)
+    institute.comity("credential", "revoke", credential["credential"])
+    wait_until_truthy(lambda: north.list_records("study", "revocation"))
+    card = north.home / "card.toml"
+    write_card(card, replace(read_card(card), addresses=("127.0.0.1:9",)))
+    here.restart(north)
+
+
 def test_reverted_node_signs_nothing_until_it_has_new_key(here: StudyHarness) -> None:
     north, institute = create_clinic_and_institute(here, build_asset_rule("letters", DEFERRED, APPROVED))
     agent = CredentialHolder.create(north, "agent").issue_credential(
@@ -132,20 +145,7 @@ def test_reverted_node_signs_nothing_until_it_has_new_key(here: StudyHarness) ->
         assert agent.call_tool("assets")["code"] == "store_set_back"
         assert "store_set_back" in north.run_for_output("why", waiting, status=None)
         if not is_later:
-            # The node would answer each of these with a record: an ask, a revocation, and a new address.
-            (credential,) = (
-                each for each in institute.reader().list_credentials() if each["member"] == INSTITUTE
-            )
-            asked = institute.step("pooled", wait_s=0.0).intent
-            wait_until_truthy(
-                lambda intent=asked: institute.bridge.get_step(intent).votes[NORTH] == "store_set_back"
-            )
-            assert "its disk was reverted" in institute.run_for_output("why", asked, status=None)
-            institute.comity("credential", "revoke", credential["credential"])
-            wait_until_truthy(lambda: north.list_records("study", "revocation"))
-            card = north.home / "card.toml"
-            write_card(card, replace(read_card(card), addresses=("127.0.0.1:9",)))
-            here.restart(north)
+            trigger_automatic_signing(here, north, institute)
     north.run_for_output("audit", "--coalition", "study", "--out", here.place / "report", status=None)
     assert (here.place / "report/report.html").exists()
     assert signed(north) == before

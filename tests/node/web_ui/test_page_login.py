@@ -403,6 +403,15 @@ async def fetch(url: str) -> None:
     await trio.to_thread.run_sync(lambda: opener.open(url, timeout=60).close())
 
 
+def log_in_as_anna(page: Page) -> None:
+    page.goto(ORIGIN)
+    page.locator("#login").wait_for()
+    assert find_accessibility_violations(page) == []
+    page.locator("#login").click()
+    page.locator("#anna").click()
+    page.locator("h1", has_text="Overview").wait_for()
+
+
 @pytest.mark.slow
 @pytest.mark.xdist_group("browser")
 async def test_officer_logs_in_approves_and_loses_access_when_disabled(
@@ -432,21 +441,13 @@ async def test_officer_logs_in_approves_and_loses_access_when_disabled(
             asked = await submit_deferred_step(north)
             with at.open_session(ignore_https_errors=True, proxy=route) as screen, capture_logs() as lines:
 
-                def log_in(page: Page) -> None:
-                    page.goto(ORIGIN)
-                    page.locator("#login").wait_for()
-                    assert find_accessibility_violations(page) == []
-                    page.locator("#login").click()
-                    page.locator("#anna").click()
-                    page.locator("h1", has_text="Overview").wait_for()
-
                 def begin_to_decline(page: Page) -> None:
                     open_intent(page, asked.intent)
                     page.locator("#decline").click()
                     page.locator("#reason").fill("half a reas")
                     page.evaluate("window.loaded = 'once'")
 
-                await screen.run_in_first_tab(log_in)
+                await screen.run_in_first_tab(log_in_as_anna)
                 await set_up_officer(screen, north, place)
                 await screen.run_in_first_tab(begin_to_decline)
                 assert screen.errors == []

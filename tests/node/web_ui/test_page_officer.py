@@ -1,4 +1,4 @@
-"""Tests how the web UI shows a blocked write, lays out its menu on a laptop, and downloads reports, in a real browser."""
+"""Browser tests of how the web UI shows a blocked write, lays out its menu on a laptop, and downloads reports."""
 
 from __future__ import annotations
 

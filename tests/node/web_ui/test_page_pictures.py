@@ -97,18 +97,22 @@ def shrink(file: Path) -> None:
     assert 5_000 < file.stat().st_size < BYTES_MAX, file.name
 
 
+async def materialize_patients(north) -> list[str]:
+    """Materialize `patients` with one personal column, and return the names of all its columns."""
+    columns, notes = ["name", "time", "status", "sex"], [ColumnAnnotationSpec("name", ["personal"])]
+    patients = OutputSpec("patients", columns=columns, column_notes=notes)
+    await materialize_output(
+        north,
+        await submit_step(north, build_step_request("patients", outputs=[patients], purpose="care")),
+        b"p",
+    )
+    return columns
+
+
 async def test_captures_approval_screenshots(place: Path, at: SharedBrowser, album: Album) -> None:
     with at.open_session(color_scheme="light", **WIDE) as screen:
         async with run_four_members(place) as houses:
-            columns, notes = ["name", "time", "status", "sex"], [ColumnAnnotationSpec("name", ["personal"])]
-            patients = OutputSpec("patients", columns=columns, column_notes=notes)
-            await materialize_output(
-                houses[NORTH],
-                await submit_step(
-                    houses[NORTH], build_step_request("patients", outputs=[patients], purpose="care")
-                ),
-                b"p",
-            )
+            columns = await materialize_patients(houses[NORTH])
             asked = await submit_step(
                 houses[NORTH], build_pooled_step_request(outputs=[OutputSpec("pooled", columns=columns)])
             )

@@ -621,17 +621,13 @@ class Operations:
         """Have the agent store a guessed ID, and check that joining on it can't re-identify a pseudonymized person."""
         pid = build_person_row(number)["pid"]
         self.at.agent.call("make", sql=f"SELECT '{pid[:2]}' || '{pid[2:]}' AS pid", asset="guess")
-        result = self.at.agent.call(
-            "query", sql="SELECT p.note FROM people p JOIN guess g ON g.pid = p.pid"
-        )
+        result = self.at.agent.call("query", sql="SELECT p.note FROM people p JOIN guess g ON g.pid = p.pid")
         if self._get_reading_rules("people").pseudonym:
             self.oracle.expect(not result.get("rows"), "a pseudonym is undone", "an answer", result)
 
     def agent_makes(self, table, statement):
         source, before = read_stored_rows(self.place, table), read_stored_rows(self.place, "made")
-        result = self.at.agent.call(
-            "make", sql=STATEMENTS[statement].format(TABLES[table]), asset="out/made"
-        )
+        result = self.at.agent.call("make", sql=STATEMENTS[statement].format(TABLES[table]), asset="out/made")
         rows, rules = read_stored_rows(self.place, "made"), self.oracle.outgoing
         self.oracle.check_no_leaks(result, self._get_reading_rules(table), "the answer to make")
         if result["outcome"] in SUCCESS_OUTCOMES or rows != before:
@@ -808,7 +804,9 @@ class Operations:
         """
         folder, expect = self.place / f"last-{coalition}", self.oracle.expect
         self.at.comity("audit", "--out", folder, "--coalition", coalition, status=None)
-        result = run_comity("verify", folder, "--witness", self.at.witness.format_verifier_key(), "--json", status=None).json
+        result = run_comity(
+            "verify", folder, "--witness", self.at.witness.format_verifier_key(), "--json", status=None
+        ).json
         expect(not result["missing"], "a log is not whole", coalition, result["missing"])
         witnesses = {each["name"].partition(".")[0] for each in result["log"]["witnesses"]}
         is_witnessed = witnesses == {"witness", *self.at.members[1:]} and not result["log"]["unwitnessed"]
