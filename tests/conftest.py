@@ -1,4 +1,4 @@
-"""The order of the tests, and what every test may ask for: outside vectors, and how hard hypothesis tries."""
+"""Configures test ordering and Hypothesis profiles, and defines shared fixtures such as third-party test vectors."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ NO_VECTORS = "The third-party test vectors were not found. Set COMITY_VECTORS to
 CHEAP = ("tests/attestation/", "tests/protocol/", "tests/spec/")
 _cases = defaultdict[str, Iterator[int]](itertools.count)
 
-# No deadlines: the machine is shared, and speed is measured by the benchmarks. The blob of a failure is
-# printed, so that `@reproduce_failure` repeats it elsewhere.
+# Deadlines are disabled because the machine is shared, and the benchmarks measure speed. Each failure prints
+# a blob, which `@reproduce_failure` can use to reproduce the failure elsewhere.
 settings.register_profile("default", max_examples=50, deadline=None, print_blob=True)
 settings.register_profile("thorough", max_examples=5_000, deadline=None, print_blob=True)
 PROFILE = os.environ.get("COMITY_HYPOTHESIS", "default")
@@ -34,17 +34,17 @@ settings.load_profile(PROFILE)
 
 
 def pytest_report_header() -> str:
-    """Say how hard hypothesis tries, and how it would try harder."""
+    """Report the active Hypothesis profile, and how to select a more thorough one."""
     return f"comity: hypothesis tries as in {PROFILE!r} (COMITY_HYPOTHESIS=default|thorough)"
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Workers get the tests in our order. Otherwise xdist would begin with the largest groups."""
+    """Send tests to workers in our order. By default, xdist would start with the largest groups."""
     config.option.loadscopereorder = False
 
 
 def pytest_collection(session: pytest.Session) -> None:
-    """Imports make millions of objects, and little garbage."""
+    """Pause the garbage collector, because imports create millions of objects but little garbage."""
     gc.disable()
     if is_whole(session.config) and hasattr(session.config, "workerinput") and not sys.dont_write_bytecode:
         compile_share(session.config)
@@ -55,19 +55,22 @@ def is_whole(config: pytest.Config) -> bool:
 
 
 def compile_share(config: pytest.Config) -> None:
-    """Compile this worker's share of the tests into pytest's cache. In a new clone each worker would compile all."""
+    """Compile this worker's share of the test files into pytest's cache.
+
+    Otherwise, every worker would compile every file in a fresh clone.
+    """
     number, workers = int(config.workerinput["workerid"][2:]), config.workerinput["workercount"]
     for path in sorted((ROOT / "tests").rglob("test_*.py"))[number::workers]:
         cached = rewrite.get_cache_dir(path) / (path.stem + rewrite.PYC_TAIL)
         if rewrite._read_pyc(path, cached) is None and rewrite.try_makedirs(cached.parent):
-            # Its import reports a file that cannot be compiled.
+            # If a file can't be compiled, the error is reported when the file is imported.
             with contextlib.suppress(SyntaxError):
                 status, code = rewrite._rewrite_test(path, config)
                 rewrite._write_pyc(config.stash[rewrite.assertstate_key], code, status, cached)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """A run of the quick tests does not import a file that is slow as a whole. Neighbours run only on request."""
+    """Ignore files that contain only slow tests in a quick run, and ignore `tests/neighbours` unless requested."""
     if collection_path == ROOT / "tests/neighbours" and not os.environ.get("COMITY_NEIGHBOURS"):
         return True
     if config.option.markexpr != "not slow" or not collection_path.match("test_*.py"):
@@ -77,7 +80,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark the slow cases of a matrix, and the slow tests of a file."""
+    """Mark the slow cases of a parametrized test, and the slow tests in a `slow_file`."""
     mostly = item.get_closest_marker("mostly_slow")
     if mostly and next(_cases[item.nodeid.partition("[")[0]]) % mostly.args[0]:
         item.add_marker(pytest.mark.slow)
@@ -88,7 +91,10 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def file_group(item: pytest.Item) -> str:
-    """In a run of all files, one worker gets a whole file, so that its fixtures are made once."""
+    """Return the xdist group for a test's file.
+
+    In a full run, each file goes to a single worker, so that its fixtures are created only once.
+    """
     return f"{item.path.parent.name}.{item.path.stem}"
 
 
@@ -98,7 +104,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Start with the groups that tests name, and end with cheap files, so that no worker waits at the end."""
+    """Run explicit xdist groups first and fast files last, so that no worker is idle at the end."""
 
     def place(item: pytest.Item) -> int:
         if item.nodeid.startswith(CHEAP):
@@ -110,7 +116,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """What was imported stays, and is not looked through for garbage again and again."""
+    """Freeze the imported objects, which are long-lived, so that the garbage collector doesn't keep scanning them."""
     from shortcuts import install_shortcuts
 
     install_shortcuts()
@@ -121,13 +127,13 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(scope="session")
 def thorough() -> bool:
-    """Whether to run every case of the large matrices, with COMITY_THOROUGH=1. Otherwise a choice is run."""
+    """Return whether to run every case of the large test matrices (`COMITY_THOROUGH=1`) instead of a subset."""
     return THOROUGH
 
 
 @pytest.fixture(autouse=True)
 def no_time_limit_if_thorough():
-    """A thorough test is long on purpose."""
+    """Disable the timeout in thorough mode, where tests are expected to take a long time."""
     if THOROUGH:
         faulthandler.cancel_dump_traceback_later()
 
@@ -137,7 +143,7 @@ def vectors() -> Path:
     """Return the directory of third-party test vectors: `$COMITY_VECTORS`, or `../shared/vectors`.
 
     The vectors are not part of the repository, so the test is skipped if they are absent. A `COMITY_VECTORS` that
-    points nowhere is an error.
+    isn't an existing directory is an error.
     """
     if VECTORS.is_dir():
         return VECTORS
@@ -156,13 +162,16 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 @pytest.fixture(params=[False, pytest.param(True, marks=pytest.mark.slow)], ids=["no-gossip", "gossip"])
 def gossip(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
-    """The nodes of `virtual_time_nodes` do not gossip, and in a slow case they do: nothing may depend on it."""
+    """Run a test with gossip disabled in `virtual_time_nodes`, and again with gossip enabled as a slow case.
+
+    No behavior may depend on whether the nodes gossip.
+    """
     monkeypatch.setattr("virtual_time_nodes.GOSSIP", request.param)
     return bool(request.param)
 
 
 def pytest_sessionfinish() -> None:
-    """Stop the engines that tests have started, and collect the garbage once. pytest would do that five times."""
+    """Stop the engines that tests started, and collect garbage once instead of letting pytest do so five times."""
     if "warehouses" in sys.modules:
         sys.modules["warehouses"].stop_all_engines()
     gc.collect()

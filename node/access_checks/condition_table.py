@@ -49,25 +49,33 @@ def _list_uses_except(*uses: AccessKind) -> tuple[AccessKind, ...]:
 
 
 _NO_VERSION: Final = _exempt_uses(
-    "It names no version. Inputs count against its permit.", "values", "start", "finish"
+    "The request specifies no version. Its inputs are checked as part of its permit.",
+    "values",
+    "start",
+    "finish",
 )
 _NO_RESULT: Final[Exemptions] = {
-    **_exempt_uses("Nothing reaches a partner.", *_list_uses_except("copy", "partner_key", "fetch", "look")),
-    "voucher": "It gives no data. The members check the owners' agreement to the crossing themselves.",
+    **_exempt_uses(
+        "Nothing is sent to a partner.", *_list_uses_except("copy", "partner_key", "fetch", "look")
+    ),
+    "voucher": "A voucher contains no data. The members check the owners' consent to the transfer themselves.",
 }
 _NO_RECEIVER: Final[Exemptions] = {
     **_NO_RESULT,
-    "look": "The officer looks at a result that may not leave yet.",
+    "look": "The approver is reviewing a result that can't be released yet.",
 }
 _NO_PERMIT: Final[Exemptions] = {
-    **_exempt_uses("It needs no permit.", "check", "look", "voucher", "rollback"),
-    "read": "The reader has the bytes, or asks for their key. Its start and its record need the permit.",
-    "copy": "The work is finished. The end of its permit stops no copy.",
+    **_exempt_uses("This use doesn't require a permit.", "check", "look", "voucher", "rollback"),
+    "read": (
+        "The reader already has the data, or requests its key separately."
+        " The permit is required to start the step and to record its output."
+    ),
+    "copy": "The work is finished, so the expiration of its permit doesn't block a copy.",
 }
-_NO_SHARE: Final = _exempt_uses("The node sends no file of a share.", *_list_uses_except("fetch"))
+_NO_SHARE: Final = _exempt_uses("The node doesn't send a shared file.", *_list_uses_except("fetch"))
 _WORK_STARTED: Final[Exemptions] = {
     **_NO_PERMIT,
-    "finish": "Work that has begun under a permit may end under it.",
+    "finish": "Work that started under a permit may finish under that permit.",
 }
 
 # fmt: off
@@ -75,10 +83,11 @@ CONDITION_TABLE: Final = (
     # The node
     ConditionRow(version_conditions.check_node_may_sign, Remedy.OPERATOR, {
         "read": "Nothing is signed.",
-        "check": "Its read signs nothing. Its key and its result fail when they are signed.",
+        "check": "The read signs nothing. The key release and the check's result fail when they are signed.",
     }),
     ConditionRow(version_conditions.check_coalitions_available, Remedy.OPERATOR, _exempt_uses(
-        "It names no version. The API holds back all requests about its intent.", "values", "start", "finish",
+        "The request specifies no version. The API blocks all requests about its intent.",
+        "values", "start", "finish",
     )),
     ConditionRow(receiver_conditions.check_receiver_is_member, Remedy.OPERATOR, _NO_RECEIVER),
     ConditionRow(receiver_conditions.check_asset_is_shared, Remedy.OPERATOR, _NO_SHARE),
@@ -89,21 +98,25 @@ CONDITION_TABLE: Final = (
         **_WORK_STARTED, "values": "The next row applies instead.",
     }),
     ConditionRow(permit_conditions.check_work_may_continue, Remedy.NEW_DECISION, {
-        **_exempt_uses("The row before is stricter.", *_list_uses_except("values")), **_WORK_STARTED,
+        **_exempt_uses("The previous row is stricter.", *_list_uses_except("values")), **_WORK_STARTED,
     }),
     ConditionRow(permit_conditions.check_permit_epoch_is_current, Remedy.NEW_DECISION, _WORK_STARTED),
     ConditionRow(permit_conditions.check_owner_policies_unchanged, Remedy.NEW_DECISION, _WORK_STARTED),
     ConditionRow(permit_conditions.check_permit_certificate, Remedy.NEW_DECISION, {
-        **_exempt_uses("This node has tallied the votes itself.", *_list_uses_except("partner_key", "fetch")),
+        **_exempt_uses("This node counted the votes itself.", *_list_uses_except("partner_key", "fetch")),
         **_NO_PERMIT,
     }),
     ConditionRow(permit_conditions.check_no_adverse_records, Remedy.NEW_DECISION, _NO_PERMIT),
     ConditionRow(permit_conditions.check_permit_still_has_quorum, Remedy.NEW_DECISION, _WORK_STARTED),
     ConditionRow(permit_conditions.check_no_export_under_restored_rules, Remedy.OPERATOR, {
-        **_exempt_uses("Only a start lets an export be written.", *_list_uses_except("start")), **_NO_PERMIT,
+        **_exempt_uses("Only `start` allows an export to be written.", *_list_uses_except("start")),
+        **_NO_PERMIT,
     }),
     ConditionRow(permit_conditions.check_permit_filter_lists_current, Remedy.OPERATOR, {
-        **_exempt_uses("It gives no list, and no rows that a list filters.", *_list_uses_except("values", "extract")),
+        **_exempt_uses(
+            "This use returns neither a filter list nor rows that a list filters.",
+            *_list_uses_except("values", "extract"),
+        ),
         **_NO_PERMIT,
     }),
 
@@ -112,44 +125,51 @@ CONDITION_TABLE: Final = (
     ConditionRow(version_conditions.check_not_out_of_date, Remedy.NEW_VERSION, _NO_VERSION),
     ConditionRow(version_conditions.check_not_invalidated, Remedy.NEW_VERSION, _NO_VERSION),
     ConditionRow(version_conditions.check_no_failed_asset_checks, Remedy.NEW_VERSION, {
-        **_NO_VERSION, "check": "A failed check may run again.",
+        **_NO_VERSION, "check": "A failed asset check may be rerun.",
     }),
     ConditionRow(version_conditions.check_current_rules_not_stricter, Remedy.NEW_VERSION, {
         **_NO_VERSION,
-        **_exempt_uses("The step's own decision has applied today's rules.", "read", "own_key", "extract"),
-        "check": "It passes no data on.",
-        "voucher": "The carrier's result is a version of its own, and needs its own clearance.",
+        **_exempt_uses("The step's own decision already applied the current rules.", "read", "own_key", "extract"),
+        "check": "A check doesn't pass data downstream.",
+        "voucher": "The carrier's output is a separate version, which must pass its own access checks.",
     }),
     ConditionRow(version_conditions.check_no_coalition_skipped, Remedy.NEW_VERSION, {
-        **_NO_RECEIVER, "look": "The rows stay in the organization.",
+        **_NO_RECEIVER, "look": "The rows are not sent outside the organization.",
     }),
     ConditionRow(version_conditions.check_applied_filter_lists_current, Remedy.OPERATOR, {
         **_NO_VERSION,
-        **_exempt_uses("The step that makes a list again may read a table that the list has"
-                       " filtered.", "read", "own_key"),
-        **_exempt_uses("The data stay in the organization.", "check", "extract", "rollback"),
+        **_exempt_uses(
+            "The step that rebuilds a filter list may read a table that was filtered with that list.",
+            "read", "own_key",
+        ),
+        **_exempt_uses("The data is not sent outside the organization.", "check", "extract", "rollback"),
     }),
     ConditionRow(version_conditions.check_restore_is_confirmed, Remedy.OPERATOR, {
-        **_NO_RECEIVER, "look": "A restore outdates each result, by a row below.",
+        **_NO_RECEIVER, "look": "`check_result_is_current` treats every result from before a restore as outdated.",
     }),
     ConditionRow(version_conditions.check_sealed_if_required, Remedy.OPERATOR, _exempt_uses(
-        "No file leaves the store.", *_list_uses_except("copy", "fetch"),
+        "No file is sent from the store.", *_list_uses_except("copy", "fetch"),
     )),
 
     # A result: a version that must be approved individually
     ConditionRow(receiver_conditions.check_result_not_declined, Remedy.NEW_VERSION, {
-        **_NO_RECEIVER, "look": "The officer may look again after a decline.",
+        **_NO_RECEIVER, "look": "The approver may view a result again after it is declined.",
     }),
     ConditionRow(receiver_conditions.check_result_is_current, Remedy.NEW_VERSION, {
         **_NO_RESULT,
-        **_exempt_uses("Partners keep reading the last copy. The next row applies instead.", "partner_key", "fetch"),
+        **_exempt_uses(
+            "Partners continue to read the latest copy. The next row applies instead.", "partner_key", "fetch",
+        ),
     }),
     ConditionRow(receiver_conditions.check_result_was_copied, Remedy.AGREEMENT, {
-        **_NO_RECEIVER, "copy": "This is that copy.",
+        **_NO_RECEIVER, "copy": "This use creates the copy that the condition requires.",
     }),
     ConditionRow(receiver_conditions.check_result_is_approved, Remedy.AGREEMENT, {
         **_NO_RECEIVER,
-        **_exempt_uses("Such an approval ends within days. The row before applies instead.", "partner_key", "fetch"),
+        **_exempt_uses(
+            "The approval of a result expires within days. The previous row applies instead.",
+            "partner_key", "fetch",
+        ),
     }),
 
     # The receiver

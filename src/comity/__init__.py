@@ -67,7 +67,7 @@ _MODULES = {
 if not TYPE_CHECKING:
 
     class _MovedModules:
-        """Python asks this finder last, so only for a module that has no file."""
+        """An import finder for moved modules. Python tries it last, so it only handles modules that have no file."""
 
         @staticmethod
         def find_spec(name: str, path: object = None, target: object = None) -> object:  # noqa: ARG004
@@ -78,7 +78,11 @@ if not TYPE_CHECKING:
     sys.meta_path.append(_MovedModules)
 
     def __getattr__(name: str) -> object:
-        """A public name, from the module that has it. Raises: ModuleNotFoundError: the extra `tables` is missing."""
+        """Import and return a public name from the module that defines it.
+
+        Raises:
+            ModuleNotFoundError: if the `tables` extra is not installed.
+        """
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         try:

@@ -1,4 +1,7 @@
-"""The earlier names of modules. An import through one of them gives the module under its present name."""
+"""Maps old module names to current ones, so that importing an old name returns the current module.
+
+New entries are needed only for documented modules and for modules that are run with `python -m`.
+"""
 
 import importlib
 import sys
@@ -68,14 +71,26 @@ MOVED: Final = {
     "node.cli.operating.old_snapshots": "node.cli.operating.node_prune_snapshots",
     "node.cli.terminal.columns": "node.cli.terminal.table_layout",
     "node.cli.terminal.overview": "node.cli.terminal.command_list",
+    "node.client.code_forms": "node.client.code_schemas",
     "node.client.dagster_webserver": "node.launching.dagster_webserver",
     "node.client.earlier_values": "protocol.decision_inputs.masked_columns",
+    "node.client.ending_forms": "node.client.expiry_schemas",
     "node.client.engine_types": "protocol.bodies.engine_media_types",
+    "node.client.evidence_forms": "node.client.evidence_schemas",
+    "node.client.export_forms": "node.client.export_schemas",
+    "node.client.forms": "node.client.step_schemas",
+    "node.client.governance_answers": "node.client.governance_responses",
+    "node.client.governance_forms": "node.client.governance_schemas",
+    "node.client.key_forms": "node.client.key_transport",
+    "node.client.launch_forms": "node.client.launch_schemas",
+    "node.client.look_forms": "node.client.result_preview_schemas",
     "node.client.memory_folder": "node.os_utils.memory_folder",
     "node.client.observed": "node.client.audit_mode_file",
     "node.client.outgoing_http": "node.os_utils.outgoing_http",
     "node.client.process_lock": "node.os_utils.process_lock",
+    "node.client.reason_answers": "node.client.explanation_responses",
     "node.client.runner_forms": "node.client.runner_pipe",
+    "node.client.selections": "node.client.list_filters",
     "node.client.sql": "node.sql_tracing",
     "node.client.sql.columns": "node.sql_tracing.columns",
     "node.client.sql.dbt_forecast": "node.sql_tracing.dbt_forecast",
@@ -86,7 +101,9 @@ MOVED: Final = {
     "node.client.sql.tracing": "node.sql_tracing.tracing",
     "node.client.subject_client": "node.data_subjects.subject_client",
     "node.client.subject_index": "node.data_subjects.subject_index",
+    "node.client.term_forms": "node.client.reason_schemas",
     "node.client.ticket_tags": "node.launching.ticket_tags",
+    "node.client.version_answers": "node.client.version_responses",
     "node.coalition.governance_dbt": "node.coalition.policy_dbt_comparison",
     "node.coalition.governance_names": "node.coalition.name_warnings",
     "node.coalition.left_open": "node.coalition.unclassified_columns",

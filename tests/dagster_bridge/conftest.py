@@ -1,4 +1,4 @@
-"""A node of one organization, and a Dagster instance, for each test."""
+"""Provides each test with a single-organization node and a Dagster instance."""
 
 from __future__ import annotations
 
@@ -34,5 +34,5 @@ def instance() -> Iterator[dg.DagsterInstance]:
 
 @pytest.fixture
 def permitting(node: FakeNode) -> None:
-    """The node permits every step for which the test sets no other decision."""
+    """Make the node permit every step unless the test sets a different decision."""
     node.otherwise = decide_execute

@@ -1,7 +1,7 @@
-"""The demo is a program beside the package: its folder is put on the path for its own tests alone.
+"""Provides the demo's fixtures, and adds `scripts` to `sys.path` because the demo isn't part of the package.
 
-The whole story is run once. It is served for the test that joins it, and the test that looks at what it says ends it.
-These tests name the `xdist_group` *demo*, so that one worker runs it.
+The full demo runs only once. Its nodes keep running for the test that joins the coalition, and the test that checks
+the demo's output then stops it. Both tests are in the `xdist_group` named `demo`, so that they run on the same worker.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ sys.path.insert(0, str(ROOT / "scripts"))
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    """Name a place for a demo of the test's own. Its path is short, which pytest's own is not."""
+    """Yield a path for a test's own demo. Unlike pytest's temporary paths, this path is short."""
     folder = Path(tempfile.mkdtemp(prefix="demo-test-", dir="/tmp"))
     yield folder / "kept"
     shutil.rmtree(folder)
@@ -32,8 +32,9 @@ def place() -> Iterator[Path]:
 
 @pytest.fixture(scope="session")
 def served() -> Iterator[ServedDemo]:
-    """Run the demo until everything was shown and its nodes are left running."""
-    # Beside other tests, the story can come close to the time limit of one test. Each of its waits has its own limit.
+    """Run the full demo, and leave its nodes running."""
+    # When other tests run in parallel, the demo can approach the per-test timeout. Each of its waits has its
+    # own timeout.
     faulthandler.cancel_dump_traceback_later()
     demo = ServedDemo.start()
     yield demo

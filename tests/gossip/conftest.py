@@ -1,4 +1,4 @@
-"""Every road, for the tests of the port."""
+"""Provides each transport for the tests of the transport interface."""
 
 from __future__ import annotations
 

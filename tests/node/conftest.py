@@ -1,4 +1,4 @@
-"""What tests of a node share: a folder for homes, and silence."""
+"""Shared fixtures for node tests, including a temporary location for node directories and log suppression."""
 
 from __future__ import annotations
 
@@ -15,23 +15,24 @@ from in_process_nodes import InProcessNode, create_short_temp_dir
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    """A folder whose path is short enough for the sockets in it."""
+    """Yield a temporary directory whose path is short enough for Unix sockets."""
     with create_short_temp_dir() as folder:
         yield folder
 
 
 @pytest.fixture
 async def house(place: Path) -> AsyncIterator[InProcessNode]:
-    """The running node of a coalition of one, with a credential for automation."""
+    """Yield the running node of a single-member coalition, with an automation credential."""
     async with run_solo_node(place) as running:
         yield running
 
 
 @pytest.fixture(autouse=True)
 def silent_log() -> Iterator[None]:
-    """Nodes log in this process: not into the output of the commands.
+    """Keep the logs of in-process nodes out of the commands' output.
 
-    An exception is written as a node writes it: structlog's own way reads all variables, while threads change them.
+    Exceptions are formatted as they are in a real node, because structlog's default formatter reads all variables
+    while other threads are changing them.
     """
     structlog.configure(
         processors=[structlog.processors.format_exc_info, structlog.processors.KeyValueRenderer()],
@@ -43,7 +44,7 @@ def silent_log() -> Iterator[None]:
 
 @pytest.fixture
 def services(monkeypatch: pytest.MonkeyPatch) -> list:
-    """The services of the nodes to which steps are submitted."""
+    """Return a list that collects the service of each node that a step is submitted to."""
     seen, prepare = [], step_requests.prefetch_step_inputs
 
     async def noting(service, *forms) -> None:

@@ -1,4 +1,4 @@
-"""Whole nodes on a network in memory."""
+"""Provides complete nodes on an in-memory network."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Work that all members of a simulation would repeat."""
+"""Caches work that every member in a simulation would otherwise repeat."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from comity.protocol.serialization.encoding import decode
 
 @pytest.fixture(autouse=True, scope="module")
 def _read_once() -> Iterator[None]:
-    """Most of the work is to read and verify records, and each member does that with the same ones."""
+    """Cache record decoding and verification, which make up most of the work and are the same for every member."""
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(verification_module, "verify_signature", cache(verification_module.verify_signature))
         for module in (envelope_module, records_module):

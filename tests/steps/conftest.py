@@ -1,4 +1,4 @@
-"""A node of one organization for each test."""
+"""Provides each test with a single-organization node."""
 
 from step_fixtures import bench, home, node, place, quiet_dagster
 

@@ -1,4 +1,4 @@
-"""The gate is a program beside the package: its folder is put on the path for its own tests alone."""
+"""Adds `scripts` to `sys.path` for these tests, because the dependency checker isn't part of the package."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The node that the tests of reports share."""
+"""Provides the node that the audit report tests share."""
 
 import pytest
 

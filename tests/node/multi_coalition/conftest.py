@@ -1,4 +1,4 @@
-"""A clinic with rules of its own, in a study with an institute."""
+"""Provides the harness for tests in which a clinic has its own rules and is in a study with an institute."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The browser and the nodes of the tests of the page. Every screen has a profile of its own."""
+"""Provides the browser and nodes for the web UI tests. Each browser session has its own profile."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def houses(place):
 
 @pytest.fixture
 async def alone(place):
-    """The node of a coalition of one, with a page."""
+    """Yield the node of a single-member coalition, with the web UI enabled."""
     homes = create_coalition(place, (NORTH,))
     enable_web_ui(homes[NORTH])
     async with run_connected_nodes(homes) as running:
@@ -47,7 +47,7 @@ async def alone(place):
 
 @pytest.fixture
 async def asked(place, screen, houses):
-    """A request of the north that waits. An officer of the south is at the screen."""
+    """Submit a deferred step from `NORTH`, and log in to the web UI as an officer of `SOUTH`."""
     answer = await submit_deferred_step(houses[NORTH])
     await log_in(screen, houses[SOUTH])
     await set_up_officer(screen, houses[SOUTH], place)

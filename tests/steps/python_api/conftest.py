@@ -1,4 +1,4 @@
-"""One node for each file of tests. Each test has a working directory, and so a store, of its own."""
+"""Provides one node per test file. Each test has its own working directory, and therefore its own store."""
 
 import shutil
 
@@ -15,13 +15,13 @@ def running():
 
 @pytest.fixture(scope="module")
 def stores():
-    """By version of `patients`, a store that has it."""
+    """Return a cache that maps each version of `patients` to a store that contains it."""
     return {}
 
 
 @pytest.fixture
 def clinic(running, stores, tmp_path, tmp_path_factory, monkeypatch):
-    """The environment names the node, and the store has the newest version of `patients`."""
+    """Point `COMITY_HOME` at the node, and give the test a store with the latest version of `patients`."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COMITY_HOME", str(running.node.home))
     newest = running.node.version("patients")["actuation"] if stores else ""
