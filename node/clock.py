@@ -1,4 +1,4 @@
-"""The node's clock, which is the only place where the node reads the time.
+"""The node's clock, which supplies the time to its cores and background tasks.
 
 Code that evaluates intents receives the time as an argument from the node.
 """

@@ -29,6 +29,43 @@ from surface import build_command_surface
 
 ROOT = Path(__file__).parents[1]
 SNAPSHOTS = ROOT / "tests" / "snapshots"
+OTHER_SERIALIZED_TYPES = {
+    "comity.attestation.bundles.offline:MembershipChange",
+    "comity.attestation.evidence.verdict:CheckLine",
+    "comity.attestation.policy.nesting_guard:LintProblem",
+    "comity.node.coalition.cards:Card",
+    "comity.node.core.intent_state:IntentState",
+    "comity.node.core.partner_listings:PartnerListing",
+    "comity.node.core.partner_listings:PartnerShares",
+    "comity.node.derived_state.held_run_lookup:HeldRun",
+    "comity.node.derived_state.held_run_lookup:HeldStep",
+    "comity.node.maintenance.doctor_findings:DoctorFinding",
+    "comity.node.maintenance.restores:AffectedCredential",
+    "comity.node.maintenance.restores:RestoreReport",
+    "comity.node.node_dir.config:Config",
+    "comity.node.node_dir.config:ExternalWitness",
+    "comity.node.store.rows:FeedCursor",
+    "comity.node.store.rows:FeedPage",
+    "comity.node.store.rows:Head",
+    "comity.node.store.rows:IntentRow",
+    "comity.node.store.rows:ObservationRow",
+    "comity.node.store.rows:RunRow",
+    "comity.node.store.rows:WithheldRow",
+    "comity.node.views.outflow:EgressPath",
+    "comity.protocol.decision_inputs.masked_columns:MaskedColumn",
+    "comity.protocol.decision_inputs.masked_columns:UpstreamMasking",
+    "comity.steps.dbt.plan:DbtPlan",
+    "comity.steps.dbt.plan:ModelResult",
+    "comity.steps.exec.governed_process:OutputReport",
+    "comity.steps.exec.governed_process:ProcessReport",
+    "comity.steps.lakes.searching:WithheldDataFinding",
+    "comity.steps.node_access.governed_assets:GovernedAssets",
+    "comity.steps.pooling.response_history:RowNumbering",
+    "comity.steps.pooling.spans:Span",
+    "comity.steps.storage.files.sealing_in_place:SealingResult",
+    "comity.steps.storage.interfaces:AssetPartition",
+}
+"""The dataclasses and named tuples outside `comity.node.client` whose field names become JSON keys or SQL columns."""
 
 
 def assert_matches_snapshot(name, lines):
@@ -60,14 +97,12 @@ def describe_serialized_type(cls):
         return " ".join(["dict", *cls.__annotations__])
     if issubclass(cls, enum.Enum):
         return " ".join(["enum", *(str(member.value) for member in cls)])
-    if dataclasses.is_dataclass(cls) and (
-        cls.__module__.startswith("comity.node.client.") or cls in SERIALIZED_DATACLASSES
-    ):
+    is_listed = f"{cls.__module__}:{cls.__name__}" in OTHER_SERIALIZED_TYPES
+    if dataclasses.is_dataclass(cls) and (is_listed or cls.__module__.startswith("comity.node.client.")):
         return " ".join(["dataclass", *(field.name for field in dataclasses.fields(cls))])
+    if is_listed:
+        return " ".join(["tuple", *cls._fields])
     return ""
-
-
-SERIALIZED_DATACLASSES = ()
 
 
 def test_cli_options_match_snapshot():

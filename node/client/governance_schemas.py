@@ -265,3 +265,13 @@ class ProposalWithdrawalRequest:
 GovernedForm = GovernedAssetsResponse
 ReleaseAnswer = ReleaseResponse
 ReleaseForm = ReleaseRequest
+KeptResults = RetainedVersions
+OldVersion = OutOfDateVersion
+DeletionForm = DeletionRequest
+DeletionAnswer = DeletionResponse
+DraftForm = DraftPolicies
+DecisionTrialForm = DecisionTrialRequest
+DecisionTrialAnswer = DecisionTrialResponse
+ProposalForm = ProposalRequest
+InvitationForm = InvitationRequest
+DeclineForm = ProposalWithdrawalRequest

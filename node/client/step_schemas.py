@@ -887,3 +887,7 @@ WithdrawalAnswer = WithdrawalResponse
 WithdrawalForm = WithdrawalRequest
 WithheldForm = WithheldData
 STARTED_TOGETHER_MAX = ADDITIONAL_PARTITIONS_MAX
+TableReadForm = TableReadRequest
+TableReadAnswer = TableReadResponse
+FailureForm = FailureRequest
+FailureAnswer = FailureResponse

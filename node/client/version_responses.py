@@ -661,3 +661,7 @@ class ExecReport(TypedDict):
     """The ID of each input's materialization record, keyed by input name."""
     outputs: dict[str, ExecOutput]
     """The outputs, keyed by name."""
+
+
+# Aliases for the names in earlier releases.
+AssetsMade = DerivedAssetsResponse

@@ -476,4 +476,5 @@ _RUN: Final = """query($run: ID!) { runOrError(runId: $run) { __typename
 Place = JobLocation
 ANSWER_BYTES_MAX = RESPONSE_BYTES_MAX
 ENDED = FINISHED_STATUSES
+WORDS_MAX = MESSAGE_LENGTH_MAX
 ticket_tags = build_ticket_tags

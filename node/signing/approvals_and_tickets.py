@@ -26,14 +26,22 @@ from comity.protocol.serialization.identifiers import PRINTABLE_PATTERN, is_patt
 from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from comity.node.client.responses import IntentDetails
+    from comity.node.client.step_schemas import StepRequest
 
 # Programs written for earlier releases import these names from this module.
 NO_CODE: Final = step_options.EMPTY_CODE_DIGEST
 RECORD_BYTES_MAX: Final = limits.RECORD_BYTES_MAX
 STEP_BYTES_MAX: Final = step_options.STEP_BYTES_MAX
 StepWords = step_options.StepOptions
-step_form = step_options.build_step_request
+BEFORE_S: Final = CLOCK_SKEW_S
+
+
+def step_form(file: Path | None, words: step_options.StepOptions) -> StepRequest:
+    """Call `build_step_request`, with the function and parameter names of earlier releases."""
+    return step_options.build_step_request(file, words)
 
 
 def decode_intent_body(record: SignedRecord) -> Intent:

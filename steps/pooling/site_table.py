@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import hmac
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 
@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from comity.protocol.pooling.aggregates import GROUPS_MAX, PooledQueryError, QueryPlan
-from comity.protocol.pooling.terms import TableTerms
+from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling.column_conversion import ConvertedColumns, convert_to_table_terms, find_site_column
 from comity.steps.pooling.layers import Array, GroupedRows, hash_splitmix64, np
 from comity.steps.pooling.measures import Measure
@@ -131,16 +131,21 @@ class SiteTable:
                 converted.table.column(column.name).take(order).combine_chunks()
             )
             self.filled[column.name] = cells.is_valid().to_numpy(zero_copy_only=False)
+        self._build_measures(offered, converted.sources, history)
+        self._database = duckdb.connect(config=_SETTINGS)
+        self._database.execute("SET enable_external_access = false; SET lock_configuration = true")
+
+    def _build_measures(
+        self, offered: Sequence[Column], sources: Mapping[str, str], history: ResponseHistory | None
+    ) -> None:
         keys = [self._cells[column.name] for column in offered if column.key]
         for column in offered:
             cells = self._cells[column.name]
             if column.measure and history and self.numbering:
-                column_index = self.numbering.places.get(converted.sources[column.name])
+                column_index = self.numbering.places.get(sources[column.name])
                 names = (f"column {column_index}", f"measure {column.name.casefold()}")
                 compute_hashes = partial(_hash_values_by_row_number, cells, self.numbers, history.key)
                 self.measures[column.name] = Measure(column, cells, names, compute_hashes, keys)
-        self._database = duckdb.connect(config=_SETTINGS)
-        self._database.execute("SET enable_external_access = false; SET lock_configuration = true")
 
     @cached_property
     def relations(self) -> RelationFinder:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import re
 import subprocess
 from collections.abc import Iterator
 from importlib import import_module
@@ -93,3 +94,19 @@ def test_asking_shows_an_intent_with_the_arguments_of_each_release() -> None:
         asking.shown_intent(details, intent, said=details)
     with pytest.raises(ConfigError, match="an intent is required"):
         asking.intent_body(build_sample_records()["permit"])
+
+
+def test_client_types_in_the_released_python_reference_are_importable() -> None:
+    # Programs need these types to call `NodeClient`, although the package's `__all__` doesn't list them all.
+    section = git("show", "ff3d8104:docs/reference/python.md").partition("### `NodeClient`")[2]
+    reference = set(re.findall(r"\w+", " ".join(re.findall(r"`[^`]+`", section))))
+    if not reference:
+        pytest.skip("the history has no ff3d8104")
+    types = re.findall(
+        r"^ff3d8104:([\w/]+)\.py:class (\w+)",
+        git("grep", "^class ", "ff3d8104", "--", "node/client"),
+        re.MULTILINE,
+    )
+    shown = [(f"comity.{path.replace('/', '.')}", name) for path, name in types if name in reference]
+    assert ("comity.node.client.key_forms", "KeysForm") in shown
+    assert [(module, name) for module, name in shown if not hasattr(import_module(module), name)] == []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pkgutil
 import re
 import subprocess
 from pathlib import Path
@@ -52,7 +53,11 @@ def test_the_manual_shows_the_python_names_that_the_next_release_has_to_keep() -
     assert find_documented_names("the table `comity.versions`") == set()
     released = parse_surface((ROOT / "tests/released/19b90f8f/surface.txt").read_text(encoding="utf-8"))
     # Members are left out: any attribute in the code of any page counts as one.
-    assert {name for name in released if name.startswith("comity.") and "()" not in name} - shown == set()
+    released, shown = ({name for name in names if "()" not in name} for names in (released, shown))
+    # The manual shows a renamed object only under its current name.
+    objects = [pkgutil.resolve_name(name) for name in shown]
+    missing = (name for name in released - shown if name.startswith("comity."))
+    assert [name for name in missing if pkgutil.resolve_name(name) not in objects] == []
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda each: each.parent.name)

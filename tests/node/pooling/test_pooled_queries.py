@@ -73,7 +73,7 @@ def test_small_group_is_suppressed_and_count_becomes_range(pooled):
 
 def test_site_sees_sent_and_withheld_aggregates(members, pooled):
     left, stayed = (
-        members[2].says("offer", "--show", pooled[1]["question"][:8]).split("these aggregates are withheld")
+        members[2].run_for_output("offer", "--show", pooled[1]["question"][:8]).split("these aggregates are withheld")
     )
     assert ("east" in left, "icu" in left, "icu" in stayed, "burns" in stayed) == (True, False, True, True)
 
@@ -163,7 +163,7 @@ def test_result_is_dataframe_and_asset_owned_by_sites(members, pooled, tmp_path)
     assert frame.attrs["question"] == pooled[1]["question"]
     assert sorted(frame[frame.ward == "east"].patients) == [20, 40, 60]
     run_copy_step("wards", "paper", **place)
-    assert members[0].version("paper", "study")["governance"]["owners"] == [INSTITUTE, NORTH, SOUTH]
+    assert members[0].get_latest_version("paper", "study")["governance"]["owners"] == [INSTITUTE, NORTH, SOUTH]
 
 
 def test_refuses_to_save_result_as_ungoverned_asset(members, pooled, tmp_path):
@@ -453,7 +453,7 @@ def test_offer_reports_assumed_encoding_and_time_zone_and_accepts_overrides(memb
     options = ("--column", "day=dźa", "--encoding", "cp1250", "--time-zone", "Europe/Berlin")
     offer_table(north, institute, "stays", file, *options)
     listed = north.run_for_output("offer")
-    assert ("assumed" in listed, "Earlier responses used dates in America/New_York" in listed) == (
+    assert ("assumed that" in listed, "Earlier responses used dates in America/New_York" in listed) == (
         False,
         True,
     )

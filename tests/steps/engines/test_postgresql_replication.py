@@ -78,7 +78,7 @@ def test_each_write_is_replicated_to_subscriber(replicated, definition, publicat
     pair = replicated(definition, publication)
     for number in (2, 3):
         publish_and_read(pair.warehouse, f"select {number} as id, {more} as more")
-        pair.is_later_than(number)
+        pair.follows(number)
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ def test_table_needing_primary_key_is_refused_until_key_is_added(
     for address in servers:
         run(address, f"alter table {schema}.t add primary key (id)")
     publish_and_read(pair.warehouse, query)
-    pair.is_later_than(2)
+    pair.follows(2)
 
 
 def test_reports_non_key_row_filter_and_refuses_new_keyless_table(replicated, servers):
