@@ -53,27 +53,27 @@ CALLS: Mapping[str, tuple[int, str]] = {
     "defer": (0, CAUSES),
     "Cause": (0, CAUSES),
     "Need": (0, NEEDS),
-    "Decline": (1, DECLINES),
+    "SendDecline": (1, DECLINES),
     "VoterAbstained": (2, DECLINES),
     "DeclineFrame": (0, DECLINES),
-    "Fault": (0, DECLINES),
+    "EvaluationFault": (0, DECLINES),
     "ProblemFrame": (0, PROBLEMS),
     "PolicyFault": (0, FAULTS),
     "EngineError": (0, FAULTS),
     "VerificationError": (0, VERIFICATION),
-    "Refused": (0, NODE),
-    "UndecidedError": (0, NODE),
-    "Problem": (0, NODE),
-    "TermForm": (0, NODE),
-    "_not_admitted": (0, NODE),
-    "report_term": (0, NODE),
-    "unwritable": (0, BRIDGE),
-    "held": (0, BRIDGE),
-    "Done": (0, BRIDGE),
+    "RequestRefusedError": (0, NODE),
+    "AmbiguousCoalitionError": (0, NODE),
+    "ErrorResponse": (0, NODE),
+    "CodedReason": (0, NODE),
+    "_build_rejection": (0, NODE),
+    "build_reason": (0, NODE),
+    "build_unwritable_error": (0, BRIDGE),
+    "build_hold_decision": (0, BRIDGE),
+    "JobResult": (0, BRIDGE),
     "StatementError": (0, BRIDGE),
 }
 # Functions that answer with a code, or with a code and a sentence.
-RETURNS: Mapping[str, str] = {"epoch_problem": VERIFICATION}
+RETURNS: Mapping[str, str] = {"find_epoch_problem": VERIFICATION}
 
 
 def strings(expression: ast.expr | None, scope: ast.AST) -> Iterator[str]:
@@ -159,7 +159,9 @@ def codes_of_node(node: ast.AST, scope: ast.AST, room: str) -> Iterator[tuple[st
         case ast.Assign(targets=[ast.Name(id="default_code")], value=value):
             # The client has this code for an answer that names none.
             yield from ((family_in(NODE, room), code) for code in strings(value, scope))
-        case ast.AnnAssign(target=ast.Name(id="_LAPSES"), value=ast.Tuple(elts=codes)):
+        case ast.AnnAssign(
+            target=ast.Name(id="_EXPIRED_PERMIT_CODES" | "_LAPSED_PERMIT_CAUSES"), value=ast.Tuple(elts=codes)
+        ):
             # The bridge repeats these codes of the node, if a new decision differs.
             yield from ((BRIDGE, code) for each in codes for code in strings(each, scope))
         case ast.Dict(keys=keys, values=values) if room in ("steps", "dagster_bridge"):
@@ -237,6 +239,14 @@ def codes_in_page(text: str) -> Codes:
 
 
 @pytest.mark.slow
+def test_source_calls_every_scanned_function() -> None:
+    """A renamed function would otherwise drop out of the scan unnoticed."""
+    calls = (node.func for _, node, _ in nodes_in_code() if isinstance(node, ast.Call))
+    called = {func.id if isinstance(func, ast.Name) else getattr(func, "attr", "") for func in calls}
+    assert sorted((CALLS.keys() | RETURNS.keys()) - called) == []
+
+
+@pytest.mark.slow
 def test_source_uses_reason_codes_from_every_family() -> None:
     assert {family for _, family in CALLS.values()} == set(codes_in_code())
 
@@ -285,7 +295,9 @@ def test_spec_tables_have_no_duplicate_reason_codes() -> None:
 def test_approval_not_counted_reasons_are_documented() -> None:
     """The values of `reason` in `approval_not_counted` are stable too."""
     tree = ast.parse((ROOT / "attestation/evaluation/approvals.py").read_text(encoding="utf-8"))
-    function = next(n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef) and n.name == "_approver")
+    function = next(
+        n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef) and n.name == "_validate_approval"
+    )
     said = {
         n.value.value
         for n in ast.walk(function)
@@ -302,7 +314,7 @@ def test_input_struck_reasons_are_documented() -> None:
     said = {
         text
         for node in ast.walk(tree)
-        if isinstance(node, ast.Assign) and "struck[" in ast.unparse(node.targets[0])
+        if isinstance(node, ast.Assign) and "voided[" in ast.unparse(node.targets[0])
         for text in strings(node.value, tree)
     }
     said |= {

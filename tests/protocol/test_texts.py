@@ -21,9 +21,22 @@ VECTORS: dict[str, list[dict[str, str]]] = json.loads(
     (Path(__file__).parents[1] / "vectors" / "texts.json").read_text(encoding="utf-8")
 )
 # Texts that are no short texts: rules are Cedar's, which policy.md narrows; details of frames are for logs.
-LONG = {"OwnerPolicy.rules", "Policy.rules", "DeclineFrame.detail", "ProblemFrame.detail", "Statement.text"}
+LONG = {
+    "OwnerPolicy.rules",
+    "Policy.rules",
+    "DeclineFrame.detail",
+    "ProblemFrame.detail",
+    "SqlStatement.text",
+}
 # Pooled queries have SQL, and names and values as the tables have them. They are escaped where they are shown.
-LONG |= {"Question.sql", "AnswerFrame.reason", "Terms.person", "Column.name", "Column.values", "Offer.lacks"}
+LONG |= {
+    "PooledQuery.sql",
+    "SiteResponseFrame.reason",
+    "TableTerms.person",
+    "Column.name",
+    "Column.values",
+    "Offer.lacks",
+}
 
 
 def is_a(kind: object, text: str) -> bool:

@@ -28,7 +28,16 @@ READ_METHODS = [
     for name, method in vars(NodeClient).items()
     if set(re.findall(r"\w+", str(getattr(method, "__annotations__", {}).get("return"))))
     & (_TYPES.keys() - {"Any"})
-    and name not in ("submit_record", "page_link", "withheld", "propose", "withdraw_proposal", "invite")
+    and name == method.__name__  # Skip the aliases for earlier names.
+    and name
+    not in (
+        "submit_record",
+        "create_web_ui_link",
+        "list_withheld_rows",
+        "propose_epoch",
+        "withdraw_proposal",
+        "open_invitation",
+    )
 ]
 """The names of the `NodeClient` methods that read data from a node."""
 

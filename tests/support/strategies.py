@@ -27,7 +27,7 @@ for module in pkgutil.walk_packages(protocol.__path__, "comity.protocol."):
 LIST_SIZE_MAX = 3
 """The maximum length of a generated list. A few elements are enough to test the properties of the encoding."""
 
-SORTED_ID_FIELDS = {("Ask", "relied"), ("Vote", "adverse"), ("Permit", "votes"), ("Refusal", "votes")}
+SORTED_ID_FIELDS = {("VoteRequest", "relied"), ("Vote", "adverse"), ("Permit", "votes"), ("Refusal", "votes")}
 """The fields that contain a set of IDs, which must be sorted and unique."""
 
 integers = st.integers(INT_MIN, INT_MAX) | st.integers(-200, 300)

@@ -13,10 +13,11 @@ from typing import Any
 
 MARKER = "REWORDED"
 LIVE_MODULES = re.compile(
-    r"comity\.(node\.(audit\.(?!page$)|client\.|facts\.|home\.|messages\.(?!catalogue)|store\.history|views\.)"
-    r"|protocol\.(bodies\.engine_media_types|deciding\.value_obligations|errors|writing\.spelling))"
+    r"comity\.(node\.(audit\.(?!html_report$)|client\.|derived_state\.|node_dir\.|messages\.(?!catalog)"
+    r"|store\.history|views\.)"
+    r"|protocol\.(bodies\.engine_media_types|decision_inputs\.value_obligations|errors|serialization\.name_escaping))"
 )
-"""The modules to reword. The string literals in `audit.page` are markup, and those in `catalogue` include keys."""
+"""The modules to reword. The strings in `audit.html_report` are markup, and those in `catalog` include keys."""
 PROSE = re.compile(r"[A-Za-z]{2,}[,.:]? [A-Za-z]+|^[,;]? [a-z]+ ")
 NOT_PROSE = re.compile(r"[\\\[=]|\b(SELECT|FROM|WHERE|CREATE|INSERT|DELETE|PRAGMA)\b")
 read_code = SourceFileLoader.get_code

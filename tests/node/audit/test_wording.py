@@ -74,12 +74,13 @@ def test_reports_verify_after_all_runtime_messages_are_reworded() -> None:
 
 
 def find_phrase_uses() -> Iterator[tuple[str, bool, set[str]]]:
-    """Yield each phrase key in a `words(...)` call, whether it is only a prefix, and the values passed with it."""
-    for path in (ROOT / "node/audit").glob("*.py"):
+    """Yield each phrase key in a `wording(...)` call, whether it is only a prefix, and the values passed with it."""
+    for path in (ROOT / "node/audit").rglob("*.py"):
         for call in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(call, ast.Call) and ast.unparse(call.func).rpartition(".")[2] in (
+                "wording",
+                "_wording",
                 "words",
-                "_words",
             ):
                 key, values = call.args[0], {keyword.arg for keyword in call.keywords}
                 for choice in (key.body, key.orelse) if isinstance(key, ast.IfExp) else (key,):

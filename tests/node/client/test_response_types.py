@@ -19,41 +19,43 @@ async def test_responses_have_exactly_the_declared_fields(place: Path) -> None:
         await submit_step(house, build_step_request("pooled", run="run-3", wait_s=1))
         asked: dict[str, tuple[str, ...]] = {
             **dict.fromkeys(READ_METHODS, ()),
-            "intent": (made.intent,),
-            "decision": (made.permit,),
-            "workings": (made.intent,),
-            "lineage": ("plain/a",),
-            "uses": ("plain/a",),
-            "made_from": ("plain/a",),
-            "why": (f"{NORTH}/plain/a",),
-            "said_of_version": ("plain/a",),
-            "departure": (NORTH,),
-            "ids": (wrong.intent[:8],),
-            "record": (wrong.permit,),
+            "get_intent": (made.intent,),
+            "get_decision": (made.permit,),
+            "get_evaluation_traces": (made.intent,),
+            "get_lineage": ("plain/a",),
+            "list_asset_uses": ("plain/a",),
+            "list_derived_assets": ("plain/a",),
+            "get_explanation": (f"{NORTH}/plain/a",),
+            "list_version_reports": ("plain/a",),
+            "get_departure_impact": (NORTH,),
+            "find_records_by_prefix": (wrong.intent[:8],),
+            "get_record": (wrong.permit,),
         }
 
         def ask(client: Any) -> dict[str, Any]:
             return {method: getattr(client, method)(*words) for method, words in asked.items()}
 
         answers = await house.call_api(ask, "reader")
-        answers["withheld"] = await house.call_api(lambda client: client.list_withheld_rows(), "operator")
+        answers["list_withheld_rows"] = await house.call_api(
+            lambda client: client.list_withheld_rows(), "operator"
+        )
     assert {
         method: found for method, said in answers.items() if (found := find_type_mismatches(method, said))
     } == {}
     empty = {method for method, said in answers.items() if not said}
     assert empty == {
-        "revocations",
-        "transitions",
-        "owner_policies",
-        "releases",
-        "proposals",
-        "code_statements",
+        "list_revocations",
+        "list_transitions",
+        "list_owner_policies",
+        "list_releases",
+        "list_proposals",
+        "list_code_statements",
     }
 
 
 def test_type_check_detects_extra_missing_and_mistyped_fields() -> None:
     row = {"id": "ab", "kind": "intent"}
-    assert find_type_mismatches("ids", [row]) == []
-    assert len(find_type_mismatches("ids", [row | {"more": 1}])) == 1
-    assert len(find_type_mismatches("ids", [{"id": "ab"}])) == 1
-    assert len(find_type_mismatches("ids", [row | {"kind": 1}])) == 1
+    assert find_type_mismatches("find_records_by_prefix", [row]) == []
+    assert len(find_type_mismatches("find_records_by_prefix", [row | {"more": 1}])) == 1
+    assert len(find_type_mismatches("find_records_by_prefix", [{"id": "ab"}])) == 1
+    assert len(find_type_mismatches("find_records_by_prefix", [row | {"kind": 1}])) == 1

@@ -165,11 +165,11 @@ def used() -> Iterator[Used]:
 def test_every_table_and_file_has_exactly_one_retention_rule(used: Used, place: Path) -> None:
     assert {table for _, table, _ in iter_node_tables(used.home)} == TABLES.keys()
     folders = (
-        "further",
+        "coalitions_dir",
         "keys",
         "tokens",
         "invitations",
-        "given_away",
+        "wildcard_copies",
         "workers",
         "extracts",
         "pooling",

@@ -39,7 +39,7 @@ def findings() -> Iterator[tuple[str, str, set[str]]]:
             code = node.args[0]
             if isinstance(code, ast.Constant) and isinstance(code.value, str):
                 spread = "".join(ast.unparse(k.value) for k in node.keywords if not k.arg)
-                of_version = {"asset", "generation"} if "version_named" in spread else set()
+                of_version = {"asset", "generation"} if "build_version_parameters" in spread else set()
                 yield code.value, node.func.id, {k.arg for k in node.keywords if k.arg} | of_version
 
 

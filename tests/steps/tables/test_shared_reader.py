@@ -33,8 +33,11 @@ TIMES = [
 FAR = pa.array(TIMES, pa.timestamp("us"))
 FINE = pa.array([1_700_000_000_123_456_789, -1, 616, 0, None], pa.timestamp("ns"))
 READS = re.compile(
+    # The lookbehinds skip `read_table` of Comity's own lake snapshots, which has the same name as pyarrow's function.
+    r"(?<!\blake\.)(?<!\bsnapshot\.)(?<!\._snapshot_before\.)(?<!\bdef )"
     r"\b(ParquetFile|ParquetDataset|ParquetFileFormat|CsvFileFormat|read_(table|metadata|schema|pandas)"
-    r"|(read|scan|open)_(csv|parquet)|(csv\.|Dict)[rR]eader|dataset\.dataset)\(|pyarrow\.dataset|pyarrow import dataset"
+    r"|(read|scan|open)_(csv|parquet)|(csv\.|Dict)[rR]eader|dataset\.dataset)\("
+    r"|pyarrow\.dataset|pyarrow import dataset"
 )
 READERS = {
     "steps/tables/parquet_reader.py": "the reader",
