@@ -41,11 +41,11 @@ def build(type_name, /, **values):
 
 def build_plan(plan):
     nested = {
-        "groups": [build("Group", **group) for group in plan["groups"]],
-        "figures": [build("Figure", **figure) for figure in plan["figures"]],
+        "groups": [build("GroupExpression", **group) for group in plan["groups"]],
+        "figures": [build("Aggregate", **figure) for figure in plan["figures"]],
         "parts": [build_plan(part) for part in plan.get("parts", [])],
     }
-    return build("Plan", **plan | nested)
+    return build("QueryPlan", **plan | nested)
 
 
 def encode_json(value):
@@ -105,7 +105,7 @@ def merge_bins(cells):
             spans[first, last].append(count)
             first = last + 1
     return [
-        build("Span", first=first, last=last, **add_bounds(spans[first, last]))
+        build("BinSpan", first=first, last=last, **add_bounds(spans[first, last]))
         for first, last in sorted(spans)
     ]
 
@@ -143,7 +143,7 @@ def merge_cells(terms, answers, missing, figure, cells_by_figure):
 
 def build_absent_cell(answer, kind):
     if not answer.get("no_others"):
-        return build("Withheld", cause="threshold")
+        return build("WithheldCell", cause="threshold")
     if kind in ("sum", "squares"):
         return build("Sum", total="0", values="0")
     return build("Bins", runs=[]) if kind == "bins" else build("Count", low="0", high="0")
@@ -181,7 +181,7 @@ def merge(terms, answers_by_site, missing):
         for index, part in enumerate(plan.get("parts", []))
     ]
     return build(
-        "Pooled",
+        "PooledResult",
         plan=plan,
         sites=sites,
         missing=sorted(set(missing)),
