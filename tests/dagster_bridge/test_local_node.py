@@ -294,8 +294,8 @@ def test_unapplied_policy_changes_treat_every_asset_as_governed(project: Path) -
 @pytest.mark.slow
 def test_concurrent_processes_start_only_one_node(project: Path) -> None:
     write_rules(project)
-    names = "from pathlib import Path\nfrom comity.node.client.local_node import local_node_for\n"
-    program = f"{names}local_node_for(Path({str(project)!r})).start()"
+    names = "from pathlib import Path\nfrom comity.node.client.local_node import find_local_node_for_code\n"
+    program = f"{names}find_local_node_for_code(Path({str(project)!r})).start()"
     started = [subprocess.Popen([sys.executable, "-P", "-c", program]) for _ in range(3)]
     assert [each.wait(60) for each in started] == [0, 0, 0]
     assert len(find_local_node_pids(project.parent)) == 1

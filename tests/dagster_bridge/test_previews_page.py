@@ -79,7 +79,9 @@ async def test_previews_walkthrough_runs_as_documented(place: Path, monkeypatch:
         await typed("comity lineage export partner_export --out partner_export.bundle")
         proof = decode_bundle((place / "partner_export.bundle").read_bytes()).records
         (statement,) = [each for each in proof if each.header.kind == "reference_values"]
-        seen: Any = await house.call_api(methodcaller("record", statement.header.subject[0].hex()), "reader")
+        seen: Any = await house.call_api(
+            methodcaller("get_record", statement.header.subject[0].hex()), "reader"
+        )
         assert (seen["kind"], seen["header"]["realm"]) == ("actuation", "preview/pr-12")
 
         # Other code has not passed. Its preview can read production's data, and production cannot run it.

@@ -82,7 +82,7 @@ from demo_main.accounts import Account
 from demo_main.processes import Supervisor
 folder = pathlib.Path({str(tmp_path)!r})
 child = Supervisor().start("a shell", {words!r}, Account(), {ENV!r}, folder, folder / "log", speaks=True)
-print(int(child.line(10)), flush=True)
+print(int(child.read_line(10)), flush=True)
 sys.stdin.read()
 """
     with subprocess.Popen(
@@ -213,8 +213,8 @@ def signalled(*arguments, **options):
     signal.raise_signal(signal.SIGTERM)
     return process
 
-subprocess.Popen, lifeline.END_S = signalled, 0.1
-lifeline.run(["sleep", "5"])
+subprocess.Popen, lifeline.GRACE_PERIOD_S = signalled, 0.1
+lifeline.run_with_lifeline(["sleep", "5"])
 """
 
 

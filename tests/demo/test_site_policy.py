@@ -121,7 +121,7 @@ def pooled(world: MemoryCoalition, inputs: tuple[bytes, ...]) -> SignedRecord:
     assert tracked.status == "deferred"
     assert [need.parameters for need in tracked.needs] == [{"class": "data-protection-officer"}]
     again = approved(world, intent, "officer/4d11")
-    assert again.standing == "permitted", (again.causes, again.needs)
+    assert again.status == "permitted", (again.causes, again.needs)
     return world[INSTITUTE].record_materialization(again.permit.record)
 
 
@@ -180,7 +180,7 @@ def test_officer_cannot_approve_asset_outside_credential_scope(world: MemoryCoal
     tell_of_officer(world, "officer/other", "survival")
     intent, _ = ask(world, world[INSTITUTE], "pooled", released(world))
     again = approved(world, intent, "officer/other")
-    assert again.standing == "deferred"
+    assert again.status == "deferred"
     assert ("approval_not_counted", "credential_bound") in {
         (cause.code, cause.parameters.get("reason")) for cause in again.causes
     }
@@ -210,7 +210,7 @@ def test_agent_is_limited_to_delegated_scope(world: MemoryCoalition) -> None:
         ticket = institute.ticket("agent/finder", [asset], run=asset)
         return ask(world, institute, asset, inputs, who="agent/finder", run=asset, offered=(ticket,))[1]
 
-    assert as_agent("drafts/events").standing == "permitted"
+    assert as_agent("drafts/events").status == "permitted"
     tracked = as_agent("survival")
     assert tracked.status == "refused"
     assert [(c.code, c.parameters["bound"]) for c in tracked.causes] == [("credential_bound", "assets")]

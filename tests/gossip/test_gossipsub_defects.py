@@ -202,6 +202,6 @@ async def test_libp2p_stores_addresses_claimed_by_peer() -> None:
     envelope = seal_record(PeerRecord(peer_id, [claimed]), keys.private_key)
     default, ours = PeerStore(), StaticPeerStore()
     assert default.consume_peer_record(envelope, 7_200)
-    assert default.addrs(peer_id) == [claimed], mended("claimed addresses (ClosedPeerStore)")
+    assert default.addrs(peer_id) == [claimed], mended("claimed addresses (StaticPeerStore)")
     assert ours.consume_peer_record(envelope, 7_200)
     assert peer_id not in ours.peer_ids()

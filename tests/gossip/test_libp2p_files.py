@@ -309,7 +309,7 @@ async def test_server_rejects_file_request_through_non_consenting_relay(nursery:
     south.transport.set_file_handler(held := Held())
     consents = north.transport._shared.consents
     await consents.query_consent(derive_peer_id(hub.key))
-    consents._answers.update(dict.fromkeys(consents._answers, True))
+    consents._consent_by_connection.update(dict.fromkeys(consents._consent_by_connection, True))
     assert (await fails(RequestFailureReason.RELAY_UNWILLING, fetch(north, south))).relay == hub.name
     assert held.arrived == []
 

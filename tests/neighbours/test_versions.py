@@ -24,7 +24,7 @@ from comity.node.node_dir.config import Config
 from comity.node.node_dir.oidc_client import OidcProvider
 login = dict(login_issuer="https://{HOST}", login_client_id="comity", login_groups=("officers",))
 config = Config("clinic.example", "spiffe://clinic.example/node/n1", page_listen="127.0.0.1:8410", **login)
-print(Provider(Path(), config).log_in("code", "0" * 43, "http://127.0.0.1:8410/login", "code").subject)
+print(OidcProvider(Path(), config).log_in("code", "0" * 43, "http://127.0.0.1:8410/login", "code").subject)
 """
 
 

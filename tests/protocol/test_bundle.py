@@ -69,8 +69,8 @@ def test_bundle_round_trips() -> None:
         ({"targets": (derive_sample_digest("a"), derive_sample_digest("a"))}, "targets must be sorted"),
         ({"epochs": (RECORDS["vote"],)}, "contains a record that is not an epoch"),
         ({"records": (GENESIS,)}, "list of records contains an epoch"),
-        ({"targets": ()}, "not a BundleForm"),
-        ({"epochs": ()}, "not a BundleForm"),
+        ({"targets": ()}, "not a SerializedBundle"),
+        ({"epochs": ()}, "not a SerializedBundle"),
     ],
 )
 def test_bundle_in_non_canonical_order_is_rejected(changes: dict[str, Any], message: str) -> None:

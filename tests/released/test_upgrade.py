@@ -212,9 +212,12 @@ def upgrade_one_by_one(members: list[OrganizationProcess], *, have_logs: bool = 
 
 def found_under(edition: Edition, monkeypatch: pytest.MonkeyPatch) -> None:
     """Draft each genesis as the release does whose newest edition this is."""
-    monkeypatch.setattr("comity.node.coalition.founding.engine_id", lambda _: compute_engine_id(edition))
     monkeypatch.setattr(
-        "comity.node.coalition.founding.vectors_digest", lambda _: compute_vectors_digest(edition)
+        "comity.node.coalition.epoch_signing.compute_engine_id", lambda _: compute_engine_id(edition)
+    )
+    monkeypatch.setattr(
+        "comity.node.coalition.epoch_signing.compute_vectors_digest",
+        lambda _: compute_vectors_digest(edition),
     )
 
 

@@ -184,9 +184,9 @@ def all_seeds() -> None:
 def test_outcomes_match_policy_rules() -> None:
     world = MemoryCoalition()
     north = world[NORTH]
-    assert world.decide(north.intent("plain/a")).standing == "permitted"
+    assert world.decide(north.intent("plain/a")).status == "permitted"
     refused = world.decide(north.intent("forbidden/a"))
-    assert refused.standing == "refused"
+    assert refused.status == "refused"
     assert {c.code for c in refused.causes} == {"forbidden_class"}
     assert all(
         j.outcome.mode is OutcomeKind.REFUSE for v in refused.votes.values() for j in v.body.judgements

@@ -186,9 +186,9 @@ def test_delegation_example_evaluates_as_documented() -> None:
     assert names["agent/fitter"].header.authority == names["operator/lead"].id
     ran = institute.ticket("agent/fitter", ["plain/**"], run=ticket["run"])
     assert find_difference(ticket, plain(decode_body(ran))) is None
-    assert world.decide(institute.intent("plain/fit", who="agent/fitter"), (ran,)).standing == "permitted"
+    assert world.decide(institute.intent("plain/fit", who="agent/fitter"), (ran,)).status == "permitted"
     other = world.decide(institute.intent("plain/other", who="agent/fitter", run="run-1"), (ran,))
-    assert other.standing == "refused"
+    assert other.status == "refused"
     (cause,) = [plain(c) for c in other.causes if c.code == "credential_bound"]
     assert find_difference(parse_example(read_example_text("causes")), cause) is None
     said = " ".join(text.split())

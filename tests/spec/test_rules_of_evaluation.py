@@ -139,7 +139,7 @@ def test_order_of_input_ids_does_not_affect_evaluation() -> None:
     assert north.holdings.get(made.id) is not None
     body: Any = north.holdings.get(made.id).body
     assert list(body.inputs) == sorted(inputs, reverse=True)
-    assert world.decide(after).standing == "permitted"
+    assert world.decide(after).status == "permitted"
 
 
 def _inputs_turned(intent: SignedRecord, author: Any) -> SignedRecord:

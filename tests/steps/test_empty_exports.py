@@ -77,7 +77,7 @@ def test_script_stores_an_empty_export(node, shape):
     with open_step(node, inputs=[f"out/{shape}"], outputs=["count"], store=node.home / "data") as block:
         stored = block.read(f"out/{shape}")
         block.write("count", pd.DataFrame({"n": [len(stored)]}))
-    assert len(stored) == node.version(f"out/{shape}")["rows"] == 0
+    assert len(stored) == node.get_latest_version(f"out/{shape}")["rows"] == 0
     assert set(stored) <= {"days", "ward", "email", "born"}
 
 
@@ -94,7 +94,7 @@ def test_empty_run_between_full_runs_succeeds(node, manager, shape, tmp_path):
     for rows in (2, 0, 2):
         result = materialize_governed(node, [export], resources={"io_manager": MANAGERS[manager](tmp_path)})
         assert result.success, get_step_failure(result, export.op.name)[0]
-        assert node.version(f"out/{manager}_{shape}")["rows"] == rows
+        assert node.get_latest_version(f"out/{manager}_{shape}")["rows"] == rows
 
 
 @pytest.mark.slow

@@ -76,7 +76,7 @@ class Project:
         """Publish the policy with these entries in place of its exact ones."""
         entries = {**entries, "*/out/**": "outgoing", "*/**": "internal"}
         self.review[-1].write_text(format_policy(entries))
-        return self.node.says("policy", "publish", "--yes", "--policy", self.review[-1])
+        return self.node.run_for_output("policy", "publish", "--yes", "--policy", self.review[-1])
 
     def list_unclassified(self):
         return [asset.partition("/")[2] for asset in self.node.reader().list_exports().unclassified]
@@ -101,15 +101,15 @@ def test_unclassified_asset_warns_and_fails_check_until_exact_entry_exists(proje
         project.write(name)
     project.write("totals", PEOPLE[["ward"]], ["people"])
     assert find_unclassified(caplog.text) == ["renamed"] * 2
-    project.node.says(*project.review, "--yes")
-    assert find_unclassified(project.node.says(*project.review, "--check", status=1)) == ["renamed"]
+    project.node.run_for_output(*project.review, "--yes")
+    assert find_unclassified(project.node.run_for_output(*project.review, "--check", status=1)) == ["renamed"]
     for options in (CommonOptions, SigningOptions):
         monkeypatch.setattr(options, "is_interactive", True)
     monkeypatch.setattr(typer, "prompt", lambda *_, **__: "internal")
-    project.node.says(*project.review)
+    project.node.run_for_output(*project.review)
     caplog.clear()
     project.write("renamed")
-    assert not find_unclassified(caplog.text + project.node.says(*project.review, "--check"))
+    assert not find_unclassified(caplog.text + project.node.run_for_output(*project.review, "--check"))
 
 
 class WriteOnly(dg.IOManager):
@@ -185,15 +185,17 @@ def test_audit_mode_reports_unclassified_assets(project):
 def test_publish_lint_and_review_list_shadowed_assets(project):
     file = project.review[-1]
     for command in (("policy", "publish", "--policy", file), ("policy", "lint", file), project.review):
-        assert "not protected as exports: out/learners" in project.node.says(*command)
+        assert "not protected as exports: out/learners" in project.node.run_for_output(*command)
 
 
 def test_declared_exception_is_not_reported_or_listed_as_export(project):
     lint = ("policy", "lint", project.review[-1], "--strict")
-    assert '"internal/exception"' in project.node.says(*lint, status=1)
+    assert '"internal/exception"' in project.node.run_for_output(*lint, status=1)
     assert "shadow" not in project.publish({"*/out/learners": "internal/exception"})
     project.write("out/learners")
-    assert "shadow" not in project.node.says(*lint) + project.node.says(*project.review, "--check")
+    assert "shadow" not in project.node.run_for_output(*lint) + project.node.run_for_output(
+        *project.review, "--check"
+    )
     assert not project.node.reader().list_exports().exports
 
 
@@ -202,17 +204,19 @@ def test_check_skips_renamed_export_until_old_name_runs_again(project, old):
     for name in (old, "renamed"):
         project.publish({f"*/{name}": 'outgoing\nkeep = ["ward"]\nwithhold = ["email"]'})
         project.write(name)
-    assert f"retired: {old}." in project.node.says(*project.review, "--check")
+    assert f"retired: {old}." in project.node.run_for_output(*project.review, "--check")
     with pytest.raises(comity.StepError):
         project.write(old)
-    assert f"Undecided: {old}." in project.node.says(*project.review, "--check", status=1)
+    assert f"Undecided: {old}." in project.node.run_for_output(*project.review, "--check", status=1)
 
 
 def test_retiring_a_deleted_asset_passes_the_check_and_blocks_its_return(project):
     project.write("gone")
-    assert '"internal/retired" and keep = []' in project.node.says(*project.review, "--check", status=1)
+    assert '"internal/retired" and keep = []' in project.node.run_for_output(
+        *project.review, "--check", status=1
+    )
     project.publish({"*/gone": "internal/retired\nkeep = []"})
-    project.node.says(*project.review, "--check")
+    project.node.run_for_output(*project.review, "--check")
     with pytest.raises(comity.WriteRefused):
         project.write("gone")
 
@@ -220,7 +224,7 @@ def test_retiring_a_deleted_asset_passes_the_check_and_blocks_its_return(project
 def test_review_writes_no_empty_allowlist_for_unprofiled_columns(project):
     project.write("out/learners", PEOPLE[["ward"]])
     project.publish({})
-    assert "Undecided: out/learners" in project.node.says(*project.review, "--yes")
+    assert "Undecided: out/learners" in project.node.run_for_output(*project.review, "--yes")
     assert "keep" not in project.review[-1].read_text()
 
 
@@ -248,11 +252,11 @@ def test_multi_asset_lists_exports_that_need_another_run(project, is_audit_mode)
 def test_error_for_fully_withheld_export_does_not_suggest_review(project):
     with pytest.raises(comity.WriteRefused, match="policy review"):
         project.write("out/mail", PEOPLE[["email"]])
-    assert "out/mail will fail" in project.node.says(*project.review, "--yes")
+    assert "out/mail will fail" in project.node.run_for_output(*project.review, "--yes")
     with pytest.raises(comity.WriteRefused, match="withholds all of its columns") as caught:
         project.write("out/mail", PEOPLE[["email"]])
     assert "review" not in str(caught.value)
-    assert "not active yet" not in project.node.says(*project.review, "--check")
+    assert "not active yet" not in project.node.run_for_output(*project.review, "--check")
 
 
 @pytest.mark.slow
@@ -296,7 +300,9 @@ def test_exact_entry_in_another_coalition_classifies_asset(tmp_path, caplog):
         for name in ("decided", "joint/people"):
             project.write(name)
         assert find_unclassified(caplog.text) == ["joint/people"]
-        assert find_unclassified(project.node.says(*project.review, "--check", status=1)) == ["joint/people"]
+        assert find_unclassified(project.node.run_for_output(*project.review, "--check", status=1)) == [
+            "joint/people"
+        ]
 
 
 @pytest.mark.slow

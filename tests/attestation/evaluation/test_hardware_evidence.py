@@ -226,7 +226,7 @@ def test_challenges_count_once_per_member_and_only_when_bound_to_evidence() -> N
     assert [
         [need.code for need in lift] for lift in explain_deferral(asked.build_context()).unblocking_sets
     ] == [["fresh"]]
-    assert asked.evaluate_cause_codes(granted=AssumedNeeds(tier=3)) == {"evidence_old"}
+    assert asked.evaluate_cause_codes(assumed_needs=AssumedNeeds(tier=3)) == {"evidence_old"}
 
 
 def test_evidence_is_never_fresh_in_single_member_coalition() -> None:
@@ -303,9 +303,9 @@ def test_downgrade_from_tier_3_is_deferred_until_owner_allows_it() -> None:
     waiting = permitted(world, "plain/lower", outdated, inputs=(made.id,))
     assert [(cause.code, cause.parameters["tier_to"]) for cause in waiting.causes] == [("trust_slope", 2)]
     world.distribute_records(institute.transition(f"{INSTITUTE}/plain/*", "trust", tier_to=2))
-    assert permitted(world, "plain/lower", outdated, inputs=(made.id,), run="again").standing == "permitted"
+    assert permitted(world, "plain/lower", outdated, inputs=(made.id,), run="again").status == "permitted"
     software = institute.intent("plain/lowest", inputs=(made.id,))
-    assert world.decide(software, (institute.evidence(software),)).standing == "deferred"
+    assert world.decide(software, (institute.evidence(software),)).status == "deferred"
 
 
 def test_revoked_reference_values_grant_no_tier() -> None:
@@ -371,7 +371,7 @@ def test_expired_reference_values_do_not_displace_current_ones() -> None:
         for n in range(600)
     )
     world.distribute_records(*old)
-    assert permitted(world).standing == "permitted"
+    assert permitted(world).status == "permitted"
     assert len(permitted(world, run="again").ask.body.relied) < 10
 
 
@@ -451,4 +451,4 @@ def test_another_member_cannot_displace_requesters_endorsements() -> None:
     world = world_of()
     junk = (Endorsement(NO_SALT, "snp", "", b"%d" % n, START - 1, START + 600) for n in range(20))
     world.distribute_records(*(world[NORTH].owner.create_record("endorsement", each, START) for each in junk))
-    assert permitted(world).standing == "permitted"
+    assert permitted(world).status == "permitted"

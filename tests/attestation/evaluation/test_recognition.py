@@ -185,7 +185,7 @@ def test_carrier_cannot_omit_vouched_governance_state(lie):
     story = told((NORTH, SOUTH, INSTITUTE))
     crossed, wanted = classed(story)
     story.border.run_carrier_round(wanted)
-    assert story.decided(crossed, run="honest").standing == "permitted"
+    assert story.decided(crossed, run="honest").status == "permitted"
     assert codes(story.decided(replace(crossed, state=lie(crossed.state)))) == (
         "refused",
         {"crossing_altered"},
@@ -207,7 +207,9 @@ def test_carrier_cannot_alter_statement_or_get_altered_one_signed(story, changes
     assert "voucher_missing" in codes(story.decided(lied))[1]
     carrier, asked = story.border.carrier, replace(wanted, state=false)
     (honest,) = carrier.plan_vouchers(carrier.check_crossings([story.wanted], START), START)
-    statement = replace(honest.request.statement, entries=(asked.entry(story.border.upper.genesis.id),))
+    statement = replace(
+        honest.request.statement, entries=(asked.compute_entry_digest(story.border.upper.genesis.id),)
+    )
     answer = respond_to_voucher_request(
         story.border.lower[SOUTH], replace(honest.request, statement=statement, crossings=(asked,)), START
     )
@@ -259,7 +261,7 @@ def test_rejects_expired_or_copied_voucher(story):
     held = story.border.upper[INSTITUTE].holdings
     tried = ((voucher, end - 1), (voucher, end), (copy, end - 1))
     counts = [
-        accept_voucher(held.get(each.id), held.governance(), held.get, t) is not None for each, t in tried
+        accept_voucher(held.get(each.id), held.get_governance(), held.get, t) is not None for each, t in tried
     ]
     assert counts == [True, False, False]
 
@@ -273,7 +275,7 @@ def test_only_carrier_can_revoke_its_voucher(story):
                 "revocation", Revocation(NO_SALT, "no"), START, subject=(voucher.id,)
             )
         )
-        assert story.decided(run=member).standing == standing
+        assert story.decided(run=member).status == standing
 
 
 FORGERIES = {
@@ -296,7 +298,7 @@ def test_a_carrier_cannot_forge_a_quorum(story, forged):
     rewritten(story, voucher, **forged(story, decode_body(voucher)))
     assert codes(story.decided(run="forged")) == MISSING
     rewritten(story, voucher)
-    assert story.decided().standing == "permitted"
+    assert story.decided().status == "permitted"
 
 
 @pytest.mark.quick
@@ -373,21 +375,21 @@ def test_any_member_can_publish_source_epoch_that_carrier_hides(ballots):
     upper.distribute_records(
         brought(region.genesis), brought(later, *chosen[:2]) if ballots else brought(upper.genesis)
     )
-    assert story.decided(run="not chosen").standing == "permitted"
+    assert story.decided(run="not chosen").status == "permitted"
     upper.distribute_records(brought(later, *chosen), only=[BOARD, INSTITUTE])
     assert codes(story.decided(run="hidden")) == ("deferred", {"voucher_missing", "voucher_struck"})
     for member in region.members.values():
         member.holdings.adopt_epoch(later, commits=chosen)
     (renewed,) = story.border.run_carrier_round(story.wanted)
     assert len(decode_body(renewed).epochs) == 2
-    assert story.decided().standing == "permitted"
+    assert story.decided().status == "permitted"
 
 
 def test_ignores_voucher_before_pinned_epoch_or_after_recognition_expires():
     for recognised in ({"epoch": bytes(32), "epoch_number": 1}, {"not_after": START + 5}):
         story = told(**recognised)
         story.border.upper.distribute_records(collected(story))
-        assert story.decided(now=START + 5).standing == "deferred"
+        assert story.decided(now=START + 5).status == "deferred"
 
 
 def test_untranslated_class_is_reported_as_cause():
@@ -416,7 +418,7 @@ def test_child_output_inherits_cross_coalition_inputs_of_parent(story):
         obtain_permit(upper, upper[NORTH].intent(groups=(first, second))), 1
     )
     copy_execution_records(upper, NORTH, INSTITUTE)
-    assert story.pooled(made).standing == "permitted"
+    assert story.pooled(made).status == "permitted"
     assert codes(story.pooled(made, now=START + VOUCHER_S)) == MISSING
 
 
@@ -427,7 +429,7 @@ def test_data_is_unreadable_after_a_day_without_voucher_renewal(story):
     assert codes(story.pooled(regional, now=START + VOUCHER_S)) == MISSING
     assert story.border.run_carrier_round(story.wanted, now=START + RENEW_BEFORE_EXPIRY_S - 100) == []
     assert len(story.border.run_carrier_round(story.wanted, now=START + RENEW_BEFORE_EXPIRY_S)) == 1
-    assert story.pooled(regional, now=START + VOUCHER_S + 1).standing == "permitted"
+    assert story.pooled(regional, now=START + VOUCHER_S + 1).status == "permitted"
     # What was made stays verifiable.
     pooled = upper[INSTITUTE].record_materialization(late.permit.record)
     report = verify_bundle(
@@ -449,7 +451,7 @@ def test_invalid_or_unconsented_version_loses_voucher_and_gets_no_renewal(why):
     region = story.border.lower
     (agreed,) = region[SOUTH].holdings.state.list_by_kind("transition")
     regional = story.regional()
-    wrong = story.version.id if why == "wrong" else decode_body(story.version).collect_input_ids[0]
+    wrong = story.version.id if why == "wrong" else decode_body(story.version).inputs[0]
     copy_execution_records(region, SOUTH, EAST)
     copy_execution_records(region, SOUTH, NORTH)
     request = story.border.carrier.plan_vouchers(

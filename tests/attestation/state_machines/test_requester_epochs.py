@@ -43,7 +43,7 @@ def test_deferred_intent_is_retried_under_new_epoch() -> None:
     world = MemoryCoalition()
     north = world[NORTH]
     intent = north.intent("pooled")
-    assert world.decide(intent).standing == "deferred"
+    assert world.decide(intent).status == "deferred"
     assert north.requester.handle(START + 10, UpdatesArrived()) == ()
     epoch, policy = next_epoch(world, WITHOUT_APPROVALS, START + 15)
     for member in world.members.values():

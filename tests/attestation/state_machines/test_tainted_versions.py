@@ -140,7 +140,7 @@ def test_suspension_taints_only_until_it_expires() -> None:
     later = world.decide(
         world[INSTITUTE].intent("plain/used", inputs=(made,), run="later"), now=float(START + 60)
     )
-    assert later.standing == "permitted"
+    assert later.status == "permitted"
 
 
 def test_bundle_with_input_tainted_by_revocation_is_reevaluated() -> None:

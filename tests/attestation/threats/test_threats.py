@@ -139,7 +139,7 @@ def test_rejects_permit_mixing_votes_from_two_vote_requests(
         intent=intent.id,
         t=START + 1,
         epochs=(ScopeEpoch(scope=north.holdings.epoch.coalition, epoch=north.holdings.epoch.id),),
-        relied=first.call_api.body.relied,
+        relied=first.ask.body.relied,
     )
     second = north.node.create_record("ask", body, START + 1, subject=(intent.id,))
     others = votes_of(world, second, intent, START + 1)
@@ -172,7 +172,7 @@ def test_refuses_evidence_spliced_from_another_intent(
     tracked = world.decide(again, [north.evidence(other)])
     assert "evidence_spliced" in why_refused(tracked)
     honest = north.intent("guarded", run="honest")
-    assert world.decide(honest, [north.evidence(honest)]).standing == "permitted"
+    assert world.decide(honest, [north.evidence(honest)]).status == "permitted"
 
 
 def test_ignores_vote_spliced_from_another_intent(world: MemoryCoalition, north: MemoryOrganization) -> None:
@@ -229,9 +229,9 @@ def test_revocation_affects_only_voters_that_received_it(
     assert tracked.votes[BOARD].id not in tracked.permit.body.votes
     world.distribute_records(revocation, only=[SOUTH])
     undecided = world.decide(north.intent("plain/b", who="automation/old"))
-    assert undecided.standing == "deferred"
+    assert undecided.status == "deferred"
     world.distribute_records(revocation)
-    assert world.decide(north.intent("plain/c", who="automation/old")).standing == "refused"
+    assert world.decide(north.intent("plain/c", who="automation/old")).status == "refused"
 
 
 @pytest.mark.slow
@@ -240,15 +240,15 @@ def test_suspension_by_authorized_issuer_refuses_until_it_expires(world: MemoryC
     north, board = world[NORTH], world[BOARD]
     credential = north.credentials["automation/main"][1]
     world.distribute_records(board.suspend(credential.id, START + 100))
-    assert world.decide(north.intent("plain/a")).standing == "permitted"
+    assert world.decide(north.intent("plain/a")).status == "permitted"
     suspension = north.suspend(credential.id, START + 100)
     world.distribute_records(suspension)
     suspended = world.decide(north.intent("plain/b"))
     assert "credential_revoked" in why_refused(suspended)
     assert all(vote.body.adverse == (suspension.id,) for vote in suspended.votes.values())
-    assert world.decide(north.intent("plain/c"), now=START + 99).standing == "refused"
+    assert world.decide(north.intent("plain/c"), now=START + 99).status == "refused"
     ended = world.decide(north.intent("plain/d"), now=START + 100)
-    assert ended.standing == "permitted"
+    assert ended.status == "permitted"
     assert all(vote.body.adverse == () for vote in ended.votes.values())
 
 
@@ -322,7 +322,7 @@ def test_intermediate_step_cannot_launder_ownership(
     )
     assert third.header.governance.owners == (INSTITUTE,)
     after = world.decide(institute.intent("plain/after", inputs=(third.id,)), down=[NORTH])
-    assert after.standing == "permitted"
+    assert after.status == "permitted"
 
 
 def test_refuses_input_whose_record_omits_an_owner(
@@ -354,7 +354,7 @@ def test_owner_without_standing_consent_cannot_be_outvoted(
     assert tracked.status == "deferred"
     assert {n.parameters["member"] for n in tracked.needs} == {NORTH}
     with_north = world.decide(institute.intent("plain/y", inputs=(north.id, south.id)), down=[SOUTH])
-    assert with_north.standing == "permitted"
+    assert with_north.status == "permitted"
 
 
 def test_self_approval_does_not_count(world: MemoryCoalition, institute: MemoryOrganization) -> None:
@@ -389,15 +389,15 @@ def test_mismatched_or_expired_approval_does_not_count(
     for number, changes in enumerate(wrong):
         intent = institute.intent("pooled", run=f"run-{number}")
         institute.holdings.admit([world[SOUTH].approve("operator/dpo", intent, **changes)])
-        assert world.decide(intent).standing == "deferred"
+        assert world.decide(intent).status == "deferred"
     other = institute.intent("pooled", run="other")
     mine = institute.intent("pooled", run="mine")
     institute.holdings.admit([world[SOUTH].approve("operator/dpo", other)])
-    assert world.decide(mine).standing == "deferred"
+    assert world.decide(mine).status == "deferred"
     institute.holdings.admit([world[SOUTH].approve("operator/dpo", mine)])
     again = institute.intent("pooled", run="again")
     institute.holdings.admit([world[SOUTH].approve("operator/dpo", again)])
-    assert world.decide(again).standing == "permitted"
+    assert world.decide(again).status == "permitted"
 
 
 def test_refuses_agent_acting_outside_delegated_scope(
@@ -411,7 +411,7 @@ def test_refuses_agent_acting_outside_delegated_scope(
         institute.credentials["operator/lead"][1], institute.credentials["agent/fitter"][1]
     )
     inside = institute.intent("plain/fit", who="agent/fitter")
-    assert world.decide(inside, [institute.ticket("agent/fitter", ["plain/**"])]).standing == "permitted"
+    assert world.decide(inside, [institute.ticket("agent/fitter", ["plain/**"])]).status == "permitted"
     outside = institute.intent("plain/other", who="agent/fitter", run="run-2")
     tracked = world.decide(outside, [institute.ticket("agent/fitter", ["plain/**"], run="run-2")])
     assert tracked.status == "refused"
@@ -499,9 +499,9 @@ def test_trust_downgrade_is_deferred_without_transition(
     assert "trust_slope" in causes(tracked)
     world.distribute_records(north.transition(f"{NORTH}/plain/c", "trust", tier_to=0))
     stepped = world.decide(north.intent("plain/c", inputs=(made.id,)))
-    assert stepped.standing == "permitted"
+    assert stepped.status == "permitted"
     attested = north.intent("plain/d", inputs=(made.id,))
-    assert world.decide(attested, [north.evidence(attested)]).standing == "permitted"
+    assert world.decide(attested, [north.evidence(attested)]).status == "permitted"
 
 
 def test_refuses_write_to_another_members_namespace(world: MemoryCoalition) -> None:
@@ -591,6 +591,6 @@ def test_one_unresponsive_member_cannot_block_permit(world: MemoryCoalition) -> 
         right = world.decide(
             world[NORTH].intent("plain/a", run=f"r-{name}"), down=[name] if name != NORTH else []
         )
-        assert right.standing == "permitted", name
+        assert right.status == "permitted", name
     assert build_full_extent(1, 0).items == ((0, 0),)
     assert CONTEXT.code_files == 1

@@ -108,7 +108,7 @@ def test_double_materialization_proof_affects_voters_that_have_only_one(world: M
     assert tracked.votes[SOUTH].body.judgements[0].outcome.mode is OutcomeKind.EXECUTE
     world.distribute_records(shown)
     refused = world.decide(institute.intent("plain/y", inputs=(one.id,)))
-    assert refused.standing == "refused"
+    assert refused.status == "refused"
     assert ("input_struck", "slot_twice") in {(c.code, c.parameters.get("reason")) for c in refused.causes}
 
 
@@ -142,21 +142,21 @@ def test_proof_of_two_vote_requests_refuses_only_that_round(world: MemoryCoaliti
     """Who holds the proof refuses that round, whichever of both it is asked; the next one is free."""
     institute, south = world[INSTITUTE], world[SOUTH]
     first = world.decide(institute.intent("plain/a"))
-    body = msgspec.structs.replace(first.call_api.body, salt=NO_SALT, relied=first.call_api.body.relied[:-1])
+    body = msgspec.structs.replace(first.ask.body, salt=NO_SALT, relied=first.ask.body.relied[:-1])
     record = institute.node.create_record("ask", body, START, subject=(first.intent.id,))
     institute.holdings.admit([record])
-    proofs = [proof(world, first.call_api, institute.holdings.get(record.id), by) for by in (NORTH, BOARD)]
+    proofs = [proof(world, first.ask, institute.holdings.get(record.id), by) for by in (NORTH, BOARD)]
     shown = min(proofs, key=lambda record: record.id)
     south.reset()
     south.holdings.admit([*world.common, *proofs])
-    for ask in (first.call_api.record, record):
+    for ask in (first.ask.record, record):
         south.voter = type(south.voter)(south.node, south.holdings, START - 3600)
         vote = vote_on(south, ask, first, south)
         (judgement,) = vote.body.judgements
         assert judgement.outcome.mode is OutcomeKind.REFUSE
         assert "asked_twice" in {c.code for c in judgement.outcome.causes}
         assert vote.body.adverse == (shown.id,)
-    later = msgspec.structs.replace(first.call_api.body, salt=NO_SALT, t=START + 1)
+    later = msgspec.structs.replace(first.ask.body, salt=NO_SALT, t=START + 1)
     honest = institute.node.create_record("ask", later, START + 1, subject=(first.intent.id,))
     vote = vote_on(south, honest, first, south, START + 1)
     assert vote.body.judgements[0].outcome.mode is OutcomeKind.EXECUTE
@@ -179,7 +179,7 @@ def test_vote_request_for_another_members_intent_does_not_use_up_round(world: Me
     for member in world.members.values():
         answers = member.voter.handle(START, VoteRequestArrived(ask, (intent,)))
         assert [e.code for e in answers if isinstance(e, SendDecline)] == ["ask_foreign"]
-    assert world.decide(intent).standing == "permitted"
+    assert world.decide(intent).status == "permitted"
 
 
 def test_proven_double_voter_does_not_count_toward_quorum(world: MemoryCoalition) -> None:
@@ -202,7 +202,7 @@ def test_misbehavior_proof_does_not_invalidate_existing_permit(world: MemoryCoal
     """Readers with and without the proof agree on what is valid; who holds it starts nothing under such a permit."""
     north = world[NORTH]
     before = world.decide(north.intent("plain/a"), down=[BOARD])
-    assert before.standing == "permitted"
+    assert before.status == "permitted"
     world.distribute_records(proof(world, *vote_of(world, SOUTH)))
     held = {i: north.holdings.get(i) for i in before.permit.body.votes}
     epoch = north.holdings.epoch
@@ -215,7 +215,7 @@ def test_misbehavior_proof_does_not_invalidate_existing_permit(world: MemoryCoal
     copy_execution_records(world, NORTH, INSTITUTE)
     world.distribute_records(north.owner_policy(any_=("standing", START + YEAR)))
     after = world.decide(world[INSTITUTE].intent("plain/x", inputs=(made.id,)))
-    assert after.standing == "permitted"
+    assert after.status == "permitted"
     assert all(vote.body.adverse == () for vote in after.votes.values())
 
 
@@ -230,7 +230,7 @@ def test_consent_of_double_voting_owner_is_still_required(world: MemoryCoalition
     assert tracked.status == "permitted"
     assert {institute.holdings.get(i).member for i in tracked.permit.body.votes} == set(FOUR_MEMBERS)
     silent = world.decide(institute.intent("plain/y", inputs=(source.id,)), down=[SOUTH])
-    assert silent.standing == "deferred"
+    assert silent.status == "deferred"
     assert "owner_silent" in codes(silent)
 
 
@@ -289,7 +289,7 @@ def test_double_voter_counts_again_in_next_epoch(world: MemoryCoalition) -> None
     second = north.holdings.epoch
     assert second.number == first.number + 1
     assert north.holdings.find_double_voters(second.id) == frozenset()
-    assert world.decide(north.intent("plain/a"), down=[BOARD]).standing == "permitted"
+    assert world.decide(north.intent("plain/a"), down=[BOARD]).status == "permitted"
 
 
 @pytest.mark.parametrize("others", [(NORTH, SOUTH, INSTITUTE), (NORTH, INSTITUTE)])

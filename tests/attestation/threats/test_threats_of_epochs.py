@@ -62,7 +62,7 @@ def test_future_epoch_is_pending_until_its_start_time(world: MemoryCoalition) ->
     assert holdings.epoch.id == world.genesis.id
     assert coming.id not in holdings.epochs
     assert holdings.list_epoch_records() == (world.genesis,)
-    assert world.decide(world[NORTH].intent("plain/a")).standing == "permitted"
+    assert world.decide(world[NORTH].intent("plain/a")).status == "permitted"
     assert holdings.next_activation_time == AHEAD - VOTE_REQUEST_AHEAD_S
     assert holdings.activate_due_epochs(AHEAD - VOTE_REQUEST_AHEAD_S - 1) == ()
     assert [state.id for state in holdings.activate_due_epochs(AHEAD - VOTE_REQUEST_AHEAD_S)] == [coming.id]
@@ -197,7 +197,7 @@ def test_permit_from_superseded_epoch_verifies_but_is_refused_as_input(late: int
     again = made_again(world, made, now)
     copy_execution_records(world, INSTITUTE, NORTH)
     intent = north.intent("plain/x", inputs=(again.id,), run="again", at=now)
-    assert world.decide(intent, now=now).standing == "permitted"
+    assert world.decide(intent, now=now).status == "permitted"
 
 
 def made_again(
@@ -225,7 +225,7 @@ def test_versions_created_during_epoch_signing_period_remain_usable(
     now = START + late + 20
     copy_execution_records(world, INSTITUTE, NORTH)
     intent = world[NORTH].intent("plain/x", inputs=(made.id,), at=now, expires=now + LEASE_S)
-    assert world.decide(intent, now=now).standing == standing
+    assert world.decide(intent, now=now).status == standing
 
 
 def test_rebuild_after_superseded_epoch_must_start_upstream() -> None:
@@ -239,7 +239,7 @@ def test_rebuild_after_superseded_epoch_must_start_upstream() -> None:
     assert made_again(world, below, now, first, standing="refused") is below
     below = made_again(world, below, now, made_again(world, first, now))
     intent = institute.intent("plain/x", inputs=(below.id,), at=now)
-    assert world.decide(intent, now=now).standing == "permitted"
+    assert world.decide(intent, now=now).status == "permitted"
 
 
 def test_refusal_of_superseded_input_verifies_offline() -> None:

@@ -42,16 +42,16 @@ def test_ticket_without_run_id_covers_all_steps_of_first_run() -> None:
     world, north, ticket = with_operator()
     for asset in ("plain/a", "plain/b"):
         intent = north.intent(asset, who=WHO, run="run-1", under=ticket)
-        assert world.decide(intent, (ticket,)).standing == "permitted"
+        assert world.decide(intent, (ticket,)).status == "permitted"
 
 
 @pytest.mark.quick
 def test_ticket_reuse_in_second_run_is_refused() -> None:
     world, north, ticket = with_operator()
     first = north.intent("plain/a", who=WHO, run="run-1", under=ticket)
-    assert world.decide(first, (ticket,)).standing == "permitted"
+    assert world.decide(first, (ticket,)).status == "permitted"
     second = world.decide(north.intent("plain/b", who=WHO, run="run-2", under=ticket), (ticket,))
-    assert second.standing == "refused"
+    assert second.status == "refused"
     assert causes(second) == [("ticket_used", {"ticket": ticket.id.hex()[:16], "run": "run-1"})]
     # Each vote names what it rests on, so a stranger judges it again to the byte.
     assert all(vote.body.adverse == (first.id,) for vote in second.votes.values())
@@ -66,11 +66,11 @@ def test_ticket_reuse_is_refused_even_if_one_voter_missed_first_run() -> None:
     """Two quorums have an honest member in common, and that one has seen both."""
     world, north, ticket = with_operator()
     first = north.intent("plain/a", who=WHO, run="run-1", under=ticket)
-    assert world.decide(first, (ticket,), down=(SOUTH,)).standing == "permitted"
+    assert world.decide(first, (ticket,), down=(SOUTH,)).status == "permitted"
     second = world.decide(north.intent("plain/b", who=WHO, run="run-2", under=ticket), (ticket,))
     modes = {member: str(vote.body.judgements[0].outcome.mode) for member, vote in second.votes.items()}
     assert modes == {NORTH: "refuse", SOUTH: "execute", INSTITUTE: "refuse", BOARD: "refuse"}
-    assert second.standing == "refused"
+    assert second.status == "refused"
 
 
 def test_another_members_intent_does_not_use_up_ticket() -> None:
@@ -79,7 +79,7 @@ def test_another_members_intent_does_not_use_up_ticket() -> None:
     for member in world.members.values():
         member.holdings.admit([foreign])
     own = north.intent("plain/a", who=WHO, run="run-1", under=ticket)
-    assert world.decide(own, (ticket,)).standing == "permitted"
+    assert world.decide(own, (ticket,)).status == "permitted"
 
 
 def test_runs_with_different_tickets_are_independent() -> None:
@@ -87,14 +87,14 @@ def test_runs_with_different_tickets_are_independent() -> None:
     for name in ("run-1", "run-2"):
         ticket = one_use(north, purpose="care" if name == "run-1" else "")
         intent = north.intent("plain/a", who=WHO, run=name, under=ticket)
-        assert world.decide(intent, (ticket,)).standing == "permitted"
+        assert world.decide(intent, (ticket,)).status == "permitted"
 
 
 def test_ticket_with_run_id_is_valid_only_for_that_run() -> None:
     world, north, _ = with_operator()
     ticket = north.ticket(WHO, ["plain/**"], run="run-1")
     intent = north.intent("plain/a", who=WHO, run="run-1")
-    assert world.decide(intent, (ticket,)).standing == "permitted"
+    assert world.decide(intent, (ticket,)).status == "permitted"
     other = world.decide(north.intent("plain/b", who=WHO, run="run-2", under=ticket), (ticket,))
     assert causes(other) == [("ticket_bound", {"bound": "run", "subject": f"spiffe://{NORTH}/{WHO}"})]
 

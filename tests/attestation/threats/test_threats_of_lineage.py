@@ -147,7 +147,7 @@ def test_slot_conflict_is_detected_despite_different_previous_versions(world: Me
     assert reason_of(world, targets) == "slot_twice"
     for name in (NORTH, SOUTH, BOARD):
         copy_execution_records(world, INSTITUTE, name)
-    assert world.decide(institute.intent("plain/x", inputs=(targets[0],))).standing == "refused"
+    assert world.decide(institute.intent("plain/x", inputs=(targets[0],))).status == "refused"
 
 
 def test_verifier_checks_intent_input_omitted_from_materialization_record(world: MemoryCoalition) -> None:

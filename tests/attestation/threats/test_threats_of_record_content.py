@@ -66,7 +66,7 @@ class Read:
         )
 
     def standing(self) -> str:
-        standing: str = self.decide().standing
+        standing: str = self.decide().status
         return standing
 
 
@@ -152,7 +152,7 @@ def test_report_against_intent_requires_credential_for_all_outputs() -> None:
         read = Read()
         intent = read.north.intent("plain/b", "plain/c", run="two")
         read.world.distribute_records(failed(read.agent(assets=(assets,)), intent.id))
-        assert read.world.decide(intent).standing == standing
+        assert read.world.decide(intent).status == standing
 
 
 def test_approver_can_withdraw_own_approval_without_extra_permissions(world: MemoryCoalition) -> None:
@@ -293,7 +293,7 @@ def test_rejects_owner_policy_with_nonstandard_name(world: MemoryCoalition) -> N
         assert rejected[1].reason == "name_wrong"
     world.distribute_records(consenting(south, "owner", 1))
     intent = institute.intent("plain/x", inputs=(made.id,))
-    assert world.decide(intent, down=(SOUTH,)).standing == "deferred"
+    assert world.decide(intent, down=(SOUTH,)).status == "deferred"
 
 
 def test_owner_rules_are_limited_in_bytes(world: MemoryCoalition) -> None:
@@ -320,7 +320,7 @@ def test_policy_not_listed_in_any_epoch_is_not_compiled(
     idle = world[SOUTH].owner.create_record("policy", build_policy_body("nonsense"), START, name="idle")
     assert world[NORTH].holdings.admit([idle]).admitted
     assert compiled == []
-    assert world.decide(world[NORTH].intent("plain/a")).standing == "permitted"
+    assert world.decide(world[NORTH].intent("plain/a")).status == "permitted"
 
 
 def test_verifier_compiles_only_rules_that_targets_depend_on(
@@ -382,4 +382,4 @@ def test_accepts_non_ascii_partition_names(world: MemoryCoalition) -> None:
         group = PartitionGroup(
             asset=f"{NORTH}/plain/a", items=(OutputPartition(generation=1, partition=partition),)
         )
-        assert world.decide(north.intent(groups=(group,), run=partition)).standing == "permitted"
+        assert world.decide(north.intent(groups=(group,), run=partition)).status == "permitted"

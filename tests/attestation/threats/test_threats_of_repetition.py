@@ -147,11 +147,11 @@ def test_repeated_revocations_taint_once_and_cause_no_refusal() -> None:
     (lead, above), (_, held) = (world[NORTH].credentials[who] for who in ("operator/lead", "agent/maker"))
     world.distribute_records(world[NORTH].revoke(above.id))
     before = asked("before")
-    assert before.standing == "permitted"
+    assert before.status == "permitted"
     # The key of a delegator is lost, and whoever has it takes back what it delegated as often as a vote has room.
     world.distribute_records(*revoked_often(lead, held.id, ADVERSE_PER_VOTE_MAX + 8))
     after = asked("after")
-    assert after.standing == "permitted"
+    assert after.status == "permitted"
     assert {len(vote.body.adverse) for vote in after.votes.values()} <= {1, 2}
 
 
@@ -166,7 +166,7 @@ def test_voter_cannot_block_input_by_reporting_its_own_vote() -> None:
         *(north.observe(mine.id, "failed", f"check_{i}") for i in range(ADVERSE_PER_VOTE_MAX))
     )
     used = world.decide(institute.intent("plain/used", inputs=(made.id,)))
-    assert used.standing == "permitted"
+    assert used.status == "permitted"
     assert all(vote.body.adverse == () for vote in used.votes.values())
 
 

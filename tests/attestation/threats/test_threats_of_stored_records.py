@@ -86,7 +86,7 @@ def test_withdrawn_standing_consent_requires_owner_vote(world: MemoryCoalition) 
     assert tracked.status == "deferred"
     assert {n.parameters["member"] for n in tracked.needs} == {SOUTH}
     again = world.decide(institute.intent("plain/y", inputs=(source.id,)))
-    assert again.standing == "permitted"
+    assert again.status == "permitted"
     assert SOUTH in {world_vote.member for world_vote in again.votes.values()}
 
 
@@ -132,7 +132,7 @@ def test_two_committed_materializations_of_one_slot_are_both_refused(world: Memo
     assert tracked.votes[NORTH].body.judgements[0].outcome.mode is OutcomeKind.REFUSE
     assert two.id in tracked.votes[NORTH].body.adverse
     both = world.decide(institute.intent("plain/y", inputs=(one.id, two.id)))
-    assert both.standing == "refused"
+    assert both.status == "refused"
     assert "input_struck" in codes(both)
 
 
@@ -207,9 +207,9 @@ def test_revoked_node_certificate_blocks_new_work_but_not_lineage(world: MemoryC
     institute = world[INSTITUTE]
     own = made(world)
     world.distribute_records(world[NORTH].revoke(world[NORTH].certificate.id))
-    assert world.decide(institute.intent("plain/x", inputs=(own.id,))).standing == "permitted"
+    assert world.decide(institute.intent("plain/x", inputs=(own.id,))).status == "permitted"
     refused = world.decide(world[NORTH].intent("plain/y"))
-    assert refused.standing == "refused"
+    assert refused.status == "refused"
     assert "node_key_revoked" in codes(refused)
 
 
@@ -308,4 +308,4 @@ def test_revoking_vote_does_not_invalidate_lineage(world: MemoryCoalition) -> No
     votes = [institute.holdings.get(i) for i in permit.body.votes]
     mine = next(vote for vote in votes if vote is not None and vote.member == NORTH)
     world.distribute_records(north.revoke(mine.id, north.node))
-    assert world.decide(institute.intent("plain/x", inputs=(own.id,))).standing == "permitted"
+    assert world.decide(institute.intent("plain/x", inputs=(own.id,))).status == "permitted"

@@ -126,7 +126,7 @@ def test_refuses_undeclared_columns_when_policy_classifies_columns(world: Memory
     assert tracked.status == "refused"
     assert "columns_undeclared" in {cause.code for cause in tracked.causes}
     declared = world.decide(north.intent("released", columns=COLUMNS, purpose="survival_study", run="run-2"))
-    assert declared.standing == "permitted"
+    assert declared.status == "permitted"
 
 
 def notes_of(tracked: Any) -> list[Cause]:
@@ -147,7 +147,7 @@ def approved(world: MemoryCoalition, flood: list[SignedRecord]) -> str:
     )
     world.distribute_records(*flood)
     intent = north.intent("pooled")
-    assert world.decide(intent).standing == "deferred"
+    assert world.decide(intent).status == "deferred"
     world.distribute_records(board.approve("operator/dpo", intent))
     for at, event in ((START + 20, UpdatesArrived()), (START + 40, RevoteRequested(intent.id))):
         world.dispatch_effects(north.requester, north.requester.handle(at, event), at, frozenset())
@@ -199,7 +199,7 @@ def test_invalid_approvals_are_reported_once_per_member_and_only_on_deferral(wor
                 south.node.create_record("observation", body, START, subject=(intent.id,), outcome="approved")
             )
     permitted = world.decide(right)
-    assert permitted.standing == "permitted"
+    assert permitted.status == "permitted"
     assert notes_of(permitted) == []
     deferred = world.decide(waiting)
     assert [note.parameters["member"] for note in notes_of(deferred)] == [SOUTH] * len(deferred.votes)

@@ -176,8 +176,8 @@ def test_misnamed_table_and_small_groups_are_refused(node, duck):
     assert "min_group_rows on 'ward'" in refusal(run(node, duck, asset))[1]
     duck.run("delete from {s}.groups where ward = 'B'")
     assert run(node, duck, writing(duck, "own/groups", "select 1")[0]).success
-    assert "may contain rows from earlier runs" in node.says("lineage", "show", "own/groups")
-    assert "only checked that it complies with the permit" in node.says("why", "own/groups")
+    assert "may contain rows from earlier runs" in node.run_for_output("lineage", "show", "own/groups")
+    assert "only checked that it complies with the permit" in node.run_for_output("why", "own/groups")
 
 
 def test_existing_rows_keep_their_classes_until_values_are_cleared(node, duck):
@@ -213,7 +213,7 @@ def test_unsupported_engine_records_only_columns_and_refuses_restrictions(node, 
     assert "in sqlite3" in message
     assert refusal(made("own", unbound_writes="refuse"))[0] == "output_not_bound"
     assert made("own").success
-    assert "The record includes only its column names." in node.says("lineage", "show", "own/plain")
+    assert "The record includes only its column names." in node.run_for_output("lineage", "show", "own/plain")
 
 
 def shapes(warehouse):
@@ -313,9 +313,9 @@ def shown(node, name, folder):
     roots = ("--roots", node.home / "roots.toml")
     command("verify", folder / "report", *roots)
     return {
-        "lineage": node.says("lineage", "show", name),
-        "why": node.says("why", name, "--full"),
-        "column": node.says("why", f"{name}.email"),
+        "lineage": node.run_for_output("lineage", "show", name),
+        "why": node.run_for_output("why", name, "--full"),
+        "column": node.run_for_output("why", f"{name}.email"),
         "json": json.dumps(node.comity("lineage", "show", name)),
         "prov": (folder / "prov").read_text(),
         "verify": command("verify", folder / "bundle", *roots).output,
@@ -335,9 +335,9 @@ def test_commands_do_not_report_withheld_columns_for_checked_table(node, duck, t
     assert "does not allow the column email, which was absent when Comity checked the table" in said["column"]
     for name in ("json", "audit"):
         assert '"columns_withheld":[]' in said[name].replace(" ", "")
-    assert node.version("listed/shown")["columns_not_allowed"] == ["email"]
+    assert node.get_latest_version("listed/shown")["columns_not_allowed"] == ["email"]
     compared = ("verification", "publish", "listed/shown", "--file", tmp_path / "prov")
-    assert "cannot be compared with a file" in node.says(*compared, status=2)
+    assert "cannot be compared with a file" in node.run_for_output(*compared, status=2)
 
 
 def test_record_shows_whether_permit_was_applied_and_content_was_hashed(node, duck):
@@ -346,12 +346,12 @@ def test_record_shows_whether_permit_was_applied_and_content_was_hashed(node, du
         return duck.query(ALL)
 
     assert run(node, duck, queried).success
-    said = node.says("lineage", "show", "listed/queried")
+    said = node.run_for_output("lineage", "show", "listed/queried")
     assert "Comity applied the permit to the table in duckdb" in said
     assert "withheld columns: email" in said
 
     large, _ = writing(duck, "large/whole", f"create table {{s}}.whole as {WITHOUT}")
     assert run(node, duck, large, digest=False).success
-    assert "The record includes only its column names." in node.says("why", "large/whole")
+    assert "The record includes only its column names." in node.run_for_output("why", "large/whole")
     small, runs = writing(duck, "own/small", "select 1")
     assert (refusal(run(node, duck, small, digest=False))[0], runs) == ("output_not_bound", [])

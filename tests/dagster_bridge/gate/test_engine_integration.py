@@ -211,7 +211,7 @@ def test_function_may_return_its_table_name_but_no_other_string(project):
 
     said = "s.counts"
     project.succeeds(asset("out/counts", counted))
-    assert "permit=checked" in project.node.version("out/counts")["media_type"]
+    assert "permit=checked" in project.node.get_latest_version("out/counts")["media_type"]
     said = "ada@mail.example"
     assert code_of(project.run(asset("out/counts", counted)), "out__counts") == "restriction_not_enforceable"
 

@@ -276,7 +276,7 @@ bridge.GovernedDuckDBIOManager(database=sys.argv[1])
 path = Path(sys.argv[1])
 path.touch()
 try:
-    DuckDBStorage(path).current(AssetPartition(("a",)))
+    DuckDBStorage(path).load_current_table(AssetPartition(("a",)))
 except ConfigError as exc:
     print(exc)
 """

@@ -225,7 +225,7 @@ from comity.node.client import NodeClient, PermittedOutput, StartRequest, StepRe
 base, home = Path(sys.argv[1]), sys.argv[2]
 
 def write(number, at, after, put_back):
-    client = NodeClient.of_home(home)
+    client = NodeClient.from_directory(home)
     left = [at]
 
     def mortal(function):
@@ -244,14 +244,17 @@ def write(number, at, after, put_back):
     storage = FilesStorage(AssetFolder(base, shared=False, versions=2), "csv")
     permitted = PermittedOutput("clinic-north.example/released", "", "execute", [], True)
     answer = StepResponse("ab" * 32, "execute")
-    dying = SimpleNamespace(actuate=mortal(client.actuate), discard=client.discard)
+    dying = SimpleNamespace(
+        record_materialization=mortal(client.record_materialization), record_discard=client.record_discard
+    )
     prepared = storage.prepare(convert_to_arrow(pd.DataFrame({"n": [number]})))
     for name in ("open", "fsync", "replace", "link", "unlink", "mkdir"):
         setattr(os, name, mortal(getattr(os, name)))
     if put_back:
-        assert storage.put_back(AssetPartition(("released",)), *put_back)
+        assert storage.restore_version(AssetPartition(("released",)), *put_back)
     else:
-        output = StartedOutput(dying, answer, permitted, client.start(StartRequest(answer.intent, permitted.asset)))
+        start = client.start_output(StartRequest(answer.intent, permitted.asset))
+        output = StartedOutput(dying, answer, permitted, start)
         versions = [NewVersion(AssetPartition(("released",)), output, prepared)]
         stage_versions(storage, versions)
         verify_staged_versions(storage, versions)

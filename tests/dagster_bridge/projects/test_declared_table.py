@@ -70,7 +70,7 @@ def project(tmp_path_factory):
         patch.setenv("WAREHOUSE_FILE", str(folder / "w.duckdb"))
         patch.setattr(sys, "path", list(sys.path))
         patch.chdir(folder)
-        (file := folder / "engine_location.py").write_text(PROJECT.format(home=node.home))
+        (file := folder / "in_engine.py").write_text(PROJECT.format(home=node.home))
         copies = (
             f'create table s."{each}" as from s.patients' for each in ("pseudonyms", "groups", "all", "stays")
         )
@@ -78,7 +78,7 @@ def project(tmp_path_factory):
         sql("create table s.events as select 'e1' as _dlt_id, 1 as n")
         sql("create table s.events__tags as select 'e1' as _dlt_parent_id, 'x' as tag")
         yield node, file, adopted(node, file)
-    sys.modules.pop("in_engine", None)
+    sys.modules.pop(file.stem, None)
 
 
 def sql(*statements):
@@ -118,7 +118,7 @@ def test_only_tables_within_their_permits_are_adopted(project):
         "own/frame": "no data was found",
     }.items():
         assert reason in why[asset]
-    assert "permit=checked" in node.version("patients")["media_type"]
+    assert "permit=checked" in node.get_latest_version("patients")["media_type"]
     again = adopted(node, file)
     assert (again["known"], again["adopted"]) == (5, [])
 

@@ -25,7 +25,8 @@ from audit_scenario import (
     run_cli,
     tamper_and_resign_report,
 )
-from comity.node.audit import report_context, row_writing, rows_v1, statement
+from comity.node.audit import report_context, row_writing, statement
+from comity.node.audit.legacy import rows_v1
 from comity.node.audit.log_writing import LogWriter
 from comity.node.audit.rows import ReportRow, describe_row
 from comity.node.audit.rows_from_records import RowSource
@@ -124,7 +125,7 @@ async def test_each_decision_and_approval_has_row_and_omissions_are_detected(
         patched.setattr(LogWriter, "write", lambda *_, **__: None)
         await run_cli(house, "audit", "--out", place / "first")
     checked = run_comity("verify", place / "first", "--json").json
-    assert (checked["rows"], checked["form"], checked["notes"]) == (1, 1, [rows_v1.NOTE])
+    assert (checked["rows"], checked["form"], checked["notes"]) == (1, 1, [rows_v1.LEGACY_FORMAT_NOTE])
     # That form keeps a decline by chance, if the approval is of the same second.
     assert len(checked["left_out"]) in (4, 5)
     assert "The request was refused" in run_comity("verify", place / "first").output

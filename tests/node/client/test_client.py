@@ -108,7 +108,7 @@ def test_node_not_running_error_suggests_start_command(home: Path, client: NodeC
 def test_starting_node_is_not_reported_as_stopped(home: Path, client: NodeClient) -> None:
     script = (
         "import sys; from pathlib import Path; from comity.node.os_utils.process_lock import acquire_process_lock;"
-        "hold_process_lock(Path(sys.argv[1])); print('held', flush=True); sys.stdin.read()"
+        "acquire_process_lock(Path(sys.argv[1])); print('held', flush=True); sys.stdin.read()"
     )
     words = [sys.executable, "-c", script, str(home / LOCK_FILE)]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as starting:

@@ -268,14 +268,14 @@ async def test_version_invalidated_while_writer_was_down_is_rolled_back_on_resta
     await north.service.fetch_head(B, "")
     await institute.stop()
     said = await publish_verification(north, again)
-    reborn = institute.reborn()
+    reborn = institute.create_restarted_node()
     reborn.core.admit_records([north.core.record_set.get(bytes.fromhex(said.verification)).record])
     # Ended between the record and what follows of it: who comes next looks at all that was said before.
-    third = reborn.reborn()
+    third = reborn.create_restarted_node()
     third.core.drain_outbox()
     assert get_head_id(third, B) == b
     before = len(third.core.record_set.state.list_by_kind("actuation"))
-    fourth = third.reborn()
+    fourth = third.create_restarted_node()
     fourth.core.drain_outbox()
     assert len(fourth.core.record_set.state.list_by_kind("actuation")) == before, "it is said once"
 

@@ -65,7 +65,7 @@ async def test_record_that_crashes_its_reader_does_not_stop_node(
 def _hold_unseen(node: Any, records: list[SignedRecord]) -> None:
     """The liar's own software does not look at what it publishes."""
     for record in records:
-        node.core.record_set._hold(verify_record(record, node.core.record_set.directory))
+        node.core.record_set._index_record(verify_record(record, node.core.record_set.directory))
         node.core.store.put([record], own=True)
 
 

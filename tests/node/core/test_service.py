@@ -313,7 +313,7 @@ async def test_restarted_node_keeps_waiting_permitted_and_refused_intents(autoju
     permitted = await submit_and_wait(institute, world, build_step_request("plain/a", run="run-2"))
     refused = await submit_and_wait(institute, world, build_step_request("forbidden/a", run="run-3"))
     await institute.stop()
-    again = institute.reborn()
+    again = institute.create_restarted_node()
     assert again.core.resume_intents() == 1
     ids = [bytes.fromhex(answer.intent) for answer in (waiting, permitted, refused)]
     assert [decisions.resolve_step_decision(again.core, i).outcome for i in ids] == [

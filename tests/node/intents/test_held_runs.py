@@ -422,5 +422,7 @@ def test_oldest_wait_metric_counts_from_when_run_was_first_held() -> None:
     core = create_standalone_core(MemoryCoalition(), NORTH)
     held = HeldRun("run-1", "run-1", "study", "", START - 700, [])
     core.store.save_run(RunRow("run-1", state=msgspec.json.encode(held), updated=START))
-    service = SimpleNamespace(core=core, connected=frozenset, connected_nodes=frozenset, read_to_end={})
+    service = SimpleNamespace(
+        core=core, get_connected_members=frozenset, get_connected_nodes=frozenset, last_synced_at={}
+    )
     assert metrics_at_scrape._snapshot_coalition(service, {}).oldest_s == 700

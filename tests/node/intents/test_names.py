@@ -41,7 +41,7 @@ async def test_unicode_names_round_trip_through_records(place: Path) -> None:
             answer.intent, begun.start, ASSET, digest, 4, "text/csv", columns=COLUMNS
         )
         recorded = (await house.call_api(lambda client: client.record_materialization(made))).actuation
-        shown = await house.call_api(methodcaller("record", recorded), "reader")
+        shown = await house.call_api(methodcaller("get_record", recorded), "reader")
         assert shown["body"]["content"]["columns"] == [name.replace("\n", "_x000A_") for name in COLUMNS]
 
         # With --json people's names are printed, too, and every command takes them.
@@ -54,7 +54,7 @@ async def test_unicode_names_round_trip_through_records(place: Path) -> None:
         why = [CodedReason("staged_column_not_permitted", {"column": COLUMNS[2]})]
         staged = DiscardRequest(again.intent, begun.start, ASSET, digest, 4, "text/csv", why)
         said = (await house.call_api(lambda client: client.record_discard(staged))).verification
-        (reason,) = (await house.call_api(methodcaller("record", said), "reader"))["body"]["checks"]
+        (reason,) = (await house.call_api(methodcaller("get_record", said), "reader"))["body"]["checks"]
         assert reason["parameters"]["column"] == COLUMNS[2].replace("\n", "_x000A_")[:255]
 
 

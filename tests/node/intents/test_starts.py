@@ -58,7 +58,7 @@ async def test_adjacent_partitions_share_one_start_record(place: Path) -> None:
         starts = [begun, *begun.also]
         assert [each.attempt for each in starts] == [1] * len(DAYS)
         (said,) = {each.start for each in starts}
-        shown = await house.call_api(methodcaller("record", said), "reader")
+        shown = await house.call_api(methodcaller("get_record", said), "reader")
         assert (shown["kind"], shown["body"]["partition"], shown["body"]["last"]) == (
             "start",
             DAYS[0],
@@ -130,7 +130,7 @@ async def test_batch_materialization_stops_at_first_invalid_version(place: Path)
         )
         assert len(made.also) == 1
         for form, actuation in zip(forms, (made, *made.also), strict=False):
-            shown = await house.call_api(methodcaller("record", actuation.actuation), "reader")
+            shown = await house.call_api(methodcaller("get_record", actuation.actuation), "reader")
             assert (shown["body"]["partition"], shown["body"]["content"]["digest"]) == (
                 form.partition,
                 form.digest,

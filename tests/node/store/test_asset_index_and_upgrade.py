@@ -244,7 +244,7 @@ def test_kill_during_upgrade_leaves_old_store_intact(older: Path, work: Work) ->
     # With so small a cache, changed pages have reached the disk when the process is killed.
     code = (
         "import os, sys, pathlib; from comity.node.store import queries, upgrade; upgrade.CACHE_KIB = 1\n"
-        "queries.Store(pathlib.Path(sys.argv[1]), upgrading=lambda done: done and os.kill(os.getpid(), 9))"
+        "queries.Store(pathlib.Path(sys.argv[1]), on_upgrade_progress=lambda done: done and os.kill(os.getpid(), 9))"
     )
     assert subprocess.run([sys.executable, "-c", code, older], check=False).returncode == -signal.SIGKILL
     assert older.with_name("store-wal").stat().st_size

@@ -68,7 +68,7 @@ def program(code: str, *arguments: object) -> list[str]:
     support = Path(__file__).parents[2] / "support"
     prelude = (
         f"import os, signal, sys; sys.path.insert(0, {str(support)!r})\n"
-        "from pathlib import Path\nfrom said import COALITION, say\n"
+        "from pathlib import Path\nfrom dummy_records import COALITION, build_dummy_record\n"
         "from comity.node.store.queries import Store\n"
     )
     return [sys.executable, "-c", prelude + code, *map(str, arguments)]
@@ -336,8 +336,8 @@ def test_full_disk_raises_and_leaves_store_unchanged(store):
 WRITING = """
 store = Store(Path(sys.argv[1]))
 for n in range(1_000_000):
-    store.vote_once(bytes(32), n, say("vote", f"{n}", number=n))
-    store.put([say("credential", f"{n} {part}" + "x" * 2_000, number=n) for part in range(3)], own=True)
+    store.put_vote_once(bytes(32), n, build_dummy_record("vote", f"{n}", number=n))
+    store.put([build_dummy_record("credential", f"{n} {part}" + "x" * 2_000, number=n) for part in range(3)], own=True)
     print(n, flush=True)
 """
 
@@ -386,7 +386,8 @@ for dies_at in range(1, 400):
     if not child:
         database.sqlite3.connect = connect
         store = Store(Path(sys.argv[1]) / f"{dies_at}.sqlite3")
-        store.start_once(bytes(32), "a.example/b", "", 1, say("start", "one", subject=[bytes(32)]))
+        start = build_dummy_record("start", "one", subject=[bytes(32)])
+        store.put_start_once(bytes(32), "a.example/b", "", 1, start)
         os._exit(0)
     if os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0:
         break
@@ -416,13 +417,13 @@ def test_store_is_consistent_after_kill_at_any_statement(memory_disk: Path) -> N
 
 SYNCING = """
 store = Store(Path(sys.argv[1]))
-store.put([say("vote", "first")])
+store.put([build_dummy_record("vote", "first")])
 for n in range(20):
     os.write(2, b"MARK %d\\n" % n)
     if n % 2:
-        store.start_once(bytes(32), "a.example/b", "", n, say("start", f"{n}"))
+        store.put_start_once(bytes(32), "a.example/b", "", n, build_dummy_record("start", f"{n}"))
     else:
-        store.vote_once(bytes(32), n, say("vote", f"{n}"))
+        store.put_vote_once(bytes(32), n, build_dummy_record("vote", f"{n}"))
 os.write(2, b"MARK end\\n")
 """
 

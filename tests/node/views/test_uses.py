@@ -151,7 +151,7 @@ async def test_response_lists_gaps_in_recorded_usage(
         await materialize_version(north, world, "plain/a")
         await materialize_version(north, world, "plain/b", "plain/a")
         assert said(collect_asset_uses(north.core, "plain/a", EVER))["unknown"] == []
-        monkeypatch.setattr(north.core, "observed", lambda: AuditModePatterns((f"{NORTH}/plain/**",)))
+        monkeypatch.setattr(north.core, "read_audit_mode", lambda: AuditModePatterns((f"{NORTH}/plain/**",)))
         (observed,) = said(collect_asset_uses(north.core, "plain/a", EVER))["unknown"]
         assert observed == "plain/a is in audit mode, so there is no record of who read it."
         for asset, source in (("plain/x", "plain/raw"), ("plain/y", "plain/a")):
@@ -164,7 +164,7 @@ async def test_response_lists_gaps_in_recorded_usage(
         assert who(north, "plain/raw") == []
         (observed,) = said(collect_asset_uses(north.core, "plain/a", Period(START + 1)))["unknown"]
         assert observed == "plain/a is in audit mode, so there is no record of who read it."
-        monkeypatch.setattr(north.core, "observed", lambda: AuditModePatterns((f"{NORTH}/other/**",)))
+        monkeypatch.setattr(north.core, "read_audit_mode", lambda: AuditModePatterns((f"{NORTH}/other/**",)))
         (elsewhere,) = said(collect_asset_uses(north.core, "plain/b", EVER))["unknown"]
         assert "Steps are not recorded if they write only assets that are in audit mode" in elsewhere
         assert len(who(north, "plain/a")) == 1

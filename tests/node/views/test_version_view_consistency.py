@@ -128,11 +128,13 @@ async def test_each_partition_shows_obligations_of_its_own_claim(place: Path, se
         core, obligations = services[0].core, {}
         for output in answer.outputs:
             start = StartRequest(answer.intent, "blurred", partition=output.partition)
-            started = await house.call_api(methodcaller("start", start))
+            started = await house.call_api(methodcaller("start_output", start))
             form = MaterializationRequest(
                 answer.intent, started.start, "blurred", "ab" * 32, 1, "text/csv", output.partition
             )
-            version = bytes.fromhex((await house.call_api(methodcaller("actuate", form))).actuation)
+            version = bytes.fromhex(
+                (await house.call_api(methodcaller("record_materialization", form))).actuation
+            )
             made = await services[0].call(partial(core.record_set.get, version))
             terms = await services[0].call(partial(collect_version_obligations, core, made))
             obligations[output.partition] = [each.code for each in terms]

@@ -22,9 +22,9 @@ from web_ui_actions import (
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 LIMITS = {
-    "facts.approvers.APPROVALS_MAX": 0,
-    "page.views.DECIDED_MAX": 1,
-    "page.views.WRONG_MAX": 0,
+    "derived_state.approvers.APPROVALS_MAX": 0,
+    "web_ui.views.DECIDED_MAX": 1,
+    "web_ui.views.INVALID_VERSIONS_MAX": 0,
     "views.waiting_list.LISTED_MAX": 1,
 }
 

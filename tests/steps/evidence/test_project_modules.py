@@ -63,7 +63,7 @@ def test_edit_changes_digest_only_if_file_is_imported(measure, tmp_path, text, c
     for name, content in FILES.items():
         write(tmp_path, {name: content + "\n"})
         after = measure(text)
-        assert (after.digest != before.digest) == bool(before.changed()) == (name in counted), name
+        assert (after.digest != before.digest) == bool(before.find_changed_file()) == (name in counted), name
         before = after
 
 

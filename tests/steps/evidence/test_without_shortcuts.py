@@ -45,7 +45,7 @@ def measured():
     code = measure_caller(names, None)
     form = StepRequest("script", "run", "step", "job", "00" * 32, [OutputSpec("made")], [])
     lists = attach_step_source(form, code, names["frame"])[0].sources.lists
-    return {path for files in lists for path in files}, {pathlib.Path(path).name for path in code.outside}
+    return {path for files in lists for path in files}, {pathlib.Path(path).name for path in code.external_digests}
 
 assert measured() == ({"job.py", "sql/first.sql"}, {"plugin.py"})
 entry.with_name("sql").joinpath("second.sql").touch()

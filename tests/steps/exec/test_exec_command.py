@@ -127,7 +127,7 @@ def test_detects_background_processes_without_subreaper_support(
 ALONE = """
 import sys
 from comity.steps.exec import command as process_command
-process_command.LEFT_WAIT_S = 0.0
+process_command.LEFTOVER_WAIT_S = 0.0
 print(process_command.run_command(("sh", "-c", sys.argv[1]), {}, print))
 """
 """Runs a command in a process of its own."""

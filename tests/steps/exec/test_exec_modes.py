@@ -128,7 +128,7 @@ async def test_preview_run_leaves_production_unchanged(place: Path, monkeypatch:
         # No policy covers this file, so nothing says where a preview of it belongs.
         with monkeypatch.context() as variables:
             variables.setattr(
-                "exec_runs.environment", partial(build_clean_environment, COMITY_PREVIEW="pr-12")
+                "exec_runs.build_clean_environment", partial(build_clean_environment, COMITY_PREVIEW="pr-12")
             )
             text = INTENT.format(asset="x", purpose="staged", inputs="", more=CSV)
             production.bench.intent.write_text(text.replace("plain/x", "uncovered"))

@@ -181,7 +181,7 @@ def test_record_from_older_release_does_not_skip_file_check(node, table_in, monk
     stored.write(build_visits_table(1))
     stored.alter_column("email")
     with monkeypatch.context() as earlier:
-        for method in ("_require_hidden_data_permitted", "_files_met"):
+        for method in ("_require_hidden_data_permitted", "_compute_file_restrictions_tag"):
             earlier.setattr(LakeOutput, method, lambda *_: "")
         write_governed_table(node, stored, build_visits_table(2))
         write_governed_table(node, listed, build_visits_table(1))
@@ -367,7 +367,10 @@ def test_prune_prompts_for_confirmation_and_uses_declared_classes(node, table_in
         classes={"ward": "identifier"},
     )
     monkeypatch.setattr(CommonOptions, "is_interactive", True)
-    assert ("Delete them?" in node.run_for_output(*words(stored), status=None), len(stored.list_data_files())) == (
+    assert (
+        "Delete them?" in node.run_for_output(*words(stored), status=None),
+        len(stored.list_data_files()),
+    ) == (
         True,
         3,
     )
@@ -379,7 +382,9 @@ def test_prune_explains_invalid_table_catalog_or_asset(node, table_in):
     assert "NAMESPACE.TABLE" in node.run_for_output(*words(stored), status=2)
     assert not stored.path.exists()
     assert ".pyiceberg.yaml" in node.run_for_output(*words(stored), "--catalog", "other", status=2)
-    assert "not permitted by any policy" in node.run_for_output(*words(stored), "--asset", "unknown", status=2)
+    assert "not permitted by any policy" in node.run_for_output(
+        *words(stored), "--asset", "unknown", status=2
+    )
     assert "requires --asset" in node.run_for_output("node", "prune", "--snapshots", "lake", status=2)
 
 

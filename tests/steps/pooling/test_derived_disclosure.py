@@ -60,7 +60,7 @@ def draft_as_0_5(site, sql):
 
 def release_as_0_5(site, name):
     """Record a mean as 0.5.0 did. Its layers for a count of values and for a sum were identical."""
-    site.memory._remember(draft_as_0_5(site, f"SELECT count({name}) FROM t"))
+    site.memory._write_entry(draft_as_0_5(site, f"SELECT count({name}) FROM t"))
 
 
 def test_table_one_withholds_only_the_measure_that_completes_a_relation(site):

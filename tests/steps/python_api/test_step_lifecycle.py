@@ -62,7 +62,7 @@ def test_domain_qualified_local_asset_is_read_and_verified():
 
 def test_step_versions_match_node_records(clinic, caplog):
     step = run_copy_step("patients", "released", revision="abc123")
-    shown = clinic.node.version("released")
+    shown = clinic.node.get_latest_version("released")
     assert step.versions == [comity.Version("released", "", shown["actuation"], 3, ("days",), ("name",), 0)]
     assert (step.outcome, [cause.code for cause in step.causes]) == ("restrict", ["names_stay"])
     assert (shown["rows"], shown["columns"], shown["columns_withheld"]) == (3, ["days"], ["name"])
@@ -182,7 +182,7 @@ def test_worker_connects_over_tls_and_is_limited_to_token_scope(clinic, monkeypa
         monkeypatch.setenv(name, value)
     assert (
         run_copy_step("patients", "released").versions[0].record
-        == clinic.node.version("released")["actuation"]
+        == clinic.node.get_latest_version("released")["actuation"]
     )
     caught(comity.StepRefused, run_copy_step, "patients", "out/other")
 
@@ -202,7 +202,10 @@ def test_exception_in_block_keeps_previous_version(clinic, store):
 
     with pytest.raises(KeyboardInterrupt):
         work()
-    assert (clinic.node.version("own/kept")["actuation"], read_all_files().keys()) == (before, held)
+    assert (clinic.node.get_latest_version("own/kept")["actuation"], read_all_files().keys()) == (
+        before,
+        held,
+    )
     with comity.step(inputs=["own/kept"], store=store) as step:
         assert step.read("own/kept").equals(build_patients_table())
 
@@ -217,7 +220,7 @@ with comity.step(inputs=["patients"], outputs=["released"]) as step:
 """
     held = read_all_files()
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == -signal.SIGKILL
-    assert clinic.node.version("released")["actuation"] == before
+    assert clinic.node.get_latest_version("released")["actuation"] == before
     staged = read_all_files().keys() - held.keys()
     assert staged
     assert not any(NAMES[0].encode() in read_all_files()[name] for name in staged)
@@ -241,7 +244,7 @@ def test_no_staged_output_is_recorded_if_another_fails_validation(clinic, second
         step.write("out/second", step.read("patients"))
 
     caught(comity.WriteRefused, inside, work, outputs=["out/first", other])
-    assert (clinic.node.version("out/first")["actuation"], read_all_files()) == (before, held)
+    assert (clinic.node.get_latest_version("out/first")["actuation"], read_all_files()) == (before, held)
 
 
 @pytest.mark.quick
@@ -284,7 +287,7 @@ def test_tampered_input_prevents_committing_output(use):
 
 
 def test_lineage_references_version_read_when_input_is_rewritten(clinic):
-    read = clinic.node.version("patients")["actuation"]
+    read = clinic.node.get_latest_version("patients")["actuation"]
     with comity.step(inputs=["patients"], outputs=["released"]) as step:
         table = step.read("patients")
         newer = run_source_step("patients", build_patients_table().head(1)).versions[0].record
@@ -333,7 +336,7 @@ def test_task_can_rerun_with_same_run_id_after_failure_or_success(clinic):
     made.append(task(3))
     assert [version.rows for version in made] == [1, 2, 2, 1]
     assert len({version.record for version in made}) == 4
-    assert clinic.node.version("released")["actuation"] == made[-1].record
+    assert clinic.node.get_latest_version("released")["actuation"] == made[-1].record
 
 
 def test_steps_run_concurrently_in_threads():
@@ -387,7 +390,7 @@ def test_asset_in_audit_mode_is_written_unrestricted_and_reported(clinic):
     clinic.node.comity("observe", "start", "out/watched")
     assert run_copy_step("patients", "out/watched").outcome == "ungoverned"
     assert pd.read_parquet("data/out/watched.parquet").equals(build_patients_table())
-    report = clinic.node.says("observe", "report")
+    report = clinic.node.run_for_output("observe", "report")
     assert f"{NORTH}/out/watched" in report
     assert "restrict, 1 run" in report
     with comity.step(inputs=["patients"], outputs=["released", "out/watched"]) as step:
@@ -452,8 +455,11 @@ def test_reports_about_python_step_do_not_assume_dagster(clinic):
     build_patients_table().head(1).to_parquet("data/patients.parquet")
     errors.append(caught(comity.ReadRefused, run_copy_step, "patients", "out/told_not"))
     asked = ["out/told", "out/told_not", "own/refused", "own/approved", step.intent, step.versions[0].record]
-    said = [clinic.node.says("why", name, status=None) for name in asked]
-    said += [clinic.node.says("lineage", "show", "out/told"), clinic.node.says("audit", "--out", "report")]
+    said = [clinic.node.run_for_output("why", name, status=None) for name in asked]
+    said += [
+        clinic.node.run_for_output("lineage", "show", "out/told"),
+        clinic.node.run_for_output("audit", "--out", "report"),
+    ]
     assert step.versions[0].record in Path("report/decisions.jsonl").read_text()
     assert "name" in said[0]
     text = "\n".join(map(str, [*said, *errors])).replace("automation/dagster", "")
@@ -478,10 +484,10 @@ def test_step_emits_openlineage_start_and_complete_events(clinic):
 def module(tmp_path, monkeypatch):
     """A module of a project, which the test may edit."""
     (tmp_path / "edited_task.py").write_text(
-        "import comity, scripted\n"
+        "import comity, script_clinic\n"
         "def work(meanwhile=int):\n"
         "    with comity.step(outputs=['own/edited']) as step:\n"
-        "        step.write('own/edited', scripted.patients())\n"
+        "        step.write('own/edited', script_clinic.build_patients_table())\n"
         "        meanwhile()\n"
         "    return step\n"
     )

@@ -453,7 +453,7 @@ def killed(connection):
             os.kill(os.getpid(), signal.SIGKILL)
     return Context()
 
-duckdb_storage.transaction = killed
+duckdb_storage.run_in_transaction = killed
 storage = duckdb_storage.DuckDBStorage(Path(sys.argv[1]))
 storage.stage(AssetPartition(("released",)), storage.prepare(pa.table({"name": ["a secret"] * 100})))
 """

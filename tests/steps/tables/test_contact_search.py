@@ -161,7 +161,7 @@ def test_audit_mode_advice_scans_all_rows():
 def test_scanning_clean_text_imports_no_validation_libraries():
     program = (
         "import sys, pyarrow; from comity.steps.tables.contact_values import PiiScanner; s = PiiScanner();"
-        "s.add(pyarrow.array(['a', 'a@b.example'])); s.findings();"
+        "s.add(pyarrow.array(['a', 'a@b.example'])); s.count_findings();"
         "assert not {'stdnum', 'phonenumbers'} & {*sys.modules}"
     )
     subprocess.run([sys.executable, "-P", "-c", program], check=True)
