@@ -52,7 +52,7 @@ class FolderStatement(msgspec.Struct, kw_only=True):
         files: the SHA-256 digest of each file, by its path in the folder.
         v: the format version. Audit reports use 7. Format 6 has the earlier wording, 5 has no `classes_left`, 4 has
             sentences that are not verified, 3 has no reviewers, and 2 has no log. Format 1 is used for usage reports
-            and for the audit reports that `comity.node.audit.rows_v1` handles.
+            and for the audit reports that `comity.node.audit.legacy.rows_v1` handles.
     """
 
     v: Literal[1, 2, 3, 4, 5, 6, 7] = 1

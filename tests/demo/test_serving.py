@@ -37,7 +37,7 @@ class FakeNode:
     """A node that starts, or does not come up."""
 
     organization: Organization
-    up: bool = True
+    is_running: bool = True
     comes_up: bool = True
     starts: list[str] = field(default_factory=list[str])
     pid: int = 4711
@@ -48,7 +48,7 @@ class FakeNode:
     def wait_until_ready(self) -> dict[str, Any]:
         if not self.comes_up:
             raise DemoError(f"the node of {self.organization.title} is not ready")
-        self.up = True
+        self.is_running = True
         return {"ready": True}
 
 
@@ -110,7 +110,7 @@ async def test_officer_approves_from_cli_without_browser(
 def test_only_stopped_nodes_are_restarted(tmp_path: Path) -> None:
     out = io.StringIO()
     members = Participants.from_folder(tmp_path, dict.fromkeys(ACCOUNTS, Account()))
-    north, board = FakeNode(members.north, up=False), FakeNode(members.board)
+    north, board = FakeNode(members.north, is_running=False), FakeNode(members.board)
     stage = stage_at(tmp_path, out, north=north, board=board)
     restart_stopped_nodes(stage)
     assert (north.starts, board.starts) == (["north"], [])
@@ -123,8 +123,8 @@ def test_only_stopped_nodes_are_restarted(tmp_path: Path) -> None:
 def test_failed_node_restart_does_not_block_other_restarts(tmp_path: Path) -> None:
     out = io.StringIO()
     members = Participants.from_folder(tmp_path, dict.fromkeys(ACCOUNTS, Account()))
-    north = FakeNode(members.north, up=False, comes_up=False)
-    south = FakeNode(members.south, up=False)
+    north = FakeNode(members.north, is_running=False, comes_up=False)
+    south = FakeNode(members.south, is_running=False)
     restart_stopped_nodes(stage_at(tmp_path, out, north=north, south=south))
     assert "the node of Clinic North is not ready" in out.getvalue()
     assert "Clinic South is back" in out.getvalue()

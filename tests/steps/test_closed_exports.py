@@ -141,7 +141,7 @@ def test_unlisted_column_is_withheld_and_logged_if_undecided(node, caplog):
 
 
 def report_rows(node, folder, *options):
-    node.says("audit", "--out", folder, *options)
+    node.run_for_output("audit", "--out", folder, *options)
     assert command("verify", folder).status == 0
     rows = map(json.loads, (folder / "decisions.jsonl").read_text().splitlines())
     return {row["asset"].partition("/")[2]: row for row in rows if row["versions"]}
@@ -151,12 +151,16 @@ def report_rows(node, folder, *options):
 def test_column_is_reported_withheld_only_if_table_contained_it(node, tmp_path):
     make(node, "narrow", "people", lambda people: people[["id", "ward"]])
     make(node, "open", "people", lambda people: people[["id", "holder"]])
-    assert "email" not in node.says("why", "narrow") + node.says("why", "open")
-    assert node.says("why", "open").startswith(f"{NORTH}/open was written without the column holder")
-    assert "this applies only to the table that the step returned" in node.says("why", "open")
-    assert f"holder of {NORTH}/open was withheld" in node.says("why", "open.holder")
-    assert "has no column named email, because the step did not return it" in node.says("why", "open.email")
-    version = node.version("open")
+    assert "email" not in node.run_for_output("why", "narrow") + node.run_for_output("why", "open")
+    assert node.run_for_output("why", "open").startswith(
+        f"{NORTH}/open was written without the column holder"
+    )
+    assert "this applies only to the table that the step returned" in node.run_for_output("why", "open")
+    assert f"holder of {NORTH}/open was withheld" in node.run_for_output("why", "open.holder")
+    assert "has no column named email, because the step did not return it" in node.run_for_output(
+        "why", "open.email"
+    )
+    version = node.get_latest_version("open")
     assert (version["columns_withheld"], version["columns_not_allowed"]) == (["holder"], ["email"])
     rows = report_rows(node, tmp_path / "report")
     assert [rows[name]["columns_withheld"] for name in ("narrow", "open")] == [[], ["holder"]]
@@ -167,8 +171,9 @@ def test_column_is_reported_withheld_only_if_table_contained_it(node, tmp_path):
 
 def test_record_counts_unknown_withheld_columns_without_naming_them(node, tmp_path):
     make(node, "wide", "people", lambda people: people.assign(Zorbina=1, **{"zorb@mail.example": 2}))
-    assert "without the columns email, holder and without 2 columns not named in any record" in node.says(
-        "why", "wide"
+    assert (
+        "without the columns email, holder and without 2 columns not named in any record"
+        in node.run_for_output("why", "wide")
     )
     node.comity("lineage", "export", "wide", "--out", tmp_path / "bundle")
     node.comity("coalition", "roots", "--out", tmp_path / "roots")
@@ -254,7 +259,7 @@ def test_personal_column_renamed_in_export_step_is_refused(node):
 
 def test_allowlisted_personal_column_may_be_absent(node):
     assert list(make(node, "renamed", "staged", lambda staged: staged[["id"]])) == ["id"]
-    assert node.version("renamed")["columns_withheld"] == []
+    assert node.get_latest_version("renamed")["columns_withheld"] == []
 
 
 def test_export_of_only_personal_columns_is_refused_with_suggested_keys(node):
@@ -379,9 +384,9 @@ def test_step_may_send_closed_export_without_returning_table(node, annotated, tm
     sent = []
     assert not shipping(node, "wards", sent, annotated=annotated)
     assert list(sent[0]) == ["id", "ward"]
-    assert node.version("shipped/upload")["columns"] == []
-    assert "shipped/upload: no table" in node.says("why", "shipped/upload")
-    node.says("lineage", "export", "shipped/upload", "--out", tmp_path / "bundle")
+    assert node.get_latest_version("shipped/upload")["columns"] == []
+    assert "shipped/upload: no table" in node.run_for_output("why", "shipped/upload")
+    node.run_for_output("lineage", "export", "shipped/upload", "--out", tmp_path / "bundle")
     verified = command("verify", tmp_path / "bundle", "--roots", node.home / "roots.toml").output
     assert "Comity did not observe what it sent" in verified
 
@@ -398,7 +403,7 @@ def test_step_sending_non_closed_input_is_refused_before_start_with_fix(node, so
 def test_unannotated_step_returning_none_gets_no_record(node):
     assert "The function ran" in shipping(node, "internal_table", [], annotated=False, name="late")
     with pytest.raises(NotFoundError):
-        node.version("shipped/late")
+        node.get_latest_version("shipped/late")
 
 
 class S3Files(dg.ConfigurableIOManager):

@@ -111,7 +111,9 @@ def write_versions(path: Path, home: str, request: dict[str, Any]) -> None:
         actuate = countdown.wrap_function(actuate)
     storage = duckdb_storage.DuckDBStorage(path, 2)
     response = StepResponse("ab" * 32, "execute")
-    crashing_client: Any = SimpleNamespace(actuate=actuate, discard=client.record_discard)
+    crashing_client: Any = SimpleNamespace(
+        record_materialization=actuate, record_discard=client.record_discard
+    )
 
     def start_output(output: PermittedOutput) -> StartedOutput:
         start_request = StartRequest(response.intent, output.asset, output.partition)

@@ -73,7 +73,9 @@ def test_small_group_is_suppressed_and_count_becomes_range(pooled):
 
 def test_site_sees_sent_and_withheld_aggregates(members, pooled):
     left, stayed = (
-        members[2].run_for_output("offer", "--show", pooled[1]["question"][:8]).split("these aggregates are withheld")
+        members[2]
+        .run_for_output("offer", "--show", pooled[1]["question"][:8])
+        .split("these aggregates are withheld")
     )
     assert ("east" in left, "icu" in left, "icu" in stayed, "burns" in stayed) == (True, False, True, True)
 
@@ -163,7 +165,11 @@ def test_result_is_dataframe_and_asset_owned_by_sites(members, pooled, tmp_path)
     assert frame.attrs["question"] == pooled[1]["question"]
     assert sorted(frame[frame.ward == "east"].patients) == [20, 40, 60]
     run_copy_step("wards", "paper", **place)
-    assert members[0].get_latest_version("paper", "study")["governance"]["owners"] == [INSTITUTE, NORTH, SOUTH]
+    assert members[0].get_latest_version("paper", "study")["governance"]["owners"] == [
+        INSTITUTE,
+        NORTH,
+        SOUTH,
+    ]
 
 
 def test_refuses_to_save_result_as_ungoverned_asset(members, pooled, tmp_path):

@@ -110,7 +110,7 @@ async def test_officer_can_withdraw_decline_or_approve_later(screen, houses, ask
     await screen.run_in_first_tab(taken_back)
     await screen.run_in_first_tab(partial(decline, reason="still too early"))
     await screen.run_in_first_tab(approve_open_intent)
-    said: Any = await north.ask(lambda client: client.get_step(asked.intent, 10.0))
+    said: Any = await north.call_api(lambda client: client.get_step(asked.intent, 10.0))
     assert said.outcome == "execute"
     await screen.run_in_first_tab(lambda page: page.locator("#declined").wait_for(state="detached"))
     assert screen.errors == []
@@ -158,7 +158,7 @@ async def test_form_input_survives_live_updates(place, screen, houses):
         page.locator("#why-name").fill("pat")
 
     await screen.run_in_first_tab(asks_why)
-    await north.ask(lambda client: client.withdraw_intent(WithdrawalRequest(asked.intent)), "operator")
+    await north.call_api(lambda client: client.withdraw_intent(WithdrawalRequest(asked.intent)), "operator")
     await screen.run_in_first_tab(
         lambda page: page.locator("summary", has_text="Required: approval").first.wait_for(state="attached")
     )

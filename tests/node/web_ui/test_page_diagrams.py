@@ -88,7 +88,7 @@ async def test_lineage_diagram_includes_partner_assets(screen, houses):
     assert ", to create plain/a: once, most recently on " in use
     assert made.startswith("plain/a, last created on ")
     copy = ReleaseRequest(decode_sidecar(b64decode(own)).actuation.hex(), NORTH, copying=True)
-    assert (await south.ask(lambda client: client.check_release(copy))).record
+    assert (await south.call_api(lambda client: client.check_release(copy))).record
 
     def copied(page: Page) -> str:
         page.evaluate("location.hash = '#/uses/30/plain/a'")

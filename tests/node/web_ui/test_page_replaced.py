@@ -110,7 +110,7 @@ async def test_live_updates_and_approval_work_with_seven_tabs(place, screen, hou
     await screen.run_in_first_tab(lambda page: page.goto("about:blank"))
     asked = await submit_deferred_step(houses[NORTH])
     for tab in tabs:
-        await screen.at(tab, lambda page: page.locator("main", has_text="pooled").wait_for())
-    await screen.at(tabs[-1], lambda page: open_intent(page, asked.intent))
-    await screen.at(tabs[-1], approve_open_intent)
-    assert "was submitted" in await screen.at(tabs[-1], lambda page: page.inner_text("#outcome"))
+        await screen.run_in_tab(tab, lambda page: page.locator("main", has_text="pooled").wait_for())
+    await screen.run_in_tab(tabs[-1], lambda page: open_intent(page, asked.intent))
+    await screen.run_in_tab(tabs[-1], approve_open_intent)
+    assert "was submitted" in await screen.run_in_tab(tabs[-1], lambda page: page.inner_text("#outcome"))

@@ -452,12 +452,12 @@ async def test_two_tabs_stay_in_sync(place, screen, houses):
         page.goto(f"{address}#/intent/{asked.intent}")
         page.locator("#approve").wait_for()
 
-    await screen.at(second, same)
+    await screen.run_in_tab(second, same)
     await screen.run_in_first_tab(approve_open_intent)
-    await screen.at(
+    await screen.run_in_tab(
         second, lambda page: page.locator("text=you have already approved this intent").wait_for()
     )
-    await screen.at(second, lambda page: page.locator("#leave").click())
+    await screen.run_in_tab(second, lambda page: page.locator("#leave").click())
     await screen.run_in_first_tab(lambda page: page.locator("h1", has_text="Signed out").wait_for())
     # The browser itself notes each answer of 401: the first tab may have asked for something at that moment.
     assert [each for each in screen.errors if "status of 401" not in each] == []

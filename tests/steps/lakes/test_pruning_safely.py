@@ -160,9 +160,7 @@ def test_reports_missing_current_file(node, stored):
 @pytest.mark.parametrize("setting", ["write.data.path", "write.metadata.path"])
 def test_table_with_external_files_is_not_reported_clean(node, stored, tmp_path, setting):
     stored.write(build_visits_table())
-    stored.load().transaction().set_properties(
-        {setting: f"file://{tmp_path}/other"}
-    ).commit_transaction()
+    stored.load().transaction().set_properties({setting: f"file://{tmp_path}/other"}).commit_transaction()
     stored.write(build_visits_table(1))
     assert "are outside its directory" in prune(node, stored, 2)
 

@@ -24,7 +24,7 @@ def clinic(running, stores, tmp_path, tmp_path_factory, monkeypatch):
     """Point `COMITY_HOME` at the node, and give the test a store with the latest version of `patients`."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COMITY_HOME", str(running.node.home))
-    newest = running.node.version("patients")["actuation"] if stores else ""
+    newest = running.node.get_latest_version("patients")["actuation"] if stores else ""
     if newest not in stores:
         store = tmp_path_factory.mktemp("store")
         newest = run_source_step("patients", store=store).versions[0].record

@@ -154,7 +154,7 @@ def test_declarations_determine_which_columns_are_kept(place):
 @pytest.mark.parametrize("place", ["files", "saved"])
 def test_why_finds_decision_about_data_subject(clinic, place):
     run_source_step(placed(f"own/triage_{place}", place, subject="name"))
-    said = clinic.node.says("why", "--subject", NAMES[0], f"own/triage_{place}")
+    said = clinic.node.run_for_output("why", "--subject", NAMES[0], f"own/triage_{place}")
     assert "about this person in 1" in said
 
 
@@ -368,7 +368,7 @@ def fields(value, path=""):
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
 def test_python_step_records_match_dagster_records(clinic, store):
     def recorded():
-        version = clinic.node.version("released")
+        version = clinic.node.get_latest_version("released")
         return fields([version, clinic.node.comity("why", version["intent"])["intents"]])
 
     run_source_step("patients", store=store)
