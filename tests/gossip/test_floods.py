@@ -60,7 +60,7 @@ async def test_member_and_invitee_connect_during_handshake_flood(nursery: trio.N
     north, south = await road.start("north", echo), await road.start("south", echo)
     north.transport.set_peers([Peer(south.name, south.key)])
     inviter: Any = north.transport
-    await nursery.start(inviter.receive, derive_invitee_key(seed), echo)
+    await nursery.start(inviter.serve_invitee, derive_invitee_key(seed), echo)
     flood = Flood("handshakes", SINGLE_SOURCE, parse_address(north.peer.addresses[0])[2], north.key)
     began = trio.current_time()
     async with trio.open_nursery() as flooding:

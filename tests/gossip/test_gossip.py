@@ -85,8 +85,8 @@ async def test_publish_rejects_oversized_message(gossiping: TransportHarness) ->
 
 async def test_new_listener_closes_previous_channel(gossiping: TransportHarness) -> None:
     north, _ = await in_line(gossiping, "north", "south")
-    first = get_gossip(north).heard()
-    get_gossip(north).heard()
+    first = get_gossip(north).subscribe_to_messages()
+    get_gossip(north).subscribe_to_messages()
     with pytest.raises(trio.EndOfChannel):
         await first.receive()
 

@@ -28,7 +28,7 @@ class GossipRecorder:
     def __init__(self, site: TransportNode, nursery: trio.Nursery) -> None:
         self.heard: list[GossipMessage] = []
         self._more = trio.Event()
-        nursery.start_soon(self._listen, get_gossip(site).heard())
+        nursery.start_soon(self._listen, get_gossip(site).subscribe_to_messages())
 
     async def _listen(self, channel: trio.MemoryReceiveChannel[GossipMessage]) -> None:
         async for message in channel:

@@ -22,7 +22,7 @@ def test_outdated_assets_are_reported_with_fix(place: Path, monkeypatch: pytest.
     answer = DecisionTrialResponse(
         0, outdated=[OutdatedAsset(f"{NORTH}/visits", ["name"], [SOUTH], "dagster")]
     )
-    node = SimpleNamespace(try_decisions=lambda _: answer, within=lambda _: node)
+    node = SimpleNamespace(reevaluate_decisions=lambda _: answer, with_coalition=lambda _: node)
     monkeypatch.setattr(NodeClient, "from_directory", lambda *_: node)
     home = create_coalition(place, SOLO)[NORTH]
     told = DoctorContext(
