@@ -1,8 +1,8 @@
 """Defines the gossip interface and its rate limits.
 
-Gossip carries small hints that peers forward to every node in a coalition. A message may be lost, duplicated, or
-delayed, so nothing may depend on its delivery. The transport key proves who wrote a message, but nothing proves that
-its content is true.
+Gossip carries small notifications that peers forward to every node in a coalition. A message may be lost, duplicated,
+or delayed, so nothing may depend on its delivery. Each message is signed with its author's network key (the transport
+key). That proves who wrote the message, but not that its content is true.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Gossip(Protocol):
 
 
 def build_coalition_topic(coalition: bytes) -> str:
-    """Return the gossip topic name for a coalition, which is identified by the ID of its genesis record."""
+    """Return the gossip topic name for a coalition, given the ID of the record that created the coalition."""
     return f"/comity/heads/1.0.0/{coalition.hex()}"
 
 

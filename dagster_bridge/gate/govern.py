@@ -1,4 +1,4 @@
-"""Implements `govern(defs)`, which validates its options, measures the code, and adds a gate before every step."""
+"""Implements `govern(defs)`, which validates options, hashes the code, and adds a permit check before each step."""
 
 from __future__ import annotations
 
@@ -172,10 +172,10 @@ def _add_partner_inputs(definitions: dg.Definitions) -> dg.Definitions:
 
 
 def _adapt_for_local_node(definitions: dg.Definitions, node_location: NodeLocation | None) -> dg.Definitions:
-    """Adapt the definitions for a local node by replacing partners' assets with sample data.
+    """Adapt the definitions for development on a local node, so that steps read samples of partners' assets.
 
-    If the local node has a policy, results are also redirected to its directory. For any other node, the definitions
-    are returned unchanged.
+    If the local node has a policy, step outputs are also redirected to the node's data directory. If the node is not a
+    local node, the definitions are returned unchanged.
     """
     if not isinstance(node_location, LocalNode) or is_in_test_mode():
         return definitions
@@ -240,9 +240,13 @@ def _check_definitions(definitions: object) -> None:
 
 
 def _install_step_hooks(definitions: dg.Definitions, gate: Gate) -> None:
-    """Install the gate on every op and in Dagster's hooks, and publish the gate's settings for the run launcher.
+    """Install the permit check (the gate) on every op, and patch Dagster to call it.
 
-    Outside of notebooks, raises `ConfigError` if an op is already governed with different options.
+    The gate's settings are also saved in the definitions' metadata, for the run launcher to read.
+
+    Raises:
+        `ConfigError`: if an op is already governed with different options. In a notebook, the old gate is replaced
+            instead.
     """
     install_step_hooks(ProjectStores())
     install_mapping_hook()
@@ -281,9 +285,10 @@ def _resolve_node_location(
 
 
 def _measure_code(code_root: Path | str | None) -> tuple[CodeMeasurement, Path | None]:
-    """Measure the code that called `govern`, along with the installed packages.
+    """Hash the code that called `govern`, and record the installed packages.
 
-    Also returns the entry-point file from which the assets' source files are found, if there is one.
+    Returns the measurement and the project's entry-point file, which is the starting point for finding each asset's
+    source files. The file is `None` if the project has no entry point.
     """
     caller = sys._getframe(2)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     code = measure_caller(caller.f_globals, code_root)

@@ -1,7 +1,8 @@
 """Checks and starts a Dagster step under its permit.
 
-The checks cover `unbound_reads`, `unbound_writes`, previews, and Dagster type checks. The module also prepares each
-output for its store, and builds the metadata that describes the decision.
+The checks enforce the `govern` options for unverifiable data (`unbound_reads` and `unbound_writes`), keep previews from
+overwriting production, and refuse Dagster type checks that could log protected values. The module also prepares each
+output for its store, and builds the Dagster metadata that describes the node's decision.
 """
 
 from __future__ import annotations
@@ -158,13 +159,13 @@ class GovernedStep(StepLifecycle):
     def begin(self, context: StepExecutionContext) -> None:
         """Prepare the step to run by verifying the inputs that Dagster hasn't loaded.
 
-        Under a permit, also check the outputs and have the node record their start. Once the step has started, further
-        calls do nothing.
+        If the step has a permit, also check that the permit can be enforced, and have the node record that work on the
+        outputs is starting. Once the step has started, further calls do nothing.
 
         Raises:
-            `StepError`: if an input fails verification, the permit can't be enforced on an output, or the start is
-                refused. Also raised if sealed data would be stored unencrypted between ops, or a type check would log
-                sealed or withheld values.
+            `StepError`: if an input fails verification, the permit can't be enforced on an output, or the node refuses
+                to let work start. Also raised if sealed data would be stored unencrypted between ops, or if a Dagster
+                type check could log sealed or withheld values.
         """
         if self.has_started:
             return
@@ -188,7 +189,10 @@ class GovernedStep(StepLifecycle):
                 self.partitionings[asset] = to_partitioning(definition, context.instance)
 
     def recheck_narrowed_permit(self, context: StepExecutionContext) -> None:
-        """Repeat the checks that depend on the permit after a second decision has narrowed the permit."""
+        """Repeat the step's permit checks after its permit has been replaced by a stricter one.
+
+        This happens if an output turns out to contain a copy of a classified column, which triggers a second decision.
+        """
         if self.withholds_data:
             self._require_no_custom_type_checks(context)
         recorded = {asset for asset, _ in self.recorded_outputs}
@@ -230,9 +234,10 @@ class GovernedStep(StepLifecycle):
         return outputs
 
     def get_output_permit(self, context: StepExecutionContext, key: dg.AssetKey) -> OutputUnderPermit | None:
-        """Return an output paired with the permit for one of its partitions, preferring a restricted partition.
+        """Return the part of the permit that applies to an asset, with the asset's declared columns and location.
 
-        Returns `None` if no partition is permitted.
+        Each partition is permitted separately, so one partition stands in for the asset. A restricted partition is
+        chosen if there is one. Returns `None` if no partition is permitted.
         """
         outputs, name = self._list_permitted_partitions(context, key), get_step_asset_id(context, key)
         if not outputs:
@@ -249,10 +254,10 @@ class GovernedStep(StepLifecycle):
         )
 
     def require_in_place_write_allowed(self, asset: str, writer: str) -> None:
-        """Raise `WriteRefused` if an output must be isolated from production, because `writer` would overwrite it.
+        """Raise `WriteRefused` if an output must be kept out of production, but its store would write it there.
 
-        This applies to dry, sampled, and isolated runs, and to the previews that `require_preview_isolation` refuses.
-        `writer` describes the store for the error message.
+        Dry runs, sampled runs, and isolated runs are always refused. Previews are refused unless `govern` was called
+        with `preview_writes="allow"`. The `writer` argument describes the store in the error message.
         """
         if self.response.way != "staged":
             raise WriteRefused(
@@ -264,9 +269,10 @@ class GovernedStep(StepLifecycle):
         self.require_preview_isolation(asset, writer)
 
     def require_preview_isolation(self, asset: str, writer: str) -> None:
-        """Raise `WriteRefused` in a preview, unless `preview_writes="allow"` confirms that it has separate stores.
+        """Raise `WriteRefused` if the step runs in a preview, where its store would overwrite production data.
 
-        `writer` describes a store that is unaware of previews, and would therefore overwrite production data.
+        The step is allowed if the project has confirmed, with `preview_writes="allow"`, that its previews use separate
+        stores. The `writer` argument describes the store in the error message.
         """
         if self.response.apart and self.unbound.previews == "refuse":
             raise WriteRefused(
@@ -280,10 +286,15 @@ class GovernedStep(StepLifecycle):
     def require_unhashed_write_allowed(
         self, output: PermittedOutput, context: StepExecutionContext, output_name: str
     ) -> None:
-        """Raise `WriteRefused` for an output with no content hash if a policy may cover it or an upstream asset.
+        """Check that an output may be written without a content hash, and raise `WriteRefused` if it may not.
 
-        Nobody could verify such data. The output is still accepted with `unbound_writes="allow"`, and with `"recorded"`
-        if the node's record can state that there is no hash. A virtual asset is never accepted.
+        Nobody could verify such data, so the output is refused if a policy may cover it or any upstream asset. The
+        `unbound_writes` option of `govern` allows two exceptions:
+
+        - `"allow"` accepts the output.
+        - `"recorded"` accepts the output if the node can write a record stating that there is no hash.
+
+        A virtual asset (a view) is always refused.
         """
         self.require_not_virtual(output, context, output_name)
         writes = self.unbound.writes
@@ -327,8 +338,9 @@ class GovernedStep(StepLifecycle):
     def redact_result(self, result: object) -> object:
         """Return the part of a function's result that Dagster may see.
 
-        If data is withheld or sealed, metadata is removed because it could reveal that data. Outputs retain their
-        metadata for the IO manager, and `ProjectStores.redact_for_log` removes it before it is logged.
+        If data is withheld or sealed, the result's metadata is removed, because it could reveal that data. An output's
+        metadata is the exception, because the IO manager needs it. `ProjectStores.redact_for_log` removes that metadata
+        later, before Dagster logs the output.
         """
         self._has_seen_withheld = self.withholds_data or self._has_unlisted_columns(result)
         if not (self._has_seen_withheld or self.has_sealed_data):
@@ -430,14 +442,14 @@ class GovernedStep(StepLifecycle):
                 )
 
     def _start_outputs(self, context: StepExecutionContext) -> None:
-        """Check that the permit can be enforced on this op's outputs, and have the node record their start.
+        """Check that the permit can be enforced on this op's outputs, and have the node record the start of work.
 
-        With dbt or Comity's IO managers, only the permitted outputs are started. An op that materializes no asset
-        starts all permitted outputs of its graph.
+        dbt and Comity's IO managers can skip outputs that aren't permitted, so work starts only on the permitted ones.
+        If the op is an intermediate op in a graph and materializes no asset, work starts on all of the graph's
+        permitted outputs.
 
         Raises:
-            StepRefused: if an output that uses neither dbt nor Comity's IO managers is not permitted, or there is no
-                output to start.
+            StepRefused: if an output is not permitted and can't be skipped, or if no output is permitted.
         """
         op_outputs = list(self.get_op_outputs(context))
         keys = [key for _, key in op_outputs]
@@ -490,11 +502,14 @@ class GovernedStep(StepLifecycle):
     def _prepare_stores(
         self, context: StepExecutionContext, engine_keys: set[dg.AssetKey]
     ) -> list[PermittedOutput]:
-        """Check each output's store in a step that doesn't use dbt, and return the partitions to start.
+        """Check that each output's store can comply with the permit, and return the partitions to be written.
 
-        Only Comity's IO managers can skip unpermitted partitions or isolate a result from production. In a preview,
-        other stores require `preview_writes="allow"`, and must not use production's known location. An output that has
-        neither a value nor a declared location gets no content hash, so `unbound_writes` may refuse it.
+        This is used for steps that don't run dbt. Comity's IO managers can skip unpermitted partitions and keep a
+        result out of production. Other stores can do neither. A preview may use them only with
+        `preview_writes="allow"`, and never at a location that production is known to use.
+
+        An output with no return value and no declared location can't be hashed, so the `unbound_writes` option decides
+        whether it is refused.
 
         Raises:
             `StepError`: if a store can't comply with the permit.
@@ -531,9 +546,10 @@ class GovernedStep(StepLifecycle):
     def _check_non_tabular_exports(
         self, context: StepExecutionContext, engine_keys: set[dg.AssetKey]
     ) -> set[dg.AssetKey]:
-        """Return the exports whose functions return no table, after checking that they read only closed exports.
+        """Return the keys of this step's closed exports whose functions return something other than a table.
 
-        Raises `WriteRefused` if such an export reads any other input.
+        Comity can't apply an allowlist to such a value, so all of the export's inputs must be closed exports
+        themselves. Raises `WriteRefused` if any input is not.
         """
         non_tabular: set[dg.AssetKey] = set()
         for producer in iter_step_producers(context):
@@ -555,9 +571,10 @@ class GovernedStep(StepLifecycle):
         return non_tabular
 
     def _prepare_inner_op(self, context: StepExecutionContext) -> list[PermittedOutput]:
-        """Return all permitted outputs of this op's enclosing graph, and mark those that can be copied and sealed.
+        """Prepare an intermediate op of a graph-backed asset, and return all of the graph's permitted outputs.
 
-        The op materializes no asset itself, but its results contribute to the graph's outputs.
+        The op materializes no asset itself, but its results contribute to those outputs. If an output's IO manager can
+        copy versions to partners, the output is marked as one that can be copied and sealed.
         """
         starting = [output for output in self.response.outputs if output.mode in PERMITTED_OUTCOMES]
         names = {
@@ -570,7 +587,11 @@ class GovernedStep(StepLifecycle):
         return starting
 
     def _find_possible_direct_writes(self, context: StepExecutionContext) -> set[str]:
-        """Return the outputs that declare a location and whose function may write there directly or return a query."""
+        """Return the names of the outputs that may be written straight to their declared locations.
+
+        An output qualifies if it declares a location, and its function returns either nothing or a value of unknown
+        type. Such a function may write the data itself or return a query.
+        """
         return {
             escape_asset_name(get_step_asset_id(context, producer.key))
             for producer in iter_step_producers(context)
@@ -579,13 +600,14 @@ class GovernedStep(StepLifecycle):
         }
 
     def _check_engine_outputs(self, context: StepExecutionContext) -> set[dg.AssetKey]:
-        """Check the outputs that may be database or Spark tables before execution, and return those that certainly are.
+        """Check database and Spark outputs before the step runs, and return the keys of those outputs.
 
-        An output whose function may return a DataFrame (`unknown`) can be refused only in a preview.
+        Sometimes Comity can't predict whether a function will write a table or return a DataFrame. That output is left
+        out of the result, and this method can refuse it only in a preview.
 
         Raises:
-            WriteRefused: if the permit can't be enforced on a table, or the table must be isolated from production's
-                table and is not.
+            WriteRefused: if the permit can't be enforced on a table, or if an output that must be kept out of
+                production would use production's table.
         """
         write_kinds = self.tables.infer_write_kinds(context)
         for key, write_kind in write_kinds.items():
@@ -658,7 +680,10 @@ class GovernedStep(StepLifecycle):
     def _list_permitted_partitions(
         self, context: StepExecutionContext, key: dg.AssetKey
     ) -> list[PermittedOutput]:
-        """Return the permitted partitions of an asset. If the function writes other partitions, they are refused."""
+        """Return the partitions of an asset that this step materializes and that the permit allows.
+
+        Any other partition is refused later, if the step's function writes it.
+        """
         candidates = (
             self.find_output(get_step_asset_id(context, key), partition)
             for partition in list_output_partitions(context, key)
@@ -666,10 +691,13 @@ class GovernedStep(StepLifecycle):
         return [output for output in candidates if output is not None and output.mode in PERMITTED_OUTCOMES]
 
     def _verify_unloaded_inputs(self, context: StepExecutionContext) -> None:
-        """Verify the governed inputs that haven't been loaded, by reading them at their declared locations.
+        """Verify the governed inputs that Dagster hasn't loaded, by reading them at their declared locations.
 
-        Nothing is verified with `unbound_reads="allow"`. An input remains unverified if it declares no location, or if
-        its location is a table but its record describes a different value.
+        An input remains unverified in these cases:
+
+        - `govern` was called with `unbound_reads="allow"`.
+        - The input declares no location.
+        - The location is a database table, but the input's record describes a value other than that table.
 
         Raises:
             ReadRefused: if the data matches no record, or an input remains unverified with `unbound_reads="refuse"`.
@@ -703,9 +731,10 @@ class GovernedStep(StepLifecycle):
                 )
 
     def _verify_observed_assets(self, context: StepExecutionContext) -> None:
-        """Verify the governed assets that this step observes and checks, so that check results apply to their versions.
+        """Verify the governed assets that a Dagster observation step runs asset checks on.
 
-        Data that matches no record may still be observed, but its check results are not recorded.
+        Verification identifies the version that each check result belongs to. If the data matches no record, the
+        observation still runs, but its check results are not recorded.
         """
         assets_def = context.assets_def
         if assets_def is None or not assets_def.is_observable:

@@ -43,9 +43,9 @@ def prepare_lake_outputs(
     output_name: str,
     under_permit: OutputUnderPermit | None,
 ) -> dict[str, LakeOutput]:
-    """Prepare each partition of a started output whose IO manager stores it in a Delta or Iceberg table.
+    """Prepare to write an output to a Delta or Iceberg table, and return a `LakeOutput` for each partition.
 
-    Returns an empty dict for any other output.
+    Returns an empty dict if the output has no permit, or its IO manager doesn't use such a table.
 
     Raises:
         WriteRefused: if the table can't accept rows under the permit, or its existing rows violate the permit.
@@ -76,9 +76,10 @@ def prepare_lake_outputs(
 
 
 class LakeInput:
-    """A step input that is hashed from its files if it is a Delta or Iceberg table.
+    """A step input that may be a Delta or Iceberg table, in which case it is hashed from the table's files.
 
-    `load` works for any input, but checks only these tables for changes afterward.
+    The `load` method loads any kind of input. For a Delta or Iceberg table, it also checks that the table hasn't
+    changed since it was hashed.
     """
 
     def __init__(self, lifecycle: StepLifecycle, name: str, manager: Any, context: dg.InputContext) -> None:

@@ -51,7 +51,7 @@ class DbtModelOutput(InPlaceOutputWriter):
 
 
 class ManagedOutput(SavedOutput):
-    """An output stored by one of the project's own IO managers, or by the function itself if there is none.
+    """An output that is stored by one of the project's own IO managers, or written directly by the asset's function.
 
     Before calling `check`, set `output_context` to the context in which Dagster stored the output.
     """
@@ -71,7 +71,10 @@ class ManagedOutput(SavedOutput):
         self._manager, self._output = manager, output
 
     def apply_permit(self) -> None:
-        """Apply the permit to the value and collect its data subjects, if the value is going to an IO manager."""
+        """Apply the permit to the output's value, and collect the person IDs in its `comity/subject` column.
+
+        Both are skipped if no IO manager receives the value.
+        """
         step, context, key = self._step, self._context, self._key
         self.under_permit = cast("OutputUnderPermit", step.get_output_permit(context, key))
         if self._manager is None:
@@ -102,11 +105,12 @@ class ManagedOutput(SavedOutput):
     def measure_partition(self, under_permit: OutputUnderPermit) -> MeasuredVersion:
         """Check a stored partition against the permit, and return its digest, row count, and columns.
 
-        Except for Delta and Iceberg tables, returns `UNBOUND` (no digest) if the partition can't be read back or
-        hashed.
+        If the partition can't be read back or hashed, the result is `UNBOUND`, which means that there is no digest.
+        This fallback doesn't apply to Delta and Iceberg tables.
 
         Raises:
-            `UnwritableError`: if the data exceeds the permit, or Comity must inspect the data and can't.
+            `UnwritableError`: if the data contains more than the permit allows, or Comity must inspect the data and
+                can't.
         """
         if self.value_summary is not None:
             lakes = self._step.lakes.get(self._key)

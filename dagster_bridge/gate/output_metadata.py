@@ -78,7 +78,11 @@ def build_record_id_metadata(written: Sequence[NewVersion]) -> Metadata:
 def report_partner_copies(
     step: GovernedStep, context: dg.OutputContext, name: str, written: Sequence[NewVersion]
 ) -> Metadata:
-    """Warn if a wildcard published an asset or if partners got no copy, and return the same facts as metadata."""
+    """Log warnings about an asset's copies for partners, and return the same information as Dagster metadata.
+
+    There is one warning if the asset was published because it matched a wildcard in `publish`, and another if a copy
+    was refused.
+    """
     from comity.steps.storage.exchange.partner_copies import report_refused_copies
 
     metadata: Metadata = {}

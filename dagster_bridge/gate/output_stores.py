@@ -1,6 +1,7 @@
 """Finds where an asset is stored, from its IO manager or `comity/data` metadata, and hashes the stored content.
 
-The module also validates the `unbound_*` options, and refuses to store sealed data unencrypted between ops.
+The module also validates the `govern` options for unverifiable data (`unbound_reads` and `unbound_writes`), and
+prevents sealed data from being stored unencrypted when it is passed between ops.
 """
 
 from __future__ import annotations
@@ -139,10 +140,11 @@ def require_sealed_between_ops(context: StepExecutionContext, response: StepResp
 def measure_with_manager(
     manager: Any, context: dg.InputContext, should_hash: Callable[[], object] = lambda: True
 ) -> tuple[MeasuredVersion, object]:
-    """Hash one partition as an IO manager stores it, and return the measurement with the loaded value.
+    """Hash one partition as an IO manager stores it, and return the hash details and the loaded value.
 
-    Files are hashed as bytes, so that nothing is parsed before it is verified. In that case, the value is `UNREAD`.
-    `should_hash` is passed on to `measure_loaded_value`.
+    Files are hashed as raw bytes, so that nothing is parsed before it is verified. For a file, the placeholder `UNREAD`
+    is therefore returned instead of a value. A Spark DataFrame is hashed only if the `should_hash` callback returns
+    true.
 
     Raises:
         Exception: whatever the IO manager raises if it can't load the value.

@@ -1,7 +1,8 @@
-"""Ensures that each partner asset that a project uses is defined exactly once, so that the project always loads.
+"""Ensures that a project defines each partner asset that it uses exactly once, so that the project always loads.
 
-What `partner_assets` lists depends on the partners. Without this module, an asset that disappears from the list, or
-that appears next to the project's own declaration, would make Dagster reject the whole code location.
+The assets that `partner_assets()` returns change whenever partners start or stop sharing. An asset that the project
+reads can therefore become undefined, and an asset that the project declares itself can become a duplicate. Without this
+module, Dagster would reject the whole code location in either case.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Finds the results that would overwrite production data in a preview or on a local node (`preview_writes`).
+"""Finds the step outputs that would overwrite production data if run in a preview or on a local node.
 
-These results can be identified before the step runs. Comity's IO managers isolate a preview's tables from production.
-Intermediate values that are stored per run are isolated too.
+The check happens before the step runs, and `govern(defs, preview_writes="allow")` turns it off. Two kinds of output are
+safe: tables in Comity's IO managers, which store a preview's tables separately, and intermediate values that are stored
+separately for each run.
 """
 
 from __future__ import annotations
@@ -114,9 +115,13 @@ def _get_unqualified_name(node: ast.expr | None) -> str:
 def check_step_on_local_node(context: StepExecutionContext, node: LocalNode, writes: PreviewWrites) -> None:
     """Raise `StepRefused` if a step could overwrite production data while running on a local node that has a policy.
 
-    Such a step returns no value, or has an IO manager that may write outside the directories of the node and the
-    Dagster instance. Asset checks, observations, and intermediate values in files are allowed. Every step is allowed if
-    `writes` is `allow`.
+    A step is refused if either of these is true:
+
+    - Its function returns no value, and so presumably writes data directly.
+    - Its IO manager may write somewhere other than the node's directory or the Dagster instance's directory.
+
+    Asset checks, Dagster observations, and intermediate values in files are allowed. Every step is allowed if `writes`
+    (the `preview_writes` option of `govern`) is `allow`.
     """
     if not is_listening(node.home):
         context.log.info(
@@ -137,10 +142,11 @@ def check_step_on_local_node(context: StepExecutionContext, node: LocalNode, wri
 
 
 def _describe_unsafe_writer(context: StepExecutionContext, node: LocalNode) -> str:
-    """Describe the part of a step that may write to production's location, or return an empty string if none does.
+    """Return a phrase, such as "its function", for the part of a step that could overwrite production data.
 
-    Only file and in-memory IO managers are safe, and an asset's files must be in the directory of the node or the
-    Dagster instance. A function that returns no value is never safe, unless it only runs checks or observations.
+    Returns an empty string if the step is safe. Only file and in-memory IO managers are safe, and an asset's files must
+    be in the node's directory or the Dagster instance's directory. A function that returns no value is unsafe, unless
+    it only runs asset checks or Dagster observations.
     """
     outputs = [output for output in context.step.step_outputs if output.properties.asset_check_key is None]
     only_checks = bool(context.step.step_outputs) and not outputs

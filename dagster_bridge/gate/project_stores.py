@@ -140,16 +140,18 @@ class ProjectStores:
     ) -> object:
         """Load an input, and compare each partition with its record if the step must verify the input.
 
-        - A database or Spark table is hashed in place. `EngineInput.verify_before_load` returns whether the input is
-          such a table, and raises on a mismatch. If neither the IO manager nor a declaration locates the table, it is
-          loaded unverified.
-        - Comity's IO managers (`VerifyingIOManager`) verify their own tables in `load_input`. They store other values
-          in the files of a fallback IO manager. Those files are verified here, even with `unbound_reads="allow"`.
+        How the input is verified depends on where it is stored:
+
+        - A database or Spark table is hashed in place by `EngineInput.verify_before_load`. That method raises on a
+          mismatch, and returns false for other kinds of input. If neither the IO manager nor a declared location says
+          where the table is, the table is loaded unverified.
+        - Comity's IO managers (`VerifyingIOManager`) verify their own tables in `load_input`. They store non-tabular
+          values in files, which are verified here, even with `unbound_reads="allow"`.
         - Any other input is hashed as its IO manager stores it: as a Delta or Iceberg table, a file, or the loaded
           value.
 
-        Despite its name, `LakeInput.load` loads any kind of input through the IO manager. It rechecks only Delta and
-        Iceberg tables after loading.
+        Inputs of the last kind are loaded with `LakeInput.load`, which is not limited to Delta and Iceberg tables.
+        However, only those tables are checked again after loading.
         """
         if step is None:
             return manager.load_input(context)
@@ -218,7 +220,11 @@ class ProjectStores:
         return lake.load()
 
     def redact_for_log(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
-        """Inspect an output, and strip its metadata and tags if the step has seen sealed or withheld values."""
+        """Return an output as Dagster may log it, without metadata or tags if the step has seen protected values.
+
+        Protected values are those that are sealed or withheld. The output is first scanned for copies of classified
+        columns, because finding one can make the permit stricter.
+        """
         step = cast("Gate", gate).get_governed_step(context)
         with wrap_as_io_manager_errors(context, output.output_name), raise_as_dagster_failures():
             output = cast("Gate", gate).inspect_output(context, output)
@@ -243,13 +249,13 @@ class ProjectStores:
     ) -> dg.Output[Any]:
         """Remove withheld data from an output's value before one of the project's own IO managers receives it.
 
-        An output is returned unchanged if it has no permit or no value, is a database or Spark table, or goes to one of
-        Comity's stores.
+        The output is returned unchanged if it has no permit, has no value, is a database or Spark table, or goes to one
+        of Comity's IO managers.
 
         Raises:
-            WriteRefused: if the output can't be made to comply with its permit, isolated when required, or fitted to
-                the existing table. Also raised if a required digest or subject index can't be created, the code has
-                changed, or a blocking check failed.
+            WriteRefused: if the output can't comply with its permit, doesn't fit the existing table, or can't be kept
+                out of production when that is required. Also raised if a required digest or index of person IDs can't
+                be created, the code has changed, or a blocking asset check failed.
         """
         step, key = _get_step_and_asset_key(gate, context, output)
         if step is None or key is None:
@@ -357,13 +363,14 @@ class ProjectStores:
     def _record_stored_output(
         self, step: GovernedStep, context: dg.OutputContext, key: dg.AssetKey, output: dg.Output[Any]
     ) -> None:
-        """Check and record the data that dbt, the function, or one of the project's own IO managers has stored.
+        """Check and record the data that dbt, the asset's function, or one of the project's IO managers has stored.
 
-        Refused data remains in the store. An allowed output that has no digest gets no record if the node can't record
-        such outputs.
+        If the data is refused, it still remains in the store. If the data is allowed but has no digest, it is recorded
+        only if the node supports records without a digest.
 
         Raises:
-            WriteRefused: if the data exceeds the permit, or lacks a digest that `unbound_writes` requires.
+            WriteRefused: if the data contains more than the permit allows, or it has no digest and the `unbound_writes`
+                option requires one.
         """
         step_context = context.step_context
         manager = _get_storing_manager(step_context, key, output)
@@ -408,9 +415,10 @@ class ProjectStores:
 def _prepare_directly_written_output(
     step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]
 ) -> InPlaceOutputWriter:
-    """Prepare an output that dbt or the function has already stored, so that it can be checked and recorded.
+    """Prepare an output that dbt or the asset's function has already stored, so that it can be checked and recorded.
 
-    A restricted dbt model that another program built is refused.
+    If an external program such as dbt Cloud built a dbt model, Comity could not enforce the permit on it. Such a model
+    is refused if its permit is restricted.
     """
     name = get_step_asset_id(context, key)
     stored_output = cast("InPlaceOutputWriter", ManagedOutput(step, context, key, None, output))
@@ -453,7 +461,11 @@ def _report_versions(
 
 
 def _check_declared_path(under_permit: OutputUnderPermit, value: object) -> None:
-    """Refuse an output for Comity's IO manager if its declared path also contains a table that exceeds the permit."""
+    """Refuse an output if a table at its declared path contains more than the permit allows.
+
+    This is for outputs that go to one of Comity's IO managers, in case the asset's function also wrote to that path
+    directly.
+    """
     if under_permit.location is None or callable(under_permit.location) or isinstance(value, WrittenFile):
         return
     path = resolve_declared_location(under_permit.location, under_permit.permitted.partition)

@@ -93,10 +93,10 @@ class StepResultInspector:
             raise self._build_refusal(text, CodedReason("metadata_reserved", {"key": reserved_keys[0]}))
 
     def _check_self_reported_materialization(self, key: dg.AssetKey) -> None:
-        """Refuse a materialization that a function reports directly, if the step has a permit or the asset is governed.
+        """Refuse a materialization event that a step's function reports itself instead of returning as an output.
 
-        Without a permit, the report is accepted if the node has no list of governed assets, or the asset is in audit
-        mode.
+        If the step has a permit, the event is always refused. Otherwise, the event is accepted if the asset is
+        ungoverned, the asset is in audit mode, or the node has no list of governed assets.
         """
         step, name = self.step, get_step_asset_id(self.context, key)
         if step is not None and step.has_permit:

@@ -1,6 +1,7 @@
-"""Restricts a value before a project's IO manager stores it, then reads the table back to check older rows.
+"""Applies a permit to a value before a project's IO manager stores it, then reads the stored table back.
 
-If the value has a built-in Python type and the permit imposes no limits, neither pandas nor pyarrow is required.
+The table is read back because it may still contain rows from earlier runs, which must also comply with the permit. If
+the value has a built-in Python type and the permit imposes no limits, this module works without pandas or pyarrow.
 """
 
 from __future__ import annotations
@@ -51,12 +52,11 @@ def restrict_value_for_store(
     under_permit: OutputUnderPermit,
     lakes: Sequence[LakeOutput],
 ) -> tuple[Any, ValueSummary]:
-    """Apply the permit to an output's value, and return the value for the IO manager along with a summary of it.
+    """Apply the permit to an output's value, and return the value to store and a summary of its rows and columns.
 
     Raises:
         `UnwritableError`: if the value can't be restricted in the same way for all partitions, or doesn't fit the
-            existing table. For Delta or Iceberg partitions (`lakes`), also if retained older rows would violate the
-            permit.
+            existing table. Also raised if a Delta or Iceberg table would retain older rows that violate the permit.
     """
     value, had_data = output.value, may_retain_existing_files(manager, context, output)
     if value.__class__.__module__ == "builtins" and not (
@@ -129,9 +129,11 @@ def _read_back_and_check(
 ) -> MeasuredVersion:
     """Hash a stored partition and check all of it against the permit, because a store may retain older rows.
 
-    If there may be older rows but Comity can't read a table, the result lists no rows or columns. If a policy withholds
-    data or lists the allowed columns (`OutputUnderPermit.is_strict`), such an output is refused, unless the IO manager
-    is write-only.
+    The store may have older rows in a form that Comity can't read as a table. In that case:
+
+    - If a policy withholds data or lists the allowed columns (`OutputUnderPermit.is_strict`), the output is refused.
+      Write-only IO managers are exempt.
+    - Otherwise, the returned measurement has no row count or column names.
 
     Raises the same errors as `measure_stored_partition`.
     """
@@ -196,9 +198,10 @@ def _inspect_stored_table(
     paths: Mapping[str, Any] | None,
     partition: str,
 ) -> tuple[InspectedTable | None, str]:
-    """Return the table that is currently stored, or `None` and the reason why Comity can't read a table.
+    """Read the table that an IO manager currently stores, and return it with the reason to report on failure.
 
-    `loaded` is `UNREAD` if the files were hashed without being loaded.
+    The table is `None` if Comity can't read one. The `loaded` argument is the value that the IO manager loaded, or the
+    placeholder `UNREAD` if the files were hashed without being loaded.
     """
     from comity.steps.tables.table_inspection import inspect_table_value
 
@@ -242,9 +245,9 @@ def _inspect_table_with_spark(
 def _inspect_table_files(
     manager: Any, input_context: dg.InputContext, path: Any
 ) -> tuple[InspectedTable | None, str]:
-    """Return the table in an IO manager's files, and the reason to report if no table can be read.
+    """Read the table in an IO manager's files, and return it with the reason to report on failure.
 
-    The reason is empty if the IO manager is write-only.
+    The table is `None` if Comity can't read one. The reason is empty if the IO manager is write-only.
     """
     from comity.steps.tables.table_inspection import inspect_table_path, inspect_table_value
 

@@ -1,7 +1,8 @@
-"""Collects the data subjects (the people in a `comity/subject` column) of a value for a project's own store.
+"""Collects the person IDs in an output's `comity/subject` column, before the project's own store writes it.
 
-An asset whose subjects can't be indexed is refused. Comity's own stores collect the subjects when they read back a
-staged version (`steps/storage/declared_columns.py`).
+Comity builds an index from these IDs, to find the versions that contain a given person. If an asset declares the column
+but the IDs can't be collected, the asset is refused. Comity's own stores collect the IDs elsewhere, when they read back
+a new version before committing it (`steps/storage/declared_columns.py`).
 """
 
 from __future__ import annotations
@@ -56,7 +57,10 @@ def require_no_subject_column(
 
 
 def warn_subjects_not_indexed(context: StepExecutionContext, output_name: str) -> None:
-    """Warn that no subject index is created if an output without a permit declares a `comity/subject` column."""
+    """Log a warning if an output declares a `comity/subject` column, but is being written without a permit.
+
+    Without a permit, Comity doesn't index the person IDs in that column.
+    """
     key = context.step.step_output_named(output_name).properties.asset_key
     if key is not None and SUBJECT in get_asset_metadata(context, key):
         text = "Comity: No subject index was created for %s, because no policy is enforced for it."
@@ -66,14 +70,14 @@ def warn_subjects_not_indexed(context: StepExecutionContext, output_name: str) -
 def collect_output_subjects(
     context: StepExecutionContext, key: dg.AssetKey, value: object, *, preserve_type: bool
 ) -> tuple[object, dict[str, SubjectSet]]:
-    """Return the value to store and, if the asset declares a `comity/subject` column, the people in each partition.
+    """Return the value to store, and the person IDs in each partition if the asset has a `comity/subject` column.
 
-    A lazy query is executed once here, so that the stored value and the subject index are based on the same rows.
+    A lazy query is executed once here, so that the stored value and the IDs come from the same rows.
 
     Raises:
-        `UnwritableError`: if the value is not a table, can't be split into its partitions, or has no subjects. Also
-            raised for a pandas-on-Spark DataFrame, or a DuckDB relation that the store must receive as a relation
-            (`preserve_type`).
+        `UnwritableError`: if the value is not a table, can't be split into its partitions, or has no person IDs. Also
+            raised for a pandas-on-Spark DataFrame, and for a DuckDB relation if `preserve_type` forbids converting it
+            to another type.
     """
     column, partitions = (
         get_subject_column(get_asset_metadata(context, key)),

@@ -1,8 +1,8 @@
-"""Rewrites definitions for trial runs under `comity dev` or a local node, isolating results from production.
+"""Rewrites Dagster definitions for trial runs under `comity dev` or a local node, to keep results out of production.
 
-These development nodes have no lineage for the data that a project only reads, so those assets get names that no policy
-covers. Steps read made-up samples in place of partners' assets. A trial run never reads a partner's real data, because
-the partner hasn't been asked for consent.
+A development node has no lineage for external assets, which the project reads but doesn't materialize. Those assets are
+therefore renamed so that no policy covers them. Partners' assets are replaced with made-up samples. A trial run never
+reads a partner's real data, because the partner hasn't been asked for consent.
 """
 
 from __future__ import annotations
@@ -46,12 +46,13 @@ _SAMPLE_OF: Final = "comity/sample_of"
 def adapt_for_trial_run(
     definitions: dg.Definitions, manager: object, external_domain: str, keys: Collection[str] = (IO_MANAGER,)
 ) -> dg.Definitions:
-    """Return definitions for a local trial run, with a replacement IO manager and external assets renamed.
+    """Return definitions for a local trial run, with the IO manager replaced and external assets renamed.
 
     Args:
-        external_domain: The domain under which to name the assets that the project only reads. If it is empty, those
-            assets are unchanged.
-        keys: The resource keys under which `manager` replaces the project's IO manager.
+        manager: The IO manager to use instead of the project's.
+        external_domain: The domain name to prefix to the IDs of external assets, which the project reads but doesn't
+            materialize. If it is empty, those assets are unchanged.
+        keys: The resource keys to which `manager` is assigned.
     """
     resources = dict(definitions.resources or {})
     moved_keys = {key: EXTERNAL_MANAGER + key.removeprefix(IO_MANAGER) for key in keys if key in resources}
@@ -114,10 +115,10 @@ def rebuild_definitions(
 def _rename_external_assets(
     definitions: dg.Definitions, external_domain: str, moved_keys: Mapping[str, str]
 ) -> Iterator[Any]:
-    """Yield the project's assets, with external assets renamed into `external_domain`, which no policy covers.
+    """Yield the project's assets, prefixing each external asset's ID with a domain that no policy covers.
 
-    Only the project's own IO managers can load the external assets. `moved_keys` maps the original key of each such IO
-    manager to its new key.
+    `external_domain` is that domain. External assets must still be loaded by the project's own IO managers, which a
+    trial run moves to new resource keys. `moved_keys` maps each original resource key to its new key.
     """
 
     def rename_external_spec(spec: dg.AssetSpec) -> dg.AssetSpec:
@@ -156,7 +157,8 @@ def _build_external_metadata(external_domain: str, key: dg.AssetKey) -> dict[str
 class SampleIOManager(dg.IOManager):
     """An IO manager that reads sample data for a partner's asset from `<folder>/<member>/<path>.csv` or `.parquet`.
 
-    If `prerequisite` describes something that the user must do first, every read fails with that advice.
+    The optional `prerequisite` argument is a message that tells the user what to set up first. If it is given, every
+    read fails with that message.
     """
 
     def __init__(self, folder: Path, prerequisite: str = "") -> None:
@@ -212,10 +214,15 @@ class SampleIOManager(dg.IOManager):
 
 
 def _substitute_sample_assets(definitions: dg.Definitions) -> list[Any] | None:
-    """Return the project's assets with each partner asset replaced by a sample placeholder.
+    """Return the project's assets with each partner asset replaced by a placeholder that reads sample data.
 
-    Partner assets are those whose metadata contains a partner's asset ID, and the undefined inputs `<member>/<path>`
-    that `partner_assets` would have defined. Returns `None` if there are no partner assets.
+    Two kinds of asset are replaced:
+
+    - assets whose metadata contains a partner's asset ID, and
+    - inputs that aren't defined anywhere, but have a key of the form `<member>/<path>`, as `partner_assets` would give
+      them.
+
+    Returns `None` if there are no partner assets.
     """
     assets: list[Any] = [*(definitions.assets or ())]
     partner_specs = [

@@ -21,8 +21,8 @@ StrippedResult: TypeAlias = tuple[object, int]
 def strip_result_metadata(result: object) -> StrippedResult:
     """Strip the metadata from a function's result, and return the result and the number of entries removed.
 
-    The data version is retained, because Dagster needs it to detect stale assets, and so is whether a check passed. An
-    output's own metadata is retained until `strip_output_metadata` is called.
+    A check's pass or fail status is retained. So is the data version, which Dagster needs to detect stale assets. If
+    the result is an output, its own metadata is removed later, by `strip_output_metadata`.
     """
     original: Any = result
     if isinstance(result, dg.MaterializeResult):

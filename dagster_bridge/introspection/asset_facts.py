@@ -1,7 +1,7 @@
 """Reads outputs, inputs, and partitions from Dagster's asset graph, and parses metadata such as `comity/subject`.
 
-The run launcher submits a step's intent ahead of time. The step must describe itself with exactly the same facts in
-order to find that intent.
+The run launcher uses this information to submit a step's intent before the run starts. The running step must later
+derive exactly the same information, or it won't find that intent.
 """
 
 from __future__ import annotations
@@ -87,9 +87,9 @@ def get_asset_id_from_graph(graph: AssetGraph, key: dg.AssetKey) -> str:
 def collect_output_and_upstream_ids(
     graph: AssetGraph, outputs: Collection[dg.AssetKey], input_keys: Iterable[dg.AssetKey] = ()
 ) -> tuple[frozenset[str], frozenset[str]]:
-    """Return the IDs of the `outputs` assets, and the IDs of all their ancestors together with `input_keys`.
+    """Return two sets of asset IDs: one for the assets in `outputs`, and one for everything upstream of them.
 
-    No size limit applies.
+    The upstream set also includes the assets in `input_keys`. Neither set is limited in size.
 
     Raises:
         `ConfigError`: if a partner's asset has no valid ID.
@@ -119,9 +119,10 @@ def is_virtual(graph: AssetGraph, key: dg.AssetKey) -> bool:
 
 
 def trace_view_sources(graph: AssetGraph, key: dg.AssetKey) -> tuple[set[dg.AssetKey], set[dg.AssetKey]]:
-    """Follow a dbt view upstream, and return the views that it is built from and all assets that those views read.
+    """Trace a dbt view upstream through other views, and return two sets of asset keys.
 
-    The first set includes the asset itself. Both sets are empty if the asset is not a dbt view.
+    The first set contains the view and the views that it is built from. The second contains every asset that those
+    views read. Both sets are empty if the asset is not a dbt view.
     """
     full_graph: AssetGraph = getattr(graph, "source_asset_graph", graph)
     views, sources, pending = set[dg.AssetKey](), set[dg.AssetKey](), {key}
@@ -134,7 +135,10 @@ def trace_view_sources(graph: AssetGraph, key: dg.AssetKey) -> tuple[set[dg.Asse
 
 
 def _is_dbt_view(graph: AssetGraph, key: dg.AssetKey) -> bool:
-    """Check whether an asset is a dbt view. Other virtual assets declare their location, so readers can verify them."""
+    """Check whether an asset is a dbt view.
+
+    Other kinds of virtual asset don't count. They declare a location, where a step that reads them can verify the data.
+    """
     kind = graph.get(key).metadata.get(_DBT_MATERIALIZATION) if graph.has(key) else None
     return bool(getattr(kind, "value", kind) == "view")
 
@@ -142,7 +146,10 @@ def _is_dbt_view(graph: AssetGraph, key: dg.AssetKey) -> bool:
 def _require_view_sources_declared(
     step_label: str, graph: AssetGraph, input_keys: Collection[dg.AssetKey]
 ) -> None:
-    """Raise `ConfigError` if a step reads a virtual asset that no step materializes, without listing its sources."""
+    """Raise `ConfigError` if a step reads a view without also listing the view's upstream assets as inputs.
+
+    This applies only to virtual assets (views) that no step materializes.
+    """
     # Use the full graph, because a job's graph contains only the job's assets and their parents.
     full_graph: AssetGraph = getattr(graph, "source_asset_graph", graph)
     for key in input_keys:

@@ -69,8 +69,8 @@ def get_dbt_schema(metadata: Mapping[str, Any]) -> str:
 def find_dbt_writes(metadata: Mapping[str, Any], *, is_restricted: bool = False) -> list[DirectWrite]:
     """Find the ways in which a dbt model writes files: through its materialization, hooks, macros, or Python code.
 
-    If `is_restricted` is true, skip files that contain only the model's own table, to which Comity has applied the
-    permit.
+    Pass `is_restricted=True` if Comity has applied the permit to the model's table. Writes that only copy that table to
+    a file are then ignored.
     """
     model = get_dbt_node(metadata)
     config, path = model.get("config", {}), model.get("original_file_path") or ""
@@ -98,7 +98,10 @@ def _read_macros(manifest: Any, model: Any) -> Iterator[str]:
 
 
 def suggest_export_in_step(context: StepExecutionContext, key: dg.AssetKey) -> str:
-    """Return the reason why the location of a step's output asset suggests an export, or `""` if it doesn't."""
+    """Return the reason why a step's output asset looks like an export, or `""` if it doesn't.
+
+    The guess is based on the asset's key, its Dagster group, and its dbt folder and schema.
+    """
     node = context.job_def.asset_layer.asset_graph.get(key)
     folder, schema = get_dbt_folder(node.metadata), get_dbt_schema(node.metadata)
     return suggest_export("/".join(key.path), group=node.group_name or "", folder=folder, schema=schema)
@@ -114,10 +117,10 @@ class ExportHints:
     """Weak evidence that a project's assets are exported, which can cause a warning but never blocks a step.
 
     Attributes:
-        terminal_assets: the assets that no other asset reads. A file that such an asset writes is meant for someone
-            else.
-        consumed_assets: the names of the other assets that the project materializes.
-        managers: the IO manager key of each asset whose storage other parties may be able to read.
+        terminal_assets: the assets that no other asset reads. If such an asset writes a file, the file is presumably
+            meant for use outside the project.
+        consumed_assets: the names of the assets that the project materializes and that another asset reads.
+        managers: the IO manager key of each asset whose storage may be readable by other parties.
     """
 
     terminal_assets: frozenset[dg.AssetKey] = frozenset()

@@ -1,8 +1,11 @@
 """Passes the options of `govern` to the run launcher through a code location's metadata.
 
-The launcher needs these options to send the same intents that the gate (the permit check before each step) will send.
-`govern` adds them to the metadata of the definitions, which other processes can read but the Dagster UI doesn't show.
-The code server process measures its own code and environment, and each step measures its own process again.
+The launcher sends each step's intent before the run starts, and needs these options to build the same intent as the
+step itself will. `govern` adds the options to the metadata of the definitions, which other processes can read but the
+Dagster UI doesn't show.
+
+The code hash and package list in that metadata describe Dagster's code server process. Each step computes them again
+for its own process.
 """
 
 from __future__ import annotations
@@ -30,12 +33,12 @@ this size, the launcher sends no intents, and each step sends its own intent whe
 
 
 class GateFacts(msgspec.Struct, frozen=True):
-    """The options that a code location's steps use when they send intents to the node.
+    """The `govern` settings that the run launcher needs in order to send the same intents as the steps would.
 
     Attributes:
-        asks_at_step: whether only the steps, and not the launcher, can send intents, for example because the gate signs
-            its own ticket for each run.
-        stores: for each asset, whether its store can restore the version that preceded an invalidated version.
+        asks_at_step: whether the launcher must leave it to the steps to send intents, for example because the steps
+            sign their own launch ticket for each run.
+        stores: for each asset, whether its store can roll back an invalidated version.
         purposes: the purpose of each asset that declares one.
         unseen: the assets whose declared columns Comity cannot check.
         pooled: the assets that are results of pooled queries.

@@ -146,7 +146,10 @@ def create_replacement_run(
     planned: tuple[Any, Any],
     graph: Any,
 ) -> None:
-    """Create a child run that replaces `run`, without submitting it. `planned` comes from `plan_subset_job`."""
+    """Create a child run that replaces `run`, without submitting the child.
+
+    `planned` is the child's job and execution plan, as returned by `plan_subset_job`.
+    """
     job, plan = planned
     root = run.root_run_id or run.run_id
     # The cast is needed because Dagster doesn't annotate this method's parameters.
@@ -198,9 +201,11 @@ def requeue_run(instance: dg.DagsterInstance, run: dg.DagsterRun) -> None:
 
 
 def build_no_retry_tags(run: dg.DagsterRun, tag: str, value: str) -> dict[str, str]:
-    """Return tags that set a retry tag to `value` and save its previous value, so that a refused run isn't retried.
+    """Return the tags that stop Dagster from retrying a refused run.
 
-    Dagster copies all tags to a re-execution. If the re-execution is permitted, the saved value restores its retries.
+    One is the Dagster retry tag `tag`, set to `value`. The other is a backup of that tag's previous value. Dagster
+    copies all tags to a re-execution, so the backup lets Comity restore the retry setting if a re-execution is
+    permitted.
     """
     backup_tag = _BACKUP_TAGS[tag]
     return {tag: value, backup_tag: run.tags.get(backup_tag, run.tags.get(tag, ""))}
@@ -256,7 +261,10 @@ def list_oldest_runs(
 def list_in_progress_run_ids(
     instance: dg.DagsterInstance, released_tags: Mapping[str, str], limit: int
 ) -> list[str]:
-    """Return the IDs of unfinished runs that have left the queue, and of queued runs that have `released_tags`."""
+    """Return the IDs of the unfinished runs that have left the queue or are free to leave it.
+
+    A queued run is free to leave if it has all of the tags in `released_tags`.
+    """
     dequeued_statuses = [status for status in ACTIVE_STATUSES if status != dg.DagsterRunStatus.QUEUED]
     started = instance.get_run_ids(dg.RunsFilter(statuses=dequeued_statuses), limit=limit)
     released_filter = dg.RunsFilter(statuses=[dg.DagsterRunStatus.QUEUED], tags=dict(released_tags))
@@ -289,10 +297,10 @@ def with_queue_hold(config: RunQueueConfig, key: str, value: str) -> RunQueueCon
 
 
 def add_hold_to_settings(instance: dg.DagsterInstance, key: str, value: str) -> None:
-    """Modify the instance's concurrency settings so that they also keep runs with the tag `key=value` in the queue.
+    """Modify the instance's concurrency settings so that runs with the tag `key=value` stay in the queue.
 
-    If `concurrency` in dagster.yaml has tag limits, Dagster uses those instead of the queue's limits. It rereads them
-    each time after it requests the queue's configuration.
+    Changing the queue's own configuration isn't always enough, because tag limits under `concurrency` in dagster.yaml
+    override it. Dagster rereads those limits after every request for the queue's configuration.
     """
     runs: dict[str, Any] = instance.get_settings("concurrency").get("runs", {})
     if _TAG_LIMITS in runs:

@@ -461,11 +461,11 @@ def patch_function(owner: Any, name: str) -> Callable[[Callable[..., Any]], None
 
 
 def install_step_hooks(stores: StorageHooks) -> None:
-    """Patch Dagster so that each governed step's gate sees what the step loads, stores, and reports, and how it fails.
+    """Patch Dagster so that Comity can intercept each governed step's inputs, outputs, events, and failures.
 
-    IO managers can be of any class, and are known only once a run resolves its resources. The patches therefore target
-    the single function through which Dagster loads every input, and the one through which it stores every output. Steps
-    without a gate are unaffected.
+    IO managers can't be patched individually, because they can be of any class and are known only once a run resolves
+    its resources. The patches instead target the two functions through which Dagster loads every input and stores every
+    output. Steps that were not passed to `govern` are unaffected.
     """
 
     @patch_function(plan_inputs, LOAD_INPUT)

@@ -75,7 +75,8 @@ class PlannedStep:
     def to_dry_run_step(self, purpose: str) -> LaunchStepSpec:
         """Convert this step to a `LaunchStepSpec` that a dry run can evaluate before the step's inputs exist.
 
-        It uses `external_inputs` in place of the real inputs.
+        Each input that the same run has yet to produce is replaced by the assets that it will be derived from (see
+        `external_inputs`).
         """
         return LaunchStepSpec(
             self.name, list(self.outputs), list(self.external_inputs), self.is_indivisible, purpose
@@ -124,7 +125,7 @@ def read_launch_facts(
 ) -> LaunchFacts | None:
     """Return the planned steps and partitions of a run, or `None` if the run materializes no assets.
 
-    The last three parameters come from `GateFacts`.
+    `stores`, `unchecked_assets`, and `pooled` come from the code location's `govern` settings (`GateFacts`).
 
     Raises:
         `ConfigError`: if a partition doesn't exist, a partner's asset has no valid ID, or there are more partitions
@@ -232,7 +233,11 @@ def _read_run_partitions(
 
 
 def _sort_topologically(steps: list[PlannedStep]) -> tuple[PlannedStep, ...]:
-    """Sort steps so that each follows the producers of its inputs, and fill in their in-run and external inputs."""
+    """Sort a run's steps so that each comes after the steps that produce its inputs.
+
+    The returned steps also record which of their inputs the run itself produces (`in_run_inputs`), and which data from
+    outside the run they depend on (`external_inputs`).
+    """
     producers: dict[AssetPartitionKey, PlannedStep] = {
         slot: step for step in steps for slot in step.output_partitions
     }

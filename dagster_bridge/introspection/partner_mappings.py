@@ -1,7 +1,8 @@
 """Rejects partition mappings that could silently load the wrong partitions of a partner's asset.
 
-If a writer does not report its partitioning, `partner_assets` declares the existing keys as static partitions. Dagster
-then matches partitions by key, so the month `2024-02-01` would load only the day `2024-02-01`.
+If a partner doesn't report how an asset is partitioned, `partner_assets` declares the existing keys as static
+partitions, which Dagster matches by key alone. For example, if a monthly asset reads a partner's daily asset, its
+partition `2024-02-01` would load only February 1 instead of the whole month.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ _STRUCTURED_MAPPINGS: Final = (dg.TimeWindowPartitionMapping, dg.MultiPartitionM
 
 
 def has_unknown_partitioning(graph: AssetGraph, key: dg.AssetKey) -> bool:
-    """Check whether a partner's asset has no reported partitioning, only the keys that `partner_assets` found."""
+    """Check whether an asset's partitions were guessed, because the partner that writes it didn't report them.
+
+    In that case, `partner_assets` declares the keys that it found as static partitions.
+    """
     if not graph.has(key) or PARTITIONING not in graph.get(key).metadata:
         return False
     return isinstance(graph.get(key).partitions_def, dg.StaticPartitionsDefinition)
@@ -43,7 +47,10 @@ def has_unknown_partitioning(graph: AssetGraph, key: dg.AssetKey) -> bool:
 def require_safe_mappings(
     graph: AssetGraph, outputs: Iterable[dg.AssetKey], partitions: Collection[str]
 ) -> None:
-    """Raise `ConfigError` if it is unclear which partitions of a partner's asset the `outputs` must read."""
+    """Raise `ConfigError` if it is unclear which partitions of a partner's asset a step must read.
+
+    Every parent of the assets in `outputs` is checked.
+    """
     for child in outputs:
         for parent in graph.get(child).parent_keys:
             if problem := _explain_unsafe_mapping(graph, child, parent, partitions):

@@ -25,7 +25,10 @@ def register_pooled_function(function: Callable[[], Any]) -> Callable[[], Any]:
 
 
 def is_pooled_op(op: object) -> bool:
-    """Check whether an op is governed, and its gate directly wraps the registered function of a pooled asset."""
+    """Check whether an op is governed and was created by `pooled_asset`.
+
+    Comity's permit check must wrap the registered function directly, with no other wrapper in between.
+    """
     if not isinstance(op, dg.OpDefinition) or get_op_gate(op) is None:
         return False
     return id(getattr(get_op_function(op), "__wrapped__", None)) in _POOLED_FUNCTIONS

@@ -145,7 +145,7 @@ def get_partition_paths(
 
 
 def may_retain_existing_files(manager: object, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
-    """Check whether an output already has files whose contents its IO manager might partly retain on write."""
+    """Check whether an output already has files, and its IO manager might keep some of their data when it writes."""
     if not isinstance(manager, UPathIOManager) or is_overwriting_manager(manager):
         return False
     paths = (
@@ -182,7 +182,9 @@ def is_database_manager(manager: object) -> bool:
 def inspect_existing_table(
     manager: Any, context: StepExecutionContext, output: dg.Output[Any], withheld: Sequence[str]
 ) -> ExistingTable | None:
-    """Describe the table that an IO manager is about to write to, or return `None` if no table will be retained.
+    """Describe the existing table that an IO manager is about to write to.
+
+    Returns `None` if there is no such table, or if the write won't reuse it.
 
     Raises:
         `UnwritableError`: if the table's existence or columns can't be determined, or if the permit withholds a column
@@ -428,9 +430,10 @@ def hash_output_location(context: StepExecutionContext, output_name: str, manage
 def find_latest_metadata_value(
     context: StepExecutionContext, key: dg.AssetKey, name: str, without: str
 ) -> object:
-    """Return the metadata value `name` from the asset's latest materialization that has that key.
+    """Return a metadata value from the most recent materialization of an asset that has the metadata key `name`.
 
-    Materializations that have the metadata key `without` are skipped. Returns `None` if nothing matches.
+    A materialization is skipped if it also has the key given in the `without` argument. Returns `None` if nothing
+    matches.
     """
     newest = context.instance.fetch_materializations(dg.AssetRecordsFilter(key), limit=VERSIONS_MAX)
     for record in newest.records:
@@ -457,10 +460,10 @@ def is_default_manager(manager: object, instance: dg.DagsterInstance) -> bool:
 
 
 class PickledValueStore:
-    """Storage for non-tabular values, in the pickle files that Dagster's default IO manager uses for an instance.
+    """Storage for non-tabular values, in the same pickle files that Dagster's default IO manager uses.
 
-    Dagster stores an asset in these files if the asset specifies no IO manager, so the asset's value remains available
-    after it switches to one of Comity's IO managers.
+    Because the files are the same, an asset's existing value remains available when the asset switches from the default
+    IO manager to one of Comity's IO managers.
     """
 
     def __init__(self, instance: dg.DagsterInstance) -> None:
@@ -489,7 +492,7 @@ LoadFunction: TypeAlias = Callable[[dg.IOManager, dg.InputContext], object]
 
 
 class _LoadOnlyManager(dg.IOManager):
-    """A read-only IO manager that loads inputs by calling a function with one of the project's IO managers."""
+    """A read-only wrapper around a project's IO manager that hands each load to a custom function."""
 
     def __init__(self, manager: dg.IOManager, load: LoadFunction) -> None:
         self._manager, self._load = manager, load
@@ -524,9 +527,9 @@ class AssetLoader(AssetValueLoader):
 def iter_sibling_op_inputs(
     context: StepExecutionContext,
 ) -> Iterator[tuple[dg.AssetKey, Callable[[str], object]]]:
-    """Yield the inputs of an op's enclosing graph that are loaded only by the graph's other ops.
+    """Yield the inputs of a graph-backed asset that the current op doesn't load, but another op in the graph does.
 
-    Each asset key is paired with a function that loads one partition of that asset.
+    Each item is an asset key and a function that loads one partition of that asset.
     """
     assets = context.assets_def
     if assets is None or context.node_handle.parent is None:

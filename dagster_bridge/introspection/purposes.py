@@ -72,7 +72,7 @@ def collect_purposes(definitions: dg.Definitions, default: str) -> PurposeResolv
 
 
 def _iter_declared_purposes(assets: dg.AssetsDefinition) -> Iterator[tuple[str, str]]:
-    """Yield each purpose declared on a function or its assets, preceded by a description of where it is declared."""
+    """Yield `(where, purpose)` for each purpose in an op's tags or in its assets' metadata and tags."""
     locations: list[tuple[str, Mapping[str, Any]]] = [("op's tags", assets.node_def.tags)]
     for key, spec in assets.specs_by_key.items():
         locations += [(f"metadata of {key.to_user_string()}", spec.metadata)]

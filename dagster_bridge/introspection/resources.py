@@ -19,9 +19,10 @@ from comity.steps.engines.table import Table
 
 
 def bind_connection_resource(table: Table, scope: StepExecutionContext | dg.Definitions) -> Table:
-    """Return a table whose connection opens the Dagster resource that `table` refers to.
+    """Return a copy of a `comity.Table` that can open the Dagster resource given as its connection.
 
-    `scope` is the running step's context, or the project's definitions outside of a run.
+    A table with any other kind of connection is returned unchanged. `scope` is where resources are looked up: the
+    running step's context or, outside of a run, the project's definitions.
     """
     source: Any = table.connection
     if isinstance(source, dg.ConfigurableResource):

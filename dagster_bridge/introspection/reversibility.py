@@ -1,8 +1,8 @@
 """Determines whether each asset's IO manager can roll back an invalidated version.
 
-The node receives this information before it decides. It is read once from the definitions, so that a step and its run
-launcher report the same thing. Per-run resource configuration is ignored. If nothing is known about an asset's store,
-its versions can't be rolled back or written in isolation from readers.
+The node receives this information before it decides on a step. The information is read once from the definitions,
+ignoring per-run resource configuration, so that a step and its run launcher report the same thing. If nothing is known
+about a store, Comity assumes that it can neither roll back a version nor write one without exposing it to readers.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Carries a preview from the process that creates a Dagster run to the processes that execute its steps.
+"""Passes a preview's name from the process that creates a Dagster run to the processes that execute its steps.
 
-Environment variables don't reach Celery workers or containers, so the preview travels through Dagster's run storage:
+Environment variables don't reach Celery workers or containers, so the name travels through Dagster's run storage:
 
-1. In a preview, `govern` tags every op. Dagster stores op tags in the execution plan of each run that it creates.
+1. In a preview, `govern` tags every op with the name. Dagster stores op tags in the execution plan of each run that it
+   creates.
 2. The launch gate or the run worker copies the tag to the run before any step starts.
 3. Each step reads the run's tag.
 """
@@ -44,7 +45,10 @@ def tag_ops_with_preview(definitions: dg.Definitions, preview: str) -> None:
 def tag_run_with_preview(
     instance: dg.DagsterInstance, run: dg.DagsterRun, default: str | None = None
 ) -> None:
-    """Tag a run with the preview that the run or its parent was created in, falling back to `default`."""
+    """Tag a run with the name of the preview in which it, or its parent run, was created.
+
+    If no preview is found, the `default` argument is used as the name. A run that already has the tag is unchanged.
+    """
     if PREVIEW_TAG in run.tags:
         return
     name = next(_find_stored_previews(instance, run), default)
@@ -89,7 +93,7 @@ def resolve_preview(run: dg.DagsterRun, loaded_for: str) -> str:
 
 
 def install_preview_hooks() -> None:
-    """Make this process tag the preview runs that it orchestrates, and set `COMITY_PREVIEW` during their steps."""
+    """Patch Dagster to tag each preview run with the preview's name, and to set `COMITY_PREVIEW` during its steps."""
 
     @patch_function(context_creation_job, CREATE_EXECUTOR)
     def create_executor(create: Any, creation: Any) -> Any:

@@ -1,7 +1,7 @@
-"""Reads the facts for a running step's intent from Dagster: its assets, run config, and re-executed runs.
+"""Reads the details of a running step's intent from Dagster, such as its assets, run config, and earlier attempts.
 
-A graph-backed asset is one unit of work, however many ops it has. All of its ops report the same facts under the name
-of the outermost graph node, so Comity's node sees a single intent.
+A graph-backed asset counts as one step, however many ops it has. All of its ops report the same details under the name
+of the outermost graph, so the Comity node sees a single intent.
 """
 
 from __future__ import annotations
@@ -43,9 +43,10 @@ _ROOT_TAG: Final = "dagster/root_run_id"
 
 @dataclass(frozen=True, slots=True)
 class StepFacts:
-    """What Dagster knows about one unit of work (an op or a graph-backed asset) in one run.
+    """The information that Dagster has about one step (an op or a graph-backed asset) in one run.
 
-    Assets are identified by ID. The IDs of your organization's assets omit the member prefix.
+    Assets are identified by their Comity IDs, which have the form `<member>/<path>`. For your organization's own
+    assets, the `<member>/` prefix is omitted.
     """
 
     request: StepRequest
@@ -134,9 +135,10 @@ def get_step_outputs_and_ancestors(context: StepExecutionContext) -> tuple[froze
 
 
 def _find_runs_that_started_graph(context: StepExecutionContext, resumes: Iterable[str]) -> tuple[str, ...]:
-    """Return the IDs of the runs in which earlier ops of this step's graph-backed asset may have started.
+    """Return the IDs of the runs that may already have started work on this step's graph-backed asset.
 
-    The result is empty if the step is not part of a graph, or if it is a retry that starts the graph over.
+    An earlier op in the graph may have run in the current run or, for a re-execution, in a previous run. The result is
+    empty if the step is not part of a graph, or if the step is a retry that starts the graph over.
     """
     if context.node_handle.parent is None:
         return ()
@@ -153,10 +155,11 @@ def _find_runs_that_started_graph(context: StepExecutionContext, resumes: Iterab
 
 
 def get_replaced_run_id(run: dg.DagsterRun) -> str:
-    """Return the ID of the partially refused run that `run` replaces, or an empty string if it replaces none.
+    """Return the ID of the run that `run` replaces, or an empty string if it is not a replacement.
 
-    The `comity/continues` tag alone is not proof, because Dagster copies a run's tags to its re-executions, which are
-    separate runs.
+    The launch gate creates replacement runs for the permitted part of a partially refused run, and tags them with
+    `comity/continues`. The ID of `run` is checked as well as that tag, because Dagster also copies the tag to
+    re-executions, which are not replacements.
     """
     first = run.tags.get(CONTINUES_TAG, "")
     if not first:
@@ -178,9 +181,10 @@ def hash_run_config(run: dg.DagsterRun) -> str:
 
 
 def list_reexecuted_runs(instance: dg.DagsterInstance, run: dg.DagsterRun) -> tuple[str, ...]:
-    """Return the IDs of the finished runs in a re-execution's run group, regardless of who launched them.
+    """If `run` is a re-execution, return the IDs of the finished runs in its Dagster run group.
 
-    Runs that may still be in progress are excluded, because any work that they have started still belongs to them.
+    The group consists of the original run and all of its re-executions, regardless of who launched them. Unfinished
+    runs are excluded, because a re-execution must not take over work that another run is still doing.
     """
     root, parent = run.root_run_id, run.parent_run_id
     if root is None or parent is None:
@@ -207,7 +211,7 @@ def get_check_partition(evaluation: dg.AssetCheckEvaluation) -> str:
 
 
 def iter_op_input_keys(context: StepExecutionContext, *, loaded: bool = False) -> Iterator[dg.AssetKey]:
-    """Yield the asset keys that the current op declares as inputs, excluding assets from its own definition.
+    """Yield the asset keys that the current op declares as inputs, except for assets that the op itself defines.
 
     If `loaded` is true, yield only the inputs whose values Dagster loads.
     """

@@ -96,9 +96,11 @@ KEY_PROVIDER: Final = "comity/key_of"
 
 @dataclass(frozen=True, slots=True)
 class AssetReader:
-    """The context in which an asset is read: a step in a run or, if `gate` is `None`, code outside of any run.
+    """The code that is reading an asset: either a step in a Dagster run, or code outside of any run.
 
-    `declared_inputs` contains the inputs that the step listed when it requested its permit.
+    Attributes:
+        gate: The permit check that `govern` installed on the step, or `None` outside of a run.
+        declared_inputs: The inputs that the step listed when it requested its permit.
     """
 
     gate: Gate | None
@@ -109,9 +111,10 @@ class AssetReader:
     def should_verify(self, asset: InputAsset[Any]) -> bool:
         """Check whether an asset's content must be verified against its record before use.
 
-        A partner's asset is always verified. For a step's declared inputs, the node's decision says whether to verify.
-        Other inputs that a function loads, and reads outside of a run, are verified unless the node's list of governed
-        assets shows that the asset is ungoverned.
+        - A partner's asset is always verified.
+        - An input that the step declared is verified if the node's decision on the step requires it.
+        - Any other asset is verified unless the node's list of governed assets shows that it is ungoverned. This case
+          covers undeclared inputs and code that runs outside of a Dagster run.
         """
         if is_in_test_mode():
             return False
@@ -178,7 +181,10 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     @overload
     def holds(self, value: object) -> bool: ...
     def holds(self, *given: Any, **named: Any) -> bool:
-        """Check whether a value, or any value of a given type, may be a table or a dict of tables by partition."""
+        """Check whether a value may be a table, or a dict that maps partitions to tables.
+
+        The caller can pass either the value itself or its type.
+        """
         holds: Callable[..., bool] = (
             self._may_be_tabular_value if len(given) + len(named) == 1 else self._may_be_tabular_type
         )
@@ -222,7 +228,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         return self._build_store().has_location_for(name)
 
     def described(self, value: object) -> object:
-        """Return the tables in a function's return value, including tables that the function wrote directly."""
+        """Return a function's result with each reference to a directly written table replaced by the table itself."""
         return self._build_store().resolve_written_tables(value)
 
     def beside(self, instance: dg.DagsterInstance) -> dg.IOManager:
@@ -237,11 +243,13 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     @overload
     def before_work(self, key: dg.AssetKey, outputs: Sequence[PermittedOutput], way: str) -> None: ...
     def before_work(self, *given: Any, **named: Any) -> None:
-        """Check that an asset's permitted outputs can be written, given either the step or its execution mode.
+        """Check that an asset's permitted outputs can be written.
+
+        There are two call signatures: one takes the step, and the other takes only the step's execution mode.
 
         Raises:
-            WriteRefused: if the store has no location for an output, or this release of Comity can't meet an
-                obligation in the permit.
+            WriteRefused: if the store has no location for an output, or this version of Comity can't meet an obligation
+                in the permit.
         """
         has_way = "way" in named or any(isinstance(argument, str) for argument in given)
         check: Callable[..., None] = self._check_writable_in_mode if has_way else self._check_writable_in_step
@@ -366,7 +374,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     def kept(self, context: dg.InputContext) -> MeasuredVersion:
         """Return the digest, size, and columns of a partition's current version, whether or not it matches a record.
 
-        If the result has a `seal`, its digest is only what the encrypted file claims.
+        A sealed version is not decrypted. The result then has its `seal` field set, and the digest is an unverified
+        value read from the encrypted file.
 
         Raises:
             `FileError`: if the version doesn't exist or can't be read.
@@ -394,7 +403,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         raise NotImplementedError
 
     def _get_base_folder(self) -> Path:
-        """Return the organization's own directory that contains the store."""
+        """Return the directory in which this IO manager stores your organization's own data."""
         raise NotImplementedError
 
     def _on_version_verified(
@@ -459,10 +468,10 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         return AssetReader(gate=None, step=None, home=self._resolve_node_location())
 
     def _require_governed_step(self, context: StepExecutionContext, name: str) -> GovernedStep | None:
-        """Return the current op's governed step, or `None` if the asset may be used ungoverned, as in tests.
+        """Return the current op's `GovernedStep`, or `None` if the op may write the asset without one, as in tests.
 
         Raises:
-            WriteRefused: if the definitions were not passed to `govern` and the asset may be governed.
+            WriteRefused: if a policy may cover the asset, but the definitions were not passed to `govern`.
         """
         gate = get_op_gate(context.op_def)
         if isinstance(gate, Gate):

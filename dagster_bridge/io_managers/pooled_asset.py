@@ -185,10 +185,11 @@ def _materialize_pooled_result(request: PoolOptions, coalition: str, wait_max_s:
 
 
 def _require_production_gate(context: StepExecutionContext) -> Gate:
-    """Return the step's gate, after checking that the step runs in production under an automation credential.
+    """Check that a step may run a pooled query, and return the permit check (gate) that `govern` installed on it.
 
     Raises:
-        `ConfigError`: if the step has no gate, or doesn't run as production automation.
+        `ConfigError`: if the step is not governed, doesn't run in production, or runs on behalf of a person or an agent
+            instead of under an automation credential.
     """
     gate = get_op_gate(context.op_def)
     if not isinstance(gate, Gate):

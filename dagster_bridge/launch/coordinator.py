@@ -1,11 +1,11 @@
 """Defines `GovernedRunCoordinator`, which manages held runs and recovers from interrupted launches.
 
-The coordinator releases, cancels, and times out held runs, and requeues or fails runs whose launch was interrupted. A
-held run stays in the queue and doesn't use a concurrency slot.
+A held run is one that stays in Dagster's queue, without using a concurrency slot, while it waits for a decision. The
+coordinator releases, cancels, and times out these runs. It also requeues or fails runs whose launch was interrupted.
 
-Dagster's daemon reads the queue's configuration on every iteration, and the coordinator uses that call to poll held
-runs and find interrupted launches. Each run's process also reads the configuration, but doesn't poll. Several daemons
-may do all of this concurrently.
+Dagster's daemon asks the coordinator for the queue's configuration on every iteration, and the coordinator does its
+polling during that call. When a run's own process asks for the configuration, no polling happens. It is safe for
+several daemons to poll concurrently.
 """
 
 from __future__ import annotations
@@ -106,9 +106,10 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
 
     @property
     def dequeue_interval_seconds(self) -> int:
-        """Dagster's dequeue interval setting. Reading it marks this coordinator as running in the daemon.
+        """Dagster's dequeue interval setting, which Comity also uses to detect that it is running in the daemon.
 
-        Dagster reads the setting only when it creates the queue's daemon.
+        Dagster reads this property only when it creates the run queue daemon, so a read marks this coordinator as the
+        daemon's.
         """
         self._is_in_daemon = True
         return super().dequeue_interval_seconds
@@ -144,7 +145,10 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
                 self._recover_stalled_launch(launcher, run, now)
 
     def cancel_run(self, run_id: str) -> bool:
-        """Cancel a run. For a held run, also log what it was waiting for, and notify the node that it has ended."""
+        """Cancel a run.
+
+        If the run was on hold, also log what it was waiting for, and notify the node that the run has ended.
+        """
         run, launcher = self._instance.get_run_by_id(run_id), self._get_governed_launcher()
         if run is None or run.status != dg.DagsterRunStatus.QUEUED or HOLD_TAG not in run.tags:
             return super().cancel_run(run_id)
@@ -226,9 +230,10 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
             self._instance.add_run_tags(run.run_id, dict(tags))
 
     def _find_active_duplicate_run(self, run: dg.DagsterRun) -> str:
-        """Return the ID of an unfinished, released run that has the same intents, or an empty string if there is none.
+        """Return the ID of another run that has the same intents as `run`, or an empty string if there is none.
 
-        That run takes precedence, because a permit is valid for only one run.
+        Runs that have finished or are on hold are ignored. The other run takes precedence over `run`, because a permit
+        is valid for only one run.
         """
         intents = run.tags.get(INTENT)
         others = (
@@ -280,9 +285,9 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
             self._instance.report_run_failed(run, message)
 
     def _is_run_unchanged(self, run: dg.DagsterRun) -> bool:
-        """Check whether a run's stored status and tags still match `run`.
+        """Reload a run from Dagster's storage, and check whether its status and tags still match the `run` object.
 
-        Since `run` was read, it may have been passed to the inner launcher or may have started.
+        The object may be stale, because the run may have been launched or started since it was read.
         """
         current = self._instance.get_run_by_id(run.run_id)
         return current is not None and (current.status, current.tags) == (run.status, run.tags)
@@ -304,7 +309,10 @@ def _log_and_suppress_errors(run: dg.DagsterRun) -> Generator[None]:
 
 
 def _is_run_worker_lost(launcher: GovernedRunLauncher, run: dg.DagsterRun, age: float) -> bool:
-    """Check whether a run that was passed to the inner launcher `age` seconds ago will never start."""
+    """Check whether a launched run will never start, because its worker process has failed or is overdue.
+
+    `age` is the number of seconds since the run was passed to the Dagster launcher that Comity wraps.
+    """
     if launcher.supports_check_run_worker_health:
         status = launcher.check_run_worker_health(run).status
         if status in (WorkerStatus.RUNNING, WorkerStatus.FAILED):
@@ -326,11 +334,15 @@ def _fetch_run_statuses(
 
 
 def _should_release_run(run: dg.DagsterRun, run_status: HeldRunStatus, held_since: int, now: float) -> bool:
-    """Check whether a held run should be released from the queue and launched again.
+    """Check whether a run that is on hold should be released from the queue and launched again.
 
-    A decided run is released immediately, and a `ready` run is released `RELAUNCH_DELAY_S_MIN` seconds after its last
-    request. A run that is unknown to the node, or is waiting on a step that has no intent, is released when
-    `_is_relaunch_due` is true.
+    This depends on the status that the node reports for the run:
+
+    - If all decisions have been made, the run is released immediately.
+    - If a missing input has arrived or an input has a newer version (`ready`), the run is released
+      `RELAUNCH_DELAY_S_MIN` seconds after it last requested a decision.
+    - If the node doesn't recognize the run, or one of its steps has no intent yet, the run is released after the
+      backoff in `_is_relaunch_due`.
     """
     match run_status.standing:
         case "decided":
@@ -347,16 +359,20 @@ def _should_release_run(run: dg.DagsterRun, run_status: HeldRunStatus, held_sinc
 
 
 def _is_relaunch_due(run: dg.DagsterRun, held_since: int, now: float) -> bool:
-    """Check whether a held run has waited long enough since its last request to be launched again.
+    """Check whether a run that is on hold has waited long enough to be launched again.
 
-    The delay is half of the run's time on hold, limited to between `RELAUNCH_DELAY_S_MIN` and `RELAUNCH_DELAY_S_MAX`.
+    The wait is measured from the run's last request for a decision. It must be half of the run's total time on hold,
+    clamped between `RELAUNCH_DELAY_S_MIN` and `RELAUNCH_DELAY_S_MAX`.
     """
     delay = min(max(RELAUNCH_DELAY_S_MIN, (now - held_since) / 2), RELAUNCH_DELAY_S_MAX)
     return now - parse_time_tag(run.tags, ASKED_AT_TAG, now, held_since) >= delay
 
 
 def _build_hold_decision(run: dg.DagsterRun, run_status: HeldRunStatus | None) -> RunDecision:
-    """Build the decision for a held run from the node's current status, or else from the run's hold tags."""
+    """Build a `RunDecision` that describes why a run is on hold.
+
+    The details come from the status that the node reports for the run, if available, and otherwise from the run's tags.
+    """
     if run_status is not None and run_status.steps:
         return RunDecision(
             "hold", tuple(StepDecision(step, response) for step, response in sorted(run_status.steps.items()))

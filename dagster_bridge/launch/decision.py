@@ -31,9 +31,10 @@ _DECISIVE_OUTCOMES: Final[Mapping[RunAction, tuple[str, ...]]] = {
 
 @dataclass(frozen=True, slots=True)
 class StepDecision:
-    """The node's decision on one unit of work (an op or a graph-backed asset) in a run.
+    """The node's decision on one step (an op or a graph-backed asset) in a run.
 
-    `is_predicted` is true if the decision comes from a dry run on this node, before the unit's inputs exist.
+    If the step's inputs don't exist yet, the decision is only this node's prediction from a dry run, and `is_predicted`
+    is true.
     """
 
     unit: str
@@ -55,12 +56,13 @@ class RunDecision:
 
     Attributes:
         slots: For a narrowed run, the asset partitions that may be materialized.
-        waiting: For a narrowed run, the asset partitions that aren't refused but have an unmet requirement, and
+        waiting: For a narrowed run, the asset partitions that are waiting for a requirement such as an approval, plus
             everything downstream of them.
-        steps: The node's decision on each unit of work.
-        causes: The causes that apply to the run as a whole, if no unit reports them.
-        duplicate_run_id: The ID of a held run that is waiting for the same thing, if this run shouldn't be held as well.
-        facts: The run's facts, if they were submitted to the node.
+        steps: The node's decision on each step.
+        causes: The causes that apply to the whole run and are not reported by any step.
+        duplicate_run_id: The ID of another run that is already on hold for the same decision, in which case this run
+            shouldn't be held too.
+        facts: The run's planned steps and partitions, if they were submitted to the node.
     """
 
     action: RunAction
@@ -112,12 +114,14 @@ def build_refusal_decision(code: str, message: str) -> RunDecision:
 
 
 def decide_run(facts: LaunchFacts, response: LaunchResponse) -> RunDecision:
-    """Decide whether a run proceeds, is narrowed, is held, or is refused, based on the node's decision on each step.
+    """Combine the node's decisions on a run's steps into one action: proceed, hold, refuse, or run only a part.
 
-    The run is held while any step that can be requested now is undecided. Outputs that are refused, or that a dry run
-    predicts will be refused, are excluded along with everything downstream of them. A deferral that is only predicted
-    doesn't hold the run, because results produced in the meantime may resolve it. If a step is permitted except for
-    outputs that only have an unmet requirement, those outputs are requested separately.
+    Steps whose inputs already exist get a real decision. The remaining steps get only a prediction from a dry run.
+
+    - If any real decision is still pending, the run is held in the queue.
+    - If an output is refused, or is predicted to be refused, it is excluded along with everything downstream of it.
+    - A predicted deferral doesn't hold the run, because the results of earlier steps may resolve it.
+    - If a permitted step has some outputs that are waiting for a requirement, those outputs are requested separately.
     """
     now = {unit.name: reply for unit, reply in zip(facts.ready_steps, response.steps, strict=True)}
     later = {unit.name: reply for unit, reply in zip(facts.dependent_steps, response.later, strict=True)}
@@ -161,9 +165,12 @@ def _get_permitted_partitions(unit: PlannedStep, response: StepResponse) -> froz
 def _predict_permitted_partitions(
     unit: PlannedStep, response: ExplainResponse | None, permitted: set[AssetPartitionKey]
 ) -> frozenset[AssetPartitionKey]:
-    """Return all output partitions of a later step if its inputs are permitted and no refusal is predicted.
+    """Predict which output partitions will be permitted for a step that reads the results of the same run.
 
-    Otherwise, the result is empty. A later step is a step whose inputs are produced by the same run.
+    The result is all of the step's output partitions if both of these are true, and is otherwise empty:
+
+    - Every input that the run itself produces is permitted.
+    - The node's dry run doesn't predict a refusal.
     """
     is_refused = response is not None and response.outcome == "refuse"
     return unit.output_partitions if unit.in_run_inputs <= permitted and not is_refused else frozenset()

@@ -1,8 +1,9 @@
 """Defines `GovernedRunLauncher`, which requests the node's decision before it launches a Dagster run.
 
-Depending on the decision, the launcher holds the run, narrows it to its permitted part, fails it, or calls the inner
-launcher. Everything before the call to the inner launcher is safe to repeat. If the process exits partway through, the
-coordinator requeues the run and the launch starts over (see `dagster_bridge/launch/coordinator.py`).
+Depending on the decision, the launcher holds the run in the queue, reduces it to its permitted part, fails it, or
+passes it to the wrapped Dagster launcher. Everything before that handoff is safe to repeat. If the process exits
+partway through, Comity's run coordinator requeues the run and the launch starts over (see
+`dagster_bridge/launch/coordinator.py`).
 """
 
 from __future__ import annotations
@@ -453,10 +454,11 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         return getattr(self._instance.run_coordinator, "holds_governed_runs", False) is True
 
     def notify_run_ended(self, run_id: str) -> None:
-        """Notify the node that a run won't continue, so that it withdraws intents that only this run was awaiting.
+        """Notify the node that a run won't continue, so that the node can withdraw the run's intents.
 
-        If the node is down, it is notified later, when the coordinator checks the node's list of held runs for runs
-        that have finished.
+        An intent is not withdrawn if another run is also waiting for it. If the node is down, this method does nothing.
+        Comity's run coordinator notifies the node later, when it finds a finished run that the node still lists as on
+        hold.
         """
         with contextlib.suppress(NodeError, ConfigError):
             self.get_client().abandon_run(AbandonRunRequest(run_id))
@@ -521,9 +523,9 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
     def _replace_with_partial_runs(
         self, run: dg.DagsterRun, workspace: Workspace, decision: RunDecision, facts: LaunchFacts
     ) -> None:
-        """Cancel a partially permitted run, and launch its permitted part as new runs that link back to it.
+        """Cancel a partially permitted run, and launch its permitted part as new runs that link to the canceled run.
 
-        Outputs that are only waiting for a requirement are moved to separate runs, which are held.
+        Outputs that are waiting for a requirement, such as an approval, get separate runs, which are held in the queue.
         """
         parts = split_into_run_parts(facts, decision.slots)
         waiting = split_into_run_parts(facts, decision.waiting)

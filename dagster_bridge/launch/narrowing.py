@@ -110,8 +110,9 @@ def create_replacement_runs(
 ) -> list[str]:
     """Create the runs that replace a partially permitted run, or find them if they already exist.
 
-    Returns the run ID for each part, without submitting the runs. The node treats the first `CONTINUATIONS_MAX` runs as
-    parts of the original run. Any further runs request decisions as independent runs.
+    Returns one run ID for each item in `parts`, without submitting the runs. The node treats the first
+    `CONTINUATIONS_MAX` replacement runs as continuations of the original run. Any further runs request decisions as
+    independent runs.
     """
     created: list[str] = []
     numbers = count()

@@ -133,7 +133,7 @@ def build_hold_ended_tags(tags: Mapping[str, str]) -> dict[str, str]:
 
 
 def build_duplicate_run_tags(other: str, message: str) -> dict[str, str]:
-    """Build the tags for a run that yields to another run with the same request."""
+    """Build the tags that mark a run as a duplicate of another run that is requesting the same decision."""
     return {
         OUTCOME: "defer",
         REASON_TAG: "equal_run",
@@ -176,8 +176,8 @@ def describe_run_decision(decision: RunDecision) -> str:
 def build_run_decision_metadata(decision: RunDecision) -> Metadata:
     """Build the log metadata that gives the full details of the decision on a run.
 
-    Votes, execution modes, and causes are shown as tables for people. Causes and needs are also included as JSON for
-    programs.
+    Votes, execution modes, and causes are shown as tables for people to read. For programs, the causes and unmet
+    requirements are also included as JSON.
     """
     metadata: Metadata = {
         OUTCOME: dg.MetadataValue.text(decision.outcome),

@@ -166,7 +166,10 @@ def _fetch_or_load_cached(
 def _list_exchange_if_reachable(
     shared: SharedLocations, node_location: NodeLocation | None
 ) -> _PublishedCopies | None:
-    """List the exchange, or return `None` during an outage so that the node's own listing is used instead."""
+    """List the assets that are published in the exchange, or return `None` if the exchange is unreachable.
+
+    On `None`, the caller lists the assets that the node knows about instead.
+    """
     try:
         published = _list_published_copies(shared, node_location)
     except FileError as exc:
@@ -193,9 +196,10 @@ def _is_called_from_notebook() -> bool:
 def fetch_latest_partner_versions(
     client: NodeClient, home: NodeLocation | None, exchange: SharedLocations | None = None
 ) -> list[PartnerAsset]:
-    """Fetch the latest version of each partition of partners' assets that the node currently knows about.
+    """Fetch the latest version that the node knows of for every partition of every partner asset.
 
-    If `exchange` is given, only the assets that are published there or shared directly are listed.
+    If `exchange` is given, an asset is included only if it is published in that exchange or shared from the partner's
+    node.
 
     Raises:
         `FileError`: if an exchange location can't be listed.
@@ -232,7 +236,11 @@ def _sync_and_fetch_assets(
 def _select_published_or_outdated(
     assets: Iterable[PartnerAsset], published: _PublishedCopies
 ) -> list[PartnerAsset]:
-    """Select the versions that are published or shared, plus unreadable versions whose copies may have been deleted."""
+    """Filter partners' asset versions down to those that are published in the exchange or shared directly.
+
+    Some unreadable versions are kept too, because their copies may have been deleted from the exchange. These are
+    out-of-date versions, and versions that have a problem but belong to a published asset.
+    """
     rows = list(assets)
     names = {slot.asset for slot in published}
     truncated = {
@@ -255,10 +263,11 @@ def _select_published_or_outdated(
 
 
 def _list_published_copies(shared: SharedLocations, home: NodeLocation | None = None) -> _PublishedCopies:
-    """List the asset partitions that have a sidecar (records file) in the exchange, with each location and name.
+    """Map each asset partition that is published in the exchange to its exchange location and file name.
 
-    File names are not trusted: in a location that is shared with only one partner, only that partner's assets are
-    included. If a location can't be listed, its cached listing in the node directory `home` is used.
+    A partition counts as published if its file of signed records (the sidecar) is present. File names are not trusted,
+    so a location that is shared with only one partner contributes only that partner's assets. If a location can't be
+    listed, the listing cached in the node directory (`home`) is used.
 
     Raises:
         `FileError`: if a location can't be listed and has no cached listing.
@@ -292,9 +301,10 @@ def _submit_new_sidecars(
     published: _PublishedCopies,
     known: Iterable[PartnerAsset],
 ) -> bool:
-    """Send the node the sidecars (records files) of published partitions that it doesn't know about yet.
+    """Send the node the signed records of each published partition that the node doesn't know about yet.
 
-    Returns whether there were any such partitions.
+    The records come from the sidecar file next to the data in the exchange. Returns whether there were any such
+    partitions.
 
     Raises:
         `NodeUnreachableError`: if the node doesn't respond.
@@ -372,9 +382,10 @@ def _list_valid_partition_keys(asset: str, rows: list[PartnerAsset]) -> list[str
 def _define_partitions(
     asset: str, rows: list[PartnerAsset]
 ) -> tuple[dg.PartitionsDefinition[Any] | None, str]:
-    """Return a partner asset's partitions definition, and a note if the definition had to be guessed.
+    """Return a partner asset's partitions definition, and a label that shows whether the definition was guessed.
 
-    The note is the value for the `PARTITIONING` metadata key, and is otherwise empty.
+    The label is an empty string unless the definition had to be guessed from the existing keys. It becomes the asset's
+    `PARTITIONING` metadata.
     """
     if rows[0].partitioning is not None:
         try:

@@ -150,7 +150,10 @@ def _validate_watched(name: str, watch: Sequence[str]) -> tuple[str, ...]:
 def _report_new_versions(
     context: dg.SensorEvaluationContext, rows: Iterable[PartnerAsset]
 ) -> dg.SensorResult | dg.SkipReason:
-    """Report each version that no earlier tick has seen as a materialization, under the project's key for the asset."""
+    """Report partners' new versions to Dagster as materialization events, skipping those seen in earlier ticks.
+
+    Each event uses the asset key under which this project defines the partner's asset.
+    """
     by_slot = {f"{row.asset}@{row.partition}": row for row in rows}
     seen = {slot: version for slot, version in _decode_cursor(context.cursor).items() if slot in by_slot}
     new = [slot for slot, row in by_slot.items() if seen.get(slot) != row.actuation[:_DIGEST_PREFIX_CHARS]]
@@ -231,7 +234,7 @@ def _index_latest_versions(watched: Sequence[str], rows: Iterable[PartnerAsset])
 
 
 def _find_complete_partitions(by_asset: Mapping[str, Mapping[str, str]]) -> dict[str, tuple[str, ...]]:
-    """Return the record IDs of all watched assets for each partition that exists in every one of those assets."""
+    """Find the partitions that exist in every watched asset, and map each one to its record IDs, one per asset."""
     partitions = {partition for versions in by_asset.values() for partition in versions}
     if any(partitions):
         partitions.discard("")

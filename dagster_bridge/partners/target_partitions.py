@@ -15,11 +15,13 @@ from comity.dagster_bridge.introspection.partner_mappings import has_unknown_par
 def map_to_target_partitions(
     job: dg.JobDefinition, asset: str, versions: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the versions that each partition of a job would read, omitting partitions whose inputs are incomplete.
+    """Map each partition of a job to the versions of one partner asset that the partition would read.
+
+    A partition of the job is omitted if any input that it needs is missing.
 
     Args:
-        versions: The latest version of each partition of `asset`. The mapping is returned unchanged if no partition
-            mapping applies.
+        versions: The latest version of each partition of the partner asset. This dict is returned unchanged if the job
+            doesn't read the asset.
     """
     graph = job.asset_layer.asset_graph
     readers = [

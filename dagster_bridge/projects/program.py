@@ -79,13 +79,13 @@ def load_governed_project(
 ) -> dg.Definitions:
     """Load a project's definitions and govern them for a `comity dev` trial run.
 
-    The code location that `comity dev` generates calls this function. The project's own `io_manager` is replaced, so
-    that a preview's results never reach the location of the real data.
+    `comity dev` generates a Dagster code location that calls this function. The project's own `io_manager` is replaced,
+    so that the trial run's results never overwrite real data.
 
     Args:
         base: The directory for the results.
-        unbound: `allow` if steps may read and write without an IO manager that verifies content (see `govern`).
-        outside: The domain under which to name the assets that the project reads but doesn't materialize.
+        unbound: Set to `allow` to let steps read and write data that Comity can't verify (see `govern`).
+        outside: The domain name to prefix to the IDs of assets that the project reads but doesn't materialize.
         project: The arguments for `comity.dagster_bridge.projects.loading.load_project`.
 
     Raises:
@@ -146,10 +146,13 @@ def _describe_tables(definitions: dg.Definitions, *, traces: bool) -> dict[str, 
 
 
 def describe_project(definitions: dg.Definitions) -> dict[str, Any]:
-    """Return a JSON-compatible description of a project's assets, external inputs, and jobs.
+    """Return a JSON-compatible description of a project's assets, external inputs, and jobs, for `comity dev`.
 
-    For each asset, `unbound` gives the reason if its record will have no content hash. `stored_by` names the part of
-    the project that writes the data to its real location, and is empty if the trial run stores the data instead.
+    Each asset's entry has these two keys, besides its name:
+
+    - `unbound`: why the asset's record will have no content hash, or an empty string if it will have one.
+    - `stored_by`: the function or resource that writes the asset to its real location, or an empty string if the asset
+      is written to the trial run's own storage.
     """
     graph = definitions.resolve_asset_graph()
     assets = [
@@ -356,9 +359,9 @@ def _handle_request(
 
 
 def _exit_when_stdin_closes(parent: int, run_requested: threading.Event) -> None:
-    """Set `run_requested` when the parent process writes to stdin, and exit immediately when stdin is closed.
+    """Set the `run_requested` event when the parent process writes to stdin, and exit when stdin is closed.
 
-    A preview's run doesn't need a clean shutdown.
+    The exit skips all cleanup, which is acceptable because this process runs only previews.
     """
     while os.read(parent, _INPUT_BYTES):
         run_requested.set()

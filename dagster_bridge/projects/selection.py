@@ -104,9 +104,10 @@ def _iter_related_definitions(graph: Any, keys: set[dg.AssetKey]) -> Iterator[dg
 
 
 def _select_checks_to_run(function: dg.AssetsDefinition, keys: set[dg.AssetKey]) -> set[dg.AssetCheckKey]:
-    """Return the asset checks that a definition executes in a run of the assets in `keys`.
+    """Return the asset checks that an `AssetsDefinition` executes when a run selects the assets in `keys`.
 
-    Most definitions execute either all of their checks or none.
+    A definition that can be subsetted executes only the checks on those assets. Any other definition executes either
+    all of its checks or none.
     """
     checks = set(function.check_keys)
     matching_checks = {check for check in checks if check.asset_key in keys}
@@ -131,9 +132,9 @@ def _add_required_neighbors(graph: Any, keys: Iterable[dg.AssetKey]) -> set[dg.A
 def add_missing_dynamic_partition(
     partitions: Iterable[dg.PartitionsDefinition[Any] | None], partition: str, instance: dg.DagsterInstance
 ) -> None:
-    """Add `partition` to each dynamic partitions definition if none of the definitions has that key yet.
+    """Register a partition key with every dynamic partitions definition, unless some definition already has the key.
 
-    This is necessary in a trial run, where no sensor has added any dynamic partitions.
+    A trial run needs this because no sensor has run to add dynamic partitions.
     """
     reasons = (
         explain_missing_partition(kind, partition, instance) for kind in partitions if kind is not None

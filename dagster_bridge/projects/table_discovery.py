@@ -178,7 +178,11 @@ def _extract_sql_identifiers(metadata: Mapping[str, Any]) -> set[str]:
 
 
 def _has_no_traceable_table(assets: dg.AssetsDefinition, output: str, metadata: Mapping[str, Any]) -> bool:
-    """Check whether an asset's type or code shows that it returns no table, or it is a dbt seed or Python model."""
+    """Check whether an asset has no table whose columns Comity could trace.
+
+    This is true of dbt seeds and dbt Python models. It is also true of any other asset whose type or code shows that it
+    returns no table.
+    """
     if DBT_ID in metadata:
         model = get_dbt_node(metadata)
         return bool(model.get("resource_type") == "seed" or model.get("language") == "python")
