@@ -1,7 +1,7 @@
 """Renders an audit report's `report.html`: a single script-free file, with totals, a chart, and tables.
 
-The page is meant to be read or printed. `comity verify` renders it again and compares the bytes, so the markup is
-frozen, and all text comes from `comity.node.audit.wording`.
+The page is meant to be read or printed. `comity verify` renders the page again and compares the bytes, so the markup
+must never change. For the same reason, all text comes from the fixed phrases in `comity.node.audit.wording`.
 """
 
 from __future__ import annotations
@@ -82,7 +82,8 @@ def _render_outcome(outcome: str) -> str:
 def render_html_report(audit: ReportStatement, tally: RowTally, verdict: LogVerdict) -> bytes:
     """Render an audit report's `report.html` as UTF-8 bytes.
 
-    `verdict` must trust only the witnesses that are coalition members.
+    `verdict` is the result of checking the report's log. That check must have trusted only witnesses that are coalition
+    members.
     """
     style = files("comity.node.audit").joinpath("page.css").read_text(encoding="utf-8")
     title = _escape(tally.template.title if tally.template is not None else audit.wording("page.title"))

@@ -1,6 +1,6 @@
 """Reads the `log/` folder of an audit report.
 
-The module also decides which witness keys are accepted, and finds the range of log positions that the reporting period
+The module also decides which witness keys are accepted, and finds the range of log entries that the reporting period
 covers.
 
 Spec: docs/spec/report.md section 3.
@@ -35,7 +35,10 @@ HexDigest: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
 
 
 class Subtree(NamedTuple):
-    """The Merkle root of a range of log entries, which a short (`--after`) report has instead of their record IDs."""
+    """A Merkle root that stands in for the record IDs of a range of log entries.
+
+    Only audit reports that continue an earlier report (`--after`) omit record IDs in this way.
+    """
 
     first: Natural
     leaves: Natural
@@ -43,27 +46,31 @@ class Subtree(NamedTuple):
 
 
 class EarlierReportRef(msgspec.Struct, frozen=True):
-    """The statement digest and creation time of the earlier audit report that a short (`--after`) report continues."""
+    """A reference to the earlier audit report that a report generated with `--after` continues.
+
+    The reference consists of the digest of the earlier report's `statement.json`, and that report's creation time.
+    """
 
     statement: HexDigest
     made: Timestamp
 
 
 class LogManifest(msgspec.Struct, kw_only=True):
-    """The section of an audit report's statement that describes the files in its `log` folder.
+    """The section of an audit report's signed `statement.json` that describes the files in the `log` folder.
 
-    A *position* is a zero-based index into the entries (Merkle leaves) of all the node's logs, taken together.
+    A node can have several logs. A *position* is a zero-based index into the entries of all those logs, taken together.
     A *short report* is generated with `--after`, and replaces most older record IDs with Merkle roots.
 
     Attributes:
-        logs: the number of entries in each log, by origin (the log's name), oldest first. The names of the first log's
-            files begin with `1.`.
-        headers: the half-open range of positions that the `headers` file covers, or `None` if there is no such file.
-        witnesses: the witnesses' verifier keys. Whose keys they are is only the node's claim.
+        logs: the number of entries in each log, by log name, oldest first. File names begin with the log's number, such
+            as `1.` for the first log.
+        headers: the half-open range of positions whose record headers are in the `headers` file, or `None` if there is
+            no such file.
+        witnesses: the witnesses' public keys. Only the node vouches for who owns each key.
         fresh: the witnesses that cosigned for this report.
         silent: for each other witness, the reason why it did not cosign.
         after: the earlier report that this report continues. Only a short report has this field.
-        subtrees: the Merkle roots that replace record IDs, by origin and in log order. Only a short report has them.
+        subtrees: the Merkle roots that replace record IDs, by log name and in log order. Only a short report has them.
     """
 
     logs: dict[str, Natural] = {}
@@ -124,9 +131,10 @@ class LogManifest(msgspec.Struct, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class LogTimestamp:
-    """A signed time at which all log entries before the position `place` existed.
+    """A signed time by which the first `place` entries of a node's log existed.
 
-    `witness` is the key that cosigned the checkpoint, or `None` if the time is only the node's own claim.
+    The time comes from a log checkpoint. `witness` is the key that cosigned that checkpoint, or `None` if only the node
+    vouches for the time.
     """
 
     place: int
@@ -137,15 +145,15 @@ class LogTimestamp:
 
 
 class CheckpointKeys:
-    """The keys that sign a member's log checkpoints, and the witness keys that cosign them.
+    """The keys that sign a member's log checkpoints, and the witness keys that cosign those checkpoints.
 
     Args:
-        records: node certificates and revocations. A key that its member has reported as stolen is not accepted as a
-            cosigner.
+        records: node certificates and revocations. If a member has reported a node key as stolen, that key is not
+            accepted as a cosigner.
 
     Attributes:
         members: the organization that each cosigning node key belongs to.
-        unknown: the signer names, in the checkpoints read so far, for which the report has no key.
+        unknown: the names of signers for which the audit report has no key. Names are added as checkpoints are read.
     """
 
     def __init__(self, member: str, records: Iterable[StoredRecord], witness_keys: Sequence[str]) -> None:
@@ -206,11 +214,13 @@ def find_period_bounds(
 ) -> tuple[LogTimestamp, int]:
     """Find the part of the log that can contain the records of a reporting period.
 
-    A witness's timestamp takes precedence over the node's own.
+    The bounds come from the signed timestamps on log checkpoints. A witness's timestamp takes precedence over the
+    node's own.
 
     Returns:
-        The signed timestamp after which the period begins (at position 0 if no timestamp dates the beginning), and the
-            position from which any record dated in the period counts as late.
+        A pair. The first item is the timestamp after which the period begins, or a placeholder at log position 0 if
+            there is none. The second item is the end position. A record that is dated in the period, but logged at or
+            after that position, counts as late.
     """
     inside = min((mark.place for mark in marks if mark.at >= since - LATE_S), default=total)
     early = (mark for mark in marks if mark.at < since - LATE_S and mark.place <= inside)
@@ -259,9 +269,10 @@ def read_record_ids(
 def compute_merkle_roots(
     folder: Path, manifest: LogManifest, origin: str, sizes: Iterable[int]
 ) -> dict[int, bytes]:
-    """Compute a log's Merkle root at each of `sizes`, from the record IDs and subtrees in an audit report.
+    """Compute the Merkle root that a log had at each of the given sizes, using the data in an audit report.
 
-    The root is empty for a size that falls inside a subtree or beyond the end of the log.
+    A report may replace a range of record IDs with the root of a Merkle subtree. For a size that falls inside such a
+    range, or beyond the end of the log, the result is empty.
     """
     tree, roots = IncrementalMerkleTree(), dict.fromkeys(sizes, b"")
     subtrees = {subtree.first: subtree for subtree in manifest.subtrees.get(origin, ())}
@@ -280,9 +291,9 @@ def compute_merkle_roots(
 def read_record_headers(
     folder: Path, manifest: LogManifest
 ) -> Iterator[tuple[int, bytes, HeaderSummary | None]]:
-    """Yield the position, record ID, and header of each log entry in an audit report's `headers` range.
+    """Yield the log position, record ID, and record header of each entry in an audit report's `headers` file.
 
-    A header that does not hash to its record ID counts as missing, and is yielded as `None`.
+    A header that does not match the hash in its record ID counts as missing, and is yielded as `None`.
     """
     if manifest.headers is None:
         return

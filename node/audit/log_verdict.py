@@ -23,7 +23,8 @@ class LogSummary(msgspec.Struct, frozen=True):
     """A summary of one of the node's logs, as verified from an audit report.
 
     Attributes:
-        signed: the size of the newest checkpoint whose root matches the log's record IDs.
+        signed: the number of entries that the newest matching checkpoint covers. A checkpoint matches if its root hash
+            agrees with the log's record IDs.
         node: the node that signed the log, or an empty string if the log has no checkpoint.
     """
 
@@ -84,18 +85,23 @@ class WitnessConfirmation(msgspec.Struct, kw_only=True):
 
 
 class LogVerdict(msgspec.Struct, kw_only=True):
-    """The result of checking an audit report's log.
+    """The result of checking an audit report's log for missing or modified records.
+
+    The result feeds the report's headline, which answers three questions: whether rules were enforced, whether the
+    history is complete, and whether witnesses confirm it.
 
     Attributes:
-        words: the frozen wording of the report's format.
-        coverage: the findings derived from the files, followed by the findings that the node reports.
-        doubts: the other reasons why `enforced` is false. A doubt with empty `parts` is about witnesses.
-        gaps: reasons why the rows may be wrong even though the log is complete.
-        remarks: notes that do not affect the report's headline.
-        records: the timeline's records, including those outside the reporting period, in log order.
-        shows: what the headers prove to be complete, provided that there are no findings.
-        unwitnessed: the number of records after the newest trusted cosignature.
-        two_histories: the logs, of any member, for which the report contains proof of two conflicting histories.
+        words: the fixed phrases of the report's format.
+        coverage: the problems found in the report's files, followed by the problems that the node itself reports.
+        doubts: reasons, besides those problems, why enforcement is not proved. A doubt's `parts` lists the headline
+            questions that it affects, and is empty for a doubt about witnesses.
+        gaps: reasons why the report's rows may be wrong even though the log is complete.
+        remarks: notes that do not affect the headline.
+        records: the records behind the report's timeline, including those outside the reporting period, in log order.
+        shows: what the report proves to be complete if no problems were found: its `rows`, its `records`, or only its
+            record `ids`.
+        unwitnessed: the number of records after the newest cosignature by a trusted witness.
+        two_histories: the logs that the report proves to have two conflicting histories. They can belong to any member.
     """
 
     words: Wording
@@ -121,11 +127,17 @@ class LogVerdict(msgspec.Struct, kw_only=True):
         self.doubts.append(HeadlineCaveat(text, parts))
 
     def iter_observations(self, claim: str) -> Iterator[StoredRecord]:
-        """Iterate over the timeline's observation records with the given `claim`, regardless of who signed them."""
+        """Iterate over the timeline's `observation` records (signed statements of fact) of one type.
+
+        `claim` is the type, such as `pruned`. Records are included regardless of who signed them.
+        """
         return (r for r in self.records.values() if r.header.kind == "observation" and r.body.claim == claim)
 
     def list_all_doubts(self) -> list[HeadlineCaveat]:
-        """Return all caveats about the report, including those caused by late records and the node's restore notes."""
+        """Return all caveats about the audit report.
+
+        These include caveats about records that the node logged late, and the node's notes that its store was restored.
+        """
         late = self.words("doubt.own_late", count=self.own_late_count)
         # The store records every time it is copied. Skip those notes if there is better evidence: a signed restore
         # record gives more detail, and witnesses show whether a copy was complete.

@@ -51,11 +51,12 @@ from comity.protocol.serialization.kinds import KINDS
 class LogWriter:
     """A writer for an audit report's `log/` folder.
 
-    The constructor scans the store once and adds any problems that it finds to the report's statement. If an earlier
-    report is given, it scans only the reporting period.
+    The constructor scans the node's store once, and adds any problems that it finds to the report's `statement.json`.
+    If the report continues an earlier report, the scan covers only the reporting period.
 
     Attributes:
-        pruned: the time before which records were pruned. If the store has no log, this comes from an unsigned note.
+        pruned: the time before which records were pruned. If the store has no log, the time comes from an unsigned
+            note.
     """
 
     def __init__(
@@ -176,9 +177,10 @@ class LogWriter:
                 )
 
     def _compute_header_range(self, marks: Sequence[LogTimestamp], size: int) -> tuple[int, int]:
-        """Return the range of log positions whose headers the audit report must include.
+        """Return the range of log entries whose record headers the audit report must include.
 
-        The range is wide enough whether the verifier trusts all witnesses or only the coalition's members.
+        The required range depends on which witnesses a verifier trusts. The result is wide enough for a verifier that
+        trusts all witnesses, and for one that trusts only the coalition's members.
         """
         period = self._question.since, self._question.before
         begin, end = find_period_bounds(marks, *period, size)
@@ -195,9 +197,12 @@ class LogWriter:
         return min(*firsts, size), max(ends)
 
     def _iter_earlier_checkpoints(self, keys: CheckpointKeys) -> Iterator[SignedCheckpoint]:
-        """Yield up to two checkpoints from each log in the earlier report, without the witnesses' cosignatures.
+        """Yield up to two checkpoints of each log from the earlier audit report that this report continues.
 
-        The two are the first checkpoint that covers the newest epoch or owner policy, and the log's newest checkpoint.
+        The witnesses' cosignatures are removed. The two checkpoints are:
+
+        - The first checkpoint that covers the latest rule change (an epoch or an owner's policy).
+        - The log's newest checkpoint.
         """
         if (earlier := self._earlier) is None:
             return
@@ -218,9 +223,10 @@ class LogWriter:
     def _iter_subtree_roots(
         self, scan: PeriodScan, manifest: LogManifest, origin: str, roots_at: set[int]
     ) -> Iterator[Subtree]:
-        """Yield the Merkle subtrees that replace record IDs in a short (`--after`) audit report.
+        """Yield the Merkle roots that stand in for record IDs in an audit report generated with `--after`.
 
-        The subtrees cover the log entries that are neither in the header range nor in the timeline.
+        Each root covers a range of log entries. An entry is never covered if the report includes its record header, or
+        if the report's timeline uses it.
         """
         first, size, header_range = (
             manifest.compute_log_offsets()[origin],
@@ -263,7 +269,10 @@ class LogWriter:
     def _write_ids(
         self, folder: Path, manifest: LogManifest, header_range: range
     ) -> Iterator[tuple[bytes, Any]]:
-        """Write each log's ID file, and yield the record ID and stored header of each entry in `header_range`."""
+        """Write a file of record IDs for each log, and yield the entries whose log position is in `header_range`.
+
+        Each entry is yielded as its record ID and its stored record header.
+        """
         for origin in manifest.logs:
             with (folder / manifest.get_file_path(origin, "ids")).open("wb") as ids:
                 for run in manifest.iter_listed_ranges(origin):
@@ -309,9 +318,9 @@ class LogWriter:
 
 
 def _is_free_of_personal_names(record: StoredRecord, certificates: set[bytes]) -> bool:
-    """Check whether a record, its dependencies, and its subjects are all free of people's names.
+    """Check whether a record is free of people's names, including the records that it depends on or is about.
 
-    The record must be of a kind that has the `logged` trait.
+    Call this only for the kinds of record that every node appends to its log, which have the `logged` trait.
     """
     if record.header.kind == "misbehaviour":
         return bool(record.body.rule == TWO_HISTORIES)
@@ -319,7 +328,10 @@ def _is_free_of_personal_names(record: StoredRecord, certificates: set[bytes]) -
 
 
 def _merge_latest_cosignatures(newest: bytes, fresh: list[bytes]) -> bytes:
-    """Return the newest checkpoint, with each witness's first cosignature replaced by its latest one."""
+    """Return the newest log checkpoint, updated with the latest cosignature from each witness.
+
+    If a witness has cosigned this checkpoint again, the new cosignature replaces the witness's first one.
+    """
     with suppress(DecodeError):
         note = parse_note(newest)
         lines = (line for copy in map(parse_note, fresh) if copy.text == note.text for line in copy.lines[1:])

@@ -37,12 +37,14 @@ CREATE INDEX absent_permits ON absent (intent);
 def check_for_missing_rows(
     verdict: LogVerdict, folder: Path, audit: ReportStatement, rows: Iterable[ReportRow], pruned: int
 ) -> int:
-    """Add a finding to `verdict` for each logged record that needs a row in an unfiltered report but has none.
+    """Check that an unfiltered audit report has a row for every logged record that needs one.
 
-    Records dated before the time `pruned` are skipped.
+    Each missing row is added as a problem to `verdict`, the result of checking the report's log. Records dated before
+    `pruned`, the pruning cutoff time, are skipped.
 
     Returns:
-        The number of the organization's own intents in the period that have rows but no log entry.
+        A count of the opposite problem: the organization's own intents in the reporting period that have rows but no
+            log entry.
     """
     bodies = read_base64_lines(folder / OBSERVATIONS_FILE)
     with open_scratch_database(_TABLES) as database:

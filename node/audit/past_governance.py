@@ -31,15 +31,15 @@ _SPIFFE = "spiffe://"
 
 
 class GovernanceHistory:
-    """A lookup of the epoch, classes, and people that applied to a record from any point in time.
+    """A lookup that tells an audit report which epoch, classes, and people applied to a past record.
 
     Attributes:
         member: the organization that generates the audit report.
         now: the time of the report.
         names: whether to show people's names. If false, a person is identified by a prefix of their credential's ID.
         format_version: the report's format version.
-        epochs: the epochs by ID, in chain order.
-        policy_records: the taxonomy and policy records, by kind and body digest.
+        epochs: the epochs by ID, oldest first.
+        policy_records: the taxonomy and policy records, by record kind and the digest of the record's body.
     """
 
     def __init__(
@@ -58,13 +58,16 @@ class GovernanceHistory:
 
     @property
     def wording(self) -> Wording:
-        """The frozen wording of the report's format."""
+        """The fixed phrases from which text in this audit report format is built."""
         return load_wording(self.format_version)
 
     def load_governance_records(
         self, epochs: Iterable[StoredRecord], records: Iterable[StoredRecord]
     ) -> None:
-        """Replace the chain of epochs, and index the taxonomy, policy, and commit records found in `records`."""
+        """Replace the known epochs with `epochs`, and index the supporting records found in `records`.
+
+        The supporting records are taxonomies, policies, and commits (members' final votes for a new epoch).
+        """
         self._chain, self._states = list(epochs), ()
         self.epochs = {epoch.id: epoch.body for epoch in self._chain}
         self._numbers = {epoch: number for number, epoch in enumerate(self.epochs)}
@@ -173,9 +176,10 @@ class GovernanceHistory:
         )
 
     def find_key_removal_epoch(self, record: StoredRecord) -> int | None:
-        """Return the number of the epoch that removed the organization key behind a record's signing credential.
+        """Return the number of the epoch that removed the organization key on which a record's signature relies.
 
-        Return `None` if the key has not been removed.
+        That key is the one that issued the signer's credential, directly or through delegations. Return `None` if the
+        key has not been removed.
         """
         root = record
         for _ in range(CHAIN_MAX + 1):
@@ -196,7 +200,10 @@ class GovernanceHistory:
         return self.wording("name.person", id=credential.id.hex()[:8], member=credential.header.member)
 
     def describe_reason(self, epoch: bytes, reason: Cause | Need | Obligation) -> str:
-        """Describe a cause, need, or obligation in a sentence, using the policy's own message if it defines one."""
+        """Describe a cause, an obligation, or a deferred step's unmet requirement in one sentence.
+
+        If the policy defines its own message, that message is used.
+        """
         key = (epoch, type(reason), reason.code, getattr(reason, "rule", ""), *reason.parameters.items())
         if key not in self._sentences:
             anonymous = self.wording("name.anonymous")

@@ -17,13 +17,16 @@ def filter_control_records(records: Iterable[StoredRecord], history: GovernanceH
 
 
 class PruningTracker:
-    """A tracker of how many missing log records can be explained by the node's signed statements of pruning.
+    """A tracker that checks whether pruning explains the records that are missing from a node's log.
+
+    Each time a node prunes, it signs a record that states how many records it removed. That record also counts the
+    earlier control records, which report events such as a change to audit mode. Without this second count, someone
+    could delete a control record and pass it off as pruned.
 
     Attributes:
         before: the latest cutoff time of any pruning.
-        missing_controls_finding: a finding if a pruning counted more control records (such as audit mode changes)
-            before itself than are present. Without this count, a control record could be deleted and passed off as
-            pruned.
+        missing_controls_finding: a message that reports missing control records, or an empty string if none are
+            missing.
     """
 
     def __init__(self, controls: Sequence[StoredRecord], wording: Wording) -> None:
@@ -45,12 +48,13 @@ class PruningTracker:
     def count_missing_record(
         self, position: int, record: bytes, coverage: StoreCoverage, *, report_after_prunings: bool = True
     ) -> bool:
-        """Count a missing record against the signed prunings, and return whether a pruning accounts for it.
+        """Return whether pruning explains a record that is missing from the log.
 
+        Each pruning states how many records it removed, and every record that it explains uses up one of that number.
         Call this for the missing records in log order.
 
         Args:
-            report_after_prunings: whether to add a finding for a record whose position is after all prunings.
+            report_after_prunings: whether to report a problem if the missing record was logged after the last pruning.
         """
         later_prunings = [pruning for pruning in self._remaining if position < pruning[0]]
         if covering := next((pruning for pruning in later_prunings if pruning[1]), None):

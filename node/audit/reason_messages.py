@@ -1,4 +1,4 @@
-"""Renders causes, needs, and obligations in an audit report's frozen wording.
+"""Describes causes, obligations, and deferred steps' unmet requirements in an audit report's fixed phrases.
 
 Commands use `comity.node.messages` for the same purpose. Reports must not, because those messages change between
 releases.
@@ -30,7 +30,10 @@ from comity.protocol.serialization.name_escaping import unescape_asset_names, un
 def describe_report_reason(
     wording: Wording, reason: Cause | Need | Obligation, by_rule: Mapping[str, str]
 ) -> str:
-    """Describe a cause, need, or obligation as a labeled sentence, or by its code if no sentence is defined.
+    """Describe a cause, an obligation, or a deferred step's unmet requirement for an audit report.
+
+    The result is a sentence with a label that says which of the three it is. If no sentence is defined for the reason
+    code, the code itself is used.
 
     Args:
         by_rule: the policies' own messages, by rule ID. They take precedence over the message for a cause code.

@@ -54,9 +54,11 @@ class ReportContext:
     def check_coverage(
         self, coverage: StoreCoverage, since: int, before: int, pruned: int, progress: OnProgress
     ) -> None:
-        """Add to `coverage` what the report does not cover, and any intents that others voted on but the store lacks.
+        """Find the gaps in an audit report, and add them to `coverage`, the node's assessment of completeness.
 
-        Votes from before the time `pruned` are not requested. Call this before fetching any records.
+        The gaps are activity that the report doesn't cover, and intents that other members voted on but that this
+        node's store lacks. To find those intents, the method requests the members' votes, except votes from before
+        `pruned`, the pruning cutoff time. Call this before fetching any records.
         """
         own = self.history.member
         epochs = list(self.history.epochs.values())
@@ -145,10 +147,10 @@ def request_checkpoint(signing: SigningContext) -> CheckpointResponse:
 
 
 def wait_for_cosignatures(signing: SigningContext, before: int) -> CheckpointResponse:
-    """Request a cosigned log checkpoint, and retry until the witnesses' clocks have reached the time `before`.
+    """Request a cosigned log checkpoint, and retry until the cosignatures are dated after the reporting period.
 
-    Only a cosignature made after the reporting period has ended confirms the entire period. The function retries at
-    most twice, and does not wait for a witness that is more than `LAG_MAX_S` behind.
+    An earlier cosignature can't confirm the entire period, which ends at the time `before`. The function retries at
+    most twice. It does not wait for a witness whose clock is more than `LAG_MAX_S` seconds behind.
     """
     if now() == before - 1 and signing.home.socket.exists():
         # A running node can still add records dated in the period's last second.

@@ -72,12 +72,13 @@ class ReportCheckResult:
 
     Attributes:
         verdict: the result of checking the report's log, or `None` if the report has no log.
-        proof: the bundle that proves the report's signed statement.
+        proof: the bundle that proves the signature on the report's `statement.json`.
         totals: the number of rows that bundles prove, by outcome.
         difference: where the HTML page or another file is wrong. Set only if the log check also found problems.
-        gap: the interval between the earlier report's period and this report's period.
-        reworded: the files, in an older report format, whose wording differs from what this release writes.
-        left_out: descriptions of the first rows that follow from the bundles but that a format 1 report omits.
+        gap: if this report continues an earlier one, the interval between their reporting periods.
+        reworded: for a report in an older format, the files whose wording differs from what this release writes.
+        left_out: for a format 1 report, descriptions of rows that the bundles imply but the report omits. The list is
+            limited in length.
     """
 
     audit: ReportStatement
@@ -220,7 +221,10 @@ class _RowChecker:
         self.result.notes |= dict.fromkeys([rows_v1.LEGACY_FORMAT_NOTE] if audit.v == 1 else [])
 
     def verify_rows(self, rows: list[ReportRow]) -> None:
-        """Verify that the rows for one record follow from their bundle, or are marked unverified if they have none."""
+        """Verify one record's rows in an audit report by deriving them again from their bundle.
+
+        Rows that have no bundle must be marked as unverified.
+        """
         bundle, record = rows[0].bundle, rows[0].record
         if not bundle:
             unproved = self.result.audit.wording("own.unproved")

@@ -41,7 +41,9 @@ def describe_enforcement(content: Content, wording: Wording) -> str:
 def set_column_fields(
     row: ReportRow, history: GovernanceHistory, epoch: bytes, versions: Sequence[StoredRecord]
 ) -> list[str]:
-    """Set `columns_withheld` and `classes_left` on a decision's report row, based on the versions written.
+    """Fill in which columns were withheld and which classes were exported, on a decision's audit report row.
+
+    The fields are `columns_withheld` and `classes_left`. Their values come from the asset versions that the step wrote.
 
     Returns:
         Sentences about these fields, to add to the row's text.
@@ -67,7 +69,8 @@ def _set_withheld_columns(
 ) -> Iterator[str]:
     """Update a report row's `columns_withheld`, and yield sentences that describe the withheld columns.
 
-    The row keeps the list from its permit unless every version's record states which columns were actually withheld.
+    The field initially lists the columns that the permit withholds. That list is replaced only if every version written
+    under the permit records which columns were actually withheld.
     """
     permit_columns = row.columns_withheld
     counts = [summarize_enforcement(version, [])[1].get("columns_unnamed") for version in versions]

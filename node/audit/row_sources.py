@@ -1,7 +1,8 @@
 """Selects the intents and copy events in an audit report's period, with the records needed for their rows.
 
-A copy event is an observation record about an asset version or its release to partners: a copy, an approval, a decline,
-a wait for approval, a view, or a deletion. The related records include votes, approvals, declines, and asset versions.
+A copy event is a signed record of something that happened to an asset version or to its release to partners. It can be
+a copy, an approval, a decline, a wait for approval, a view, or a deletion. The other records that rows need include
+votes, approvals, declines, and asset versions.
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ _EVENT_KINDS = ("vote", "permit", "refusal", "observation", "actuation")
 
 
 def index_by_subject(records: Iterable[StoredRecord]) -> RelatedRecordLookup:
-    """Index `records` by the subjects in their headers, and return a function that looks up records by subject."""
+    """Index `records`, and return a function that finds the records that are about a given ID.
+
+    The `subject` field in a record's header lists the IDs that the record is about.
+    """
     index: dict[bytes, list[StoredRecord]] = {}
     for record in records:
         for subject in record.header.subject:
@@ -46,7 +50,10 @@ def index_by_subject(records: Iterable[StoredRecord]) -> RelatedRecordLookup:
 
 
 def index_adverse_records(store: HistoryReader) -> RelatedRecordLookup:
-    """Return a function that looks up the store's adverse records (such as revocations) by subject, from any time."""
+    """Return a function that finds the stored records that count against a given ID, such as its revocations.
+
+    These are called adverse records. The function finds them regardless of their date.
+    """
     return index_by_subject(
         record
         for record in store.list_governance_records(*ADVERSE_RECORD_KINDS)
@@ -62,8 +69,11 @@ def collect_intent_records(
 ) -> RowSource:
     """Collect the records from which an intent's rows in an audit report are derived.
 
-    Decisions and results count only if the intent's own organization signed them. Each member's newest vote is included
-    unless a decision is at least as recent. `find_adverse` must return only adverse records, such as revocations.
+    Decisions and materialization records are included only if the intent's own organization signed them. Each member's
+    newest vote is included if it is newer than every decision.
+
+    `find_adverse` looks up the records that count against a given record, such as revocations. It must return no other
+    records.
     """
     member, needed, votes, decision_times = (
         intent.header.member,
@@ -130,10 +140,11 @@ def collect_copy_records(
     find_adverse: RelatedRecordLookup,
     find: RecordFinder,
 ) -> RowSource:
-    """Collect the records from which the audit report row for a copy event is derived.
+    """Collect the records needed for the audit report row of a copy event, such as a release or a deletion.
 
-    `observation` must be of a type listed in `COPY_EVENT_OUTCOMES`. The result includes the approvals that it refers
-    to, and includes `version` if the observation is about that version or its asset.
+    `observation` is the signed record of the event, and its type must be listed in `COPY_EVENT_OUTCOMES`. The result
+    includes the approvals that this record refers to. It also includes the asset version `version` if the event
+    concerns that version or its asset.
     """
     related: list[StoredRecord] = []
     if version is not None and _is_committed_version(version):
@@ -167,10 +178,10 @@ def is_copy_observation(record: StoredRecord) -> bool:
 def has_authorized_signer(
     observation: StoredRecord, version: StoredRecord | None, find: RecordFinder
 ) -> bool:
-    """Check whether an observation about an asset version was signed by someone entitled to make it.
+    """Check whether a signed statement about an asset version comes from someone entitled to make it.
 
-    Anyone could sign a claim in `WRITER_ONLY_CLAIMS`, such as having viewed a version, so those claims count only if
-    they come from the version's writer. All other claims pass.
+    Anyone could sign a statement such as "this version was viewed". The statement types in `WRITER_ONLY_CLAIMS`
+    therefore count only if they come from the version's writer. All other types pass the check.
     """
     if observation.body.claim not in WRITER_ONLY_CLAIMS:
         return True
@@ -197,9 +208,10 @@ def iter_row_sources(
     since: int,
     before: int,
 ) -> Iterator[RowSource]:
-    """Yield each intent and copy event in `candidates` that an audit report should list, with its related records.
+    """Yield each record in `candidates` that an audit report should list, together with its related records.
 
-    An intent is listed if it was created, voted on, approved, declined, or executed during the reporting period.
+    Reports list intents, and events that concern copies of a version, such as releases and deletions. An intent is
+    listed if it was created, voted on, approved, declined, or executed during the reporting period.
     """
     newest = {
         compute_release_subject(asset): version for asset, version in store.read_latest_versions().items()
@@ -247,9 +259,9 @@ def _iter_event_times(row_source: RowSource, store: HistoryReader) -> Iterator[i
 def _find_version_at_approval(
     find: RecordFinder, newest: bytes, observation: StoredRecord
 ) -> StoredRecord | None:
-    """Return the asset version that was the latest when copies of the asset were approved.
+    """Return the version of an asset that was the latest when someone approved sending copies to partners.
 
-    If that version is not available, return the oldest version that is.
+    If the record of that version is not available, return the oldest available version.
     """
     version = find(newest)
     if version is None or not _is_committed_version(version):

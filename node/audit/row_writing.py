@@ -153,9 +153,10 @@ class ReportWriter:
         proved: set[bytes] | None,
         findings: AdverseRecordFinder,
     ) -> list[ReportRow]:
-        """Derive report rows again, using records fetched since the first pass.
+        """Derive audit report rows a second time, so that they reflect records fetched in the meantime.
 
-        If `proved` is not `None`, use only the records with those IDs, which are the ones that an outside verifier has.
+        `proved` contains the IDs of the records that an outside verifier will have. Unless it is `None`, only those
+        records are used.
         """
         assets, chosen, find = {row.asset for row in rows}, set(map(get_row_key, rows)), self.store.find
 
@@ -186,9 +187,10 @@ class ReportWriter:
 
 
 def _list_bundle_targets(row_source: RowSource, rows: list[ReportRow], store: HistoryReader) -> list[bytes]:
-    """Return the IDs of the records that a bundle must target to prove the given report rows.
+    """Return the IDs of the records to export in a bundle so that it proves the given audit report rows.
 
-    A decided intent is not listed, because the bundle includes it as a dependency of its decision.
+    A bundle also includes everything that these records depend on. A decided intent is therefore not listed, because
+    its decision depends on it.
     """
     chosen, root = {escape_asset_name(row.asset) for row in rows}, row_source.root
     related = [r for r in row_source.related if r.header.kind != "actuation" or r.body.asset in chosen]

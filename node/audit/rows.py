@@ -178,9 +178,9 @@ def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:
 
 
 def is_first_fetch(row: ReportRow, wording: Wording) -> bool:
-    """Check whether a report row for a copy represents a partner's first fetch of the version.
+    """Check whether an audit report row stands for a partner's first download of a shared version.
 
-    Rows record this fact only as a frozen phrase in their `own_word` column.
+    No dedicated field records this fact, so the function looks for a fixed phrase in the row's `own_word` column.
     """
     return wording("own.fetched_marker") in row.own_word
 
@@ -231,10 +231,10 @@ def _describe_action(row: ReportRow, wording: Wording) -> str:
 
 
 def _describe_outcome(row: ReportRow, wording: Wording) -> str:
-    """Return a sentence that describes the outcome of an intent's report row.
+    """Return a sentence that describes the outcome in an intent's audit report row.
 
-    A deferred row with no votes is described as such, because the node cannot tell what happened to the intent. A
-    restore may have lost its decision.
+    If the outcome is `defer` but the row has no votes, the sentence reports that there are no votes. The node can't
+    tell what happened to such an intent, because restoring a backup may have lost the decision.
     """
     if row.outcome == "defer" and not row.votes:
         return wording("row.no_votes")
@@ -242,9 +242,10 @@ def _describe_outcome(row: ReportRow, wording: Wording) -> str:
 
 
 def _describe_requester(row: ReportRow, wording: Wording) -> str:
-    """Return a human-readable name for a row's requester, including the program if the requester is automated.
+    """Return a human-readable name for the requester in an audit report row.
 
-    All programs on a node share one credential, regardless of what the credential's name suggests.
+    For an automated requester, the name includes the program that ran the step. The credential's name doesn't identify
+    the program, because all programs on a node share one credential.
     """
     if row.requester_kind != "automation" or row.orchestrator in ("", row.requester.rpartition("/")[2]):
         return row.requester

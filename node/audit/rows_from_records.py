@@ -1,11 +1,11 @@
 """Derives an audit report's rows from signed records.
 
 A row includes the outcome, approvers, reviewers, withheld columns, versions, and copies. A node derives rows from its
-store, and an outside verifier derives the same rows from the bundles.
+store, and an outside verifier derives the same rows from the report's bundles.
 
-Rows come from a `RowSource`: an intent, or an observation about copies or results, together with the records about it.
-These records and the findings about them are the targets of a bundle. Every other record that a row needs is among
-their dependencies.
+Rows come from a `RowSource`, which contains one main record and the records about it. The main record is an intent, or
+an event such as a copy to a partner or the approval of a result. A bundle is exported for these records and for any
+that count against them, such as revocations. Every other record that a row needs is in the bundle as a dependency.
 """
 
 from __future__ import annotations
@@ -70,10 +70,11 @@ COPY_EVENT_OUTCOMES: Final = {
 class RowSource:
     """An intent or copy event, together with the related records from which its audit report rows are derived.
 
-    A copy event is an observation record about a version's release, such as a copy, an approval, or a deletion.
+    A copy event is a signed record about a version's release, such as a copy, an approval, or a deletion.
 
     Attributes:
-        proofs: by asset, the IDs of the records that prove the findings in the rows. `derive_rows` fills this in.
+        proofs: for each asset, the IDs of the records that prove the problems (such as revocations) shown in its rows.
+            `derive_rows` fills this in.
     """
 
     root: StoredRecord
@@ -98,7 +99,10 @@ class RowSource:
         return [row]
 
     def list_approvals(self) -> list[StoredRecord]:
-        """Return the approvals of an individual version that the copy's record refers to."""
+        """Return the approvals that are cited by the record of a copy to a partner.
+
+        These approvals apply to an individual version, rather than to the whole asset.
+        """
         return [record for record in self.related if record.header.kind == "observation"]
 
     def add_findings(
@@ -120,7 +124,10 @@ class RowSource:
 
 
 def get_observed_version_id(observation: StoredRecord) -> bytes:
-    """Return the ID of the asset version that an observation is about, or else the observation's subject."""
+    """Return the ID of the asset version that an `observation` record (a signed statement of fact) is about.
+
+    If the record is about something other than a version, return the ID in its header's `subject` field.
+    """
     if observation.body.claim == DELETED:
         with suppress(ValueError):
             version = bytes.fromhex(str(observation.body.parameters.get("version")))
@@ -169,7 +176,10 @@ def _collect_classes(
     state: GovernanceState | None,
     columns: Sequence[str],
 ) -> set[str]:
-    """Return the classes of an asset and its columns, from both the epoch's policies and the signed `state`."""
+    """Return the classes of an asset and its columns, combining two sources.
+
+    One source is the epoch's policies. The other is `state`, which contains the classes stated in a signed record.
+    """
     classes = history.find_asset_classes(epoch, asset, columns)
     if state is not None:
         classes |= {*state.data_classes, *(column.column_class for column in state.column_classes)}
@@ -177,7 +187,7 @@ def _collect_classes(
 
 
 class IntentRowBuilder:
-    """A builder of the audit report rows for one intent, from its decisions, votes, approvals, and results."""
+    """A builder of the audit report rows for one intent, from its decisions, votes, approvals, and written versions."""
 
     def __init__(
         self, row_source: RowSource, history: GovernanceHistory, findings: AdverseRecordFinder
@@ -237,7 +247,10 @@ class IntentRowBuilder:
             yield from sorted((*response_rows, *remaining_rows), key=lambda row: row.at)
 
     def build_base_row(self, index: int, group: PartitionGroup, decision: StoredRecord | None) -> ReportRow:
-        """Build the report row for a decision, or for the newest votes, without approvers, results, or findings."""
+        """Build the initial audit report row for a decision or, if there is no decision, for the newest votes.
+
+        The row doesn't yet list approvers, written versions, or problems such as revocations.
+        """
         intent, header = self.intent.body, self.intent.header
         asked_at = format_utc_timestamp(header.at)
         row = ReportRow(
@@ -350,9 +363,9 @@ class IntentRowBuilder:
             row.forge_reviews = sort_unique(who for by_person, who in reviews if not by_person)
 
     def _was_approval_revoked(self, approval: StoredRecord, decision: StoredRecord) -> bool:
-        """Check whether the voters on `decision` knew that an approval had been revoked.
+        """Check whether the members that voted on `decision` knew that an approval had been revoked.
 
-        A vote request may still cite a revoked approval.
+        The check is needed because the request for their votes may still have cited the revoked approval as evidence.
         """
         known = {record_id for vote in self._get_votes(decision) for record_id in vote.body.adverse}
         return any(
@@ -383,9 +396,10 @@ class IntentRowBuilder:
         return row
 
     def get_undecided_outcome(self, row: ReportRow, *, is_withdrawn: bool, is_declined: bool) -> str:
-        """Return the outcome for a report row whose intent has no decision.
+        """Return the outcome for an audit report row whose intent has no decision.
 
-        A decline determines the outcome only while the votes still require an approval.
+        If an approver has declined, the outcome is `declined`, but only while the votes are still waiting for an
+        approval.
         """
         if is_withdrawn:
             return "withdrawn"
@@ -398,7 +412,10 @@ class IntentRowBuilder:
     def _build_approver_response_row(
         self, response: StoredRecord, rows: list[ReportRow], *, is_active: bool
     ) -> ReportRow:
-        """Build the row for an approval or a decline, copying the classes and epoch from the asset's next row."""
+        """Build the audit report row for an approval or a decline.
+
+        The classes and the epoch are copied from the row that comes next in time for the same asset.
+        """
         at, who, is_approval = (
             format_utc_timestamp(response.header.at),
             (self.history.describe_approver(response),),
@@ -440,7 +457,10 @@ class IntentRowBuilder:
     def _add_approvers_and_decliners(
         self, row: ReportRow, approvals: list[StoredRecord], until: int | None
     ) -> None:
-        """Add to `row` who approved, and who had declined by the time `until`, regardless of later responses."""
+        """Add the approvers of an intent to `row`, along with the people who had declined by the time `until`.
+
+        A person who declined is listed even if they responded differently later.
+        """
         declines = [
             response
             for response in self.responses
@@ -474,7 +494,10 @@ class IntentRowBuilder:
     def _add_findings(
         self, row: ReportRow, group: PartitionGroup, extra_records: Iterable[StoredRecord | None], at: int
     ) -> None:
-        """Add to `row` any problems found with the intent, its credential, ticket, and inputs, or `extra_records`."""
+        """Add to `row` any problems, such as revocations, with the records that the row relies on.
+
+        Those records are the intent, its credential, its ticket, its inputs, and `extra_records`.
+        """
         history, intent = self.history, self.intent
         own = map(history.find, (intent.body.credential, *intent.header.subject))
         inputs = _iter_versions_and_credentials(history, map(history.find, group.collect_input_ids()))
@@ -594,9 +617,10 @@ class IntentRowBuilder:
         ]
 
     def add_versions(self, row: ReportRow, results: list[StoredRecord]) -> list[StoredRecord]:
-        """Add the committed versions in `results` to `row`, and return them.
+        """Add the committed asset versions to an audit report row, and return them.
 
-        The other records in `results`, such as rollbacks, are listed in `row.taken_back`.
+        `results` contains materialization records. Those that don't commit a version, such as rollbacks, are listed in
+        `row.taken_back` instead.
         """
         versions = [record for record in results if record.header.outcome == "promoted"]
         row.versions = tuple(version.id.hex() for version in versions)
@@ -606,9 +630,9 @@ class IntentRowBuilder:
 
 
 def _classify_copy_event(root: StoredRecord, history: GovernanceHistory) -> str:
-    """Return the report outcome for an observation about copies, or `fetched` for a fetch of a shared asset.
+    """Return the audit report outcome for an event that concerns a copy of a version, such as `copied`.
 
-    Report formats before 6 do not distinguish shared assets.
+    A partner's download of a shared asset gets the special value `fetched`, but only in report format 6 and later.
     """
     outcome = COPY_EVENT_OUTCOMES[root.body.claim, str(root.header.outcome)]
     if outcome != "copied":
@@ -625,7 +649,8 @@ def build_copy_row(
 ) -> ReportRow:
     """Build the audit report row for a copy event, such as a release, an approval, a view, or a deletion.
 
-    `COPY_EVENT_OUTCOMES` lists the event types. Each event is accompanied by a version of the asset.
+    `COPY_EVENT_OUTCOMES` lists the event types. `row_source` contains the record of the event, along with a version of
+    the asset concerned.
     """
     root, header, wording = row_source.root, row_source.root.header, history.wording
     event = _classify_copy_event(root, history)

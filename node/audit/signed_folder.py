@@ -1,8 +1,8 @@
 """Creates a report's output folder (`--out`), signs its file digests, and detects changed or missing files.
 
-The folder contains the report's files, a statement that lists their digests, and a bundle that proves the statement.
-The signature is an `observation` record that is not saved in any store. Its `shown` field is the digest of the
-statement.
+The folder contains the report's files, a `statement.json` that lists their digests, and a bundle that proves who signed
+that list. The signature is a record of the kind `observation`, which is not saved in any store. The record's `shown`
+field is the digest of `statement.json`.
 
 Spec: docs/spec/report.md section 2.
 """
@@ -48,11 +48,18 @@ T = TypeVar("T")
 class FolderStatement(msgspec.Struct, kw_only=True):
     """The fields common to the signed `statement.json` files of audit reports and usage reports.
 
+    Audit reports use format 7, and usage reports use format 1. The older audit report formats differ as follows:
+
+    - Format 6 has earlier wording.
+    - Format 5 has no `classes_left` column.
+    - Format 4 has sentences that are not verified.
+    - Format 3 has no reviewers.
+    - Format 2 has no log.
+    - Format 1 is handled by `comity.node.audit.legacy.rows_v1`.
+
     Attributes:
         files: the SHA-256 digest of each file, by its path in the folder.
-        v: the format version. Audit reports use 7. Format 6 has the earlier wording, 5 has no `classes_left`, 4 has
-            sentences that are not verified, 3 has no reviewers, and 2 has no log. Format 1 is used for usage reports
-            and for the audit reports that `comity.node.audit.legacy.rows_v1` handles.
+        v: the format version.
     """
 
     v: Literal[1, 2, 3, 4, 5, 6, 7] = 1

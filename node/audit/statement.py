@@ -33,7 +33,8 @@ class ReportStatement(FolderStatement, kw_only=True):
 
     Attributes:
         totals: the number of rows, by outcome.
-        epochs: for each epoch under which something was decided, by number, its policy files without extensions.
+        epochs: the names of each epoch's policy files, without extensions, by epoch number. An epoch is included only
+            if something was decided under it.
     """
 
     question: ReportQuery
@@ -44,7 +45,7 @@ class ReportStatement(FolderStatement, kw_only=True):
 
     @property
     def wording(self) -> Wording:
-        """The frozen wording of this report's format."""
+        """The fixed phrases from which text in this audit report format is built."""
         return load_wording(self.v)
 
     @property
@@ -57,14 +58,18 @@ class ReportStatement(FolderStatement, kw_only=True):
 
     @property
     def must_include_all_rows(self) -> bool:
-        """Whether the report must prove that it omits no rows, which is the case if it has headers and no filter."""
+        """Whether the audit report must prove that it omits no rows.
+
+        This is required if the report is unfiltered and includes the headers of the log's records.
+        """
         has_headers = self.log is not None and self.log.headers is not None
         return has_headers and not self.question.list_filters()
 
     def includes_observation_body(self, header: HeaderSummary) -> bool:
-        """Check whether the report's `log/observations` file must include the body of the record with this header.
+        """Check whether an audit report must include a record's full body, given the record's header.
 
-        A verifier needs the body because a header alone does not show whether an observation needs a row.
+        This applies only to `observation` records, which are signed statements such as approvals. A verifier can't tell
+        from the header alone whether such a record needs a row, so the body goes in the `log/observations` file.
         """
         if (header.kind, header.member) != ("observation", self.member):
             return False

@@ -33,11 +33,12 @@ class StoreCoverage(msgspec.Struct, kw_only=True):
     """The node's own, unconfirmed assessment of whether its store is complete.
 
     Attributes:
-        missing: a sentence for each listed finding. `missing_count` also counts the findings that are not listed.
-        votes: the number of votes that were checked, by member.
-        unasked: the reason why some or all of a member's votes were not checked, by member.
-        uncovered: a sentence for each kind of activity that the report's records do not cover.
-        restore_notes: the entries of `uncovered` which say that the store was restored or copied.
+        missing: a sentence for each problem found, up to `LISTED_FINDINGS_MAX`. `missing_count` is the full count.
+        votes: for each other member, how many of its votes were compared with the store to detect missing intents.
+        unasked: for each member whose votes were not all compared, the reason why.
+        uncovered: a sentence for each kind of activity that is outside the audit report's scope, such as ungoverned
+            assets.
+        restore_notes: the sentences in `uncovered` which say that the store was restored or copied.
     """
 
     missing: list[str] = []
@@ -79,9 +80,11 @@ class StoreCoverage(msgspec.Struct, kw_only=True):
 def check_own_record_gaps(
     coverage: StoreCoverage, store: HistoryReader, since: int, pruned: int, numbers: range
 ) -> None:
-    """Add a finding for each gap in the sequence numbers of the node's own records, within the range `numbers`.
+    """Detect missing records from gaps in the sequence numbers of the node's own records.
 
-    Gaps that end before the time `since`, or begin before the time `pruned`, are ignored.
+    Only the sequence numbers in the range `numbers` are checked, and each gap is added to `coverage` as a problem. A
+    gap is ignored if it ends before `since`, the start of the reporting period. It is also ignored if it begins before
+    `pruned`, the pruning cutoff time.
     """
     for count, before, after in store.iter_log_gaps(numbers):
         begin, end = (record.header.at if record is not None else 0 for record in (before, after))
@@ -137,7 +140,9 @@ def check_partner_votes(
 def add_coverage_limitations(
     coverage: StoreCoverage, store: HistoryReader, since: int, *, has_others: bool, has_partners: bool
 ) -> None:
-    """Add a note to `coverage` for each kind of activity that is never recorded or whose records are gone.
+    """Add a note to `coverage` for each kind of activity that an audit report can't show.
+
+    Such activity either is never recorded, or has had its records pruned or lost.
 
     Args:
         has_others: whether the node also belongs to other coalitions.

@@ -1,7 +1,7 @@
-"""Builds an audit report's timeline of control changes, and the doubts that those changes raise.
+"""Builds an audit report's timeline of control changes, and the caveats that those changes raise.
 
-Control changes include changes to audit mode, rules, and members, as well as restores and prunings. A doubt is a reason
-why the report's headline (three yes-or-no questions at the top of the report) cannot be all "yes". Everything here
+Control changes include changes to audit mode, rules, and members, as well as restoring or pruning the node's store. A
+caveat is a reason to answer "no" to one of the three yes-or-no questions at the top of the report. Everything here
 follows from signed records, so `comity verify` can derive it again.
 """
 
@@ -52,7 +52,11 @@ class TimelineEvent(msgspec.Struct, frozen=True):
 
 
 class HeadlineCaveat(msgspec.Struct, frozen=True):
-    """A reason why an audit report answers "no" to the headline questions in `parts`, such as `enforced`."""
+    """A reason to answer "no" to some of the three yes-or-no questions at the top of an audit report.
+
+    `parts` lists the affected questions: `enforced` (rules were enforced), `whole` (the history is complete), or
+    `witnessed` (witnesses confirm the history).
+    """
 
     text: str
     parts: tuple[HeadlineQuestion, ...] = ("enforced", "whole")
@@ -76,7 +80,7 @@ class ArrivalWindow(msgspec.Struct, frozen=True):
 
 
 def belongs_in_timeline(kind: str, subject: Sequence[bytes]) -> bool:
-    """Check whether `build_timeline` needs a record, given the kind and subject from the record's header."""
+    """Check whether an audit report's timeline needs a record, given the `kind` and `subject` header fields."""
     return kind in _LOGGED_KINDS or (
         kind == "observation" and any(digest in CONTROL_CLAIMS_BY_SUBJECT for digest in subject)
     )
@@ -93,8 +97,8 @@ def build_timeline(
 
     Args:
         records: all records that pass `belongs_in_timeline`, including those outside the period, in log order.
-        history: the governance history, which must also be able to find the records that `records` revoke or suspend, and
-            the authority behind all of them.
+        history: the lookup for past epochs and records. It must be able to find whatever `records` revoke or suspend.
+            It must also find the credential or certificate under which each of these records was signed.
         arrivals: when each record entered the node's log, by hex record ID.
     """
     controls, wording = [record for record in records if is_control_record(record, history)], history.wording
@@ -157,9 +161,9 @@ def _build_event(record: StoredRecord, what: str, text: str) -> TimelineEvent:
 
 
 def is_control_record(record: StoredRecord, history: GovernanceHistory) -> bool:
-    """Check whether a record is the node's own statement of a control change, such as a pruning or a new log.
+    """Check whether a record is the node's own signed report of an event such as pruning or starting a new log.
 
-    A statement that a person or a partner signed does not count.
+    A record that a person or a partner signed does not count.
     """
     if record.header.kind != "observation" or record.member != history.member or record.authority is None:
         return False
@@ -249,7 +253,10 @@ def _iter_incomplete_intervals(
 def _iter_audit_mode_changes(
     controls: Sequence[StoredRecord],
 ) -> Iterator[tuple[StoredRecord, AuditModeScope]]:
-    """Yield each change to the audit mode setting, as the last record that reports it and the new setting."""
+    """Yield a `(record, new setting)` pair for each change to the audit mode setting.
+
+    A long setting is split across several records. In that case, the pair contains the last of them.
+    """
     records, earlier = (
         [control for control in controls if control.body.claim == "audit_mode"],
         AuditModeScope(),

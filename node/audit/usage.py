@@ -1,6 +1,7 @@
 """Counts materializations, rows, and bytes for `comity usage`.
 
-The module also lets a payer dispute the lines of a usage report that its own records contradict.
+An organization that is billed from a partner's usage report can also compare the report with its own records, and
+dispute the lines that they contradict.
 """
 
 from __future__ import annotations
@@ -151,10 +152,11 @@ def read_usage_lines(folder: Path, statement: FolderStatement) -> list[UsageLine
 def find_usage_disputes(
     store: HistoryReader, history: GovernanceHistory, usage: UsageStatement, lines: list[UsageLine]
 ) -> tuple[list[Dispute], int]:
-    """Compare a usage report's lines with the records in the payer's store.
+    """Compare a partner's usage report with the records of the organization that is being billed.
 
     Returns:
-        The lines that the store contradicts, and the number of versions for which the store has only the intent.
+        A pair: the report lines that those records contradict, and a count of unconfirmed versions. A version is
+            unconfirmed if the billed organization has its intent but not its materialization record.
     """
     own = {line.get_key(): line for line in compute_usage_lines(store, history, usage.since, usage.before)}
     reported, disputed, requested = {line.get_key(): line for line in lines}, list[Dispute](), 0
@@ -193,8 +195,12 @@ def _iter_disputed_versions(
 ) -> Iterator[tuple[str, str]]:
     """Yield the ID of each disputed version in a usage report line, with the reason for disputing it.
 
-    A listed version is disputed if it is not in the line computed from the payer's own store. The exception is another
-    member's version that the payer has no record of, provided that its intent requested it and was not refused.
+    The payer (the organization being billed) computes the same line from its own store, and disputes any version that
+    only the report lists. Such a version is still accepted if all of the following are true:
+
+    - Another member wrote the version.
+    - The payer has no materialization record for the version.
+    - The payer has an intent that requested the version, and that intent was not refused.
     """
     versions_per_intent = Counter(local_versions.values())
     for version_id, intent in (pair for pair in listed_versions.items() if pair[0] not in local_versions):

@@ -108,7 +108,8 @@ def _get_trusted_witness_name(
 ) -> str:
     """Return the name of the trusted witness that signed a log timestamp.
 
-    Return an empty string if the node's operator could have produced the timestamp alone.
+    Return an empty string if the timestamp isn't independent evidence, because the audited node's operator could have
+    produced it without anyone's help.
     """
     if mark.witness is None:
         return ""
@@ -122,9 +123,10 @@ def _get_trusted_witness_name(
 
 
 def _headers_cover_period(marks: Sequence[LogTimestamp], audit: ReportStatement) -> bool:
-    """Check whether the signed timestamps in `marks` alone prove that the report's headers cover its period.
+    """Check whether an audit report provably includes the record headers for its entire reporting period.
 
-    Pass only witnesses' timestamps, because the node can put any time on its own.
+    The proof relies only on `marks`, the signed timestamps of log checkpoints. Pass only timestamps from witnesses,
+    because the audited node can sign any time that it likes.
     """
     manifest = audit.log or LogManifest()
     if not marks or manifest.headers is None:
@@ -138,8 +140,8 @@ def _compute_confirmed_times(
 ) -> dict[str, int]:
     """Return, for each witness, the time up to which it has cosigned every record in the log.
 
-    This is the time of the witness's last cosignature or, if earlier, one second before the oldest record that the
-    cosignature does not cover.
+    Normally, this is the time of the witness's last cosignature. However, a record that the cosignature doesn't cover
+    may be dated earlier. In that case, the result is one second before the oldest such record.
     """
     last = {
         name: max((mark.place, mark.at) for mark in marks) for name, marks in sorted(marks_by_witness.items())

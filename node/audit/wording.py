@@ -1,12 +1,13 @@
-"""Loads the frozen wording of each audit report format from the `frozen` directory.
+"""Loads the fixed ("frozen") phrases of each audit report format from the `frozen` directory.
 
-`comity verify` renders a report's rows and HTML page again and compares the bytes. All text that it renders must
-therefore come from a `Wording`, never from a string literal or from the messages that commands print, which can change
-at any time. Text that a report only stores, such as the statement's `coverage`, is not rendered again and is not
-frozen.
+`comity verify` renders a report's rows and HTML page again and compares the bytes. All text in the rows and the page
+must therefore come from a `Wording` object. Never use a string literal or a message that commands print, because those
+can change at any time. Text that a report only stores, such as `coverage` in `statement.json`, is not rendered again
+and may change.
 
-Changing a released format's phrases or templates, or adding a sentence for a new cause code, requires a new format.
-Copy the newest files, increment `NEWEST_FORMAT`, allow the new number in `FolderStatement`, and write new test vectors.
+A new format is required to change a released format's phrases or templates, or to add a sentence for a new cause code.
+To create a format, copy the newest files, increment `NEWEST_FORMAT`, allow the new number in `FolderStatement`, and
+write new test vectors.
 
 Spec: docs/spec/report.md section 9.
 """

@@ -24,9 +24,9 @@ def read_legacy_phrases(version: int, read_frozen: _ReadFrozen) -> dict[str, Any
 
 
 def read_legacy_templates(version: int, read_frozen: _ReadFrozen) -> dict[str, Any]:
-    """Return the compliance templates of a legacy report format by name.
+    """Return the compliance templates of a legacy audit report format, by template name.
 
-    The file of format 6 contains only the entries that replace or extend those of format 5.
+    The templates of format 5 are the base. For format 6, a second file replaces some of their entries and adds others.
     """
     templates = read_frozen("templates_5.toml")
     if version == LAST_LEGACY_FORMAT:

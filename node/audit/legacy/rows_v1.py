@@ -1,8 +1,8 @@
-"""Derives the rows of format 1 audit reports, which Comity 0.2.0 wrote. They are verified but never written.
+"""Derives the rows of format 1 audit reports, which Comity 0.2.0 wrote and later releases only verify.
 
-Format 1 has one row for each asset in an intent, showing its last permit and the versions from all its permits. A node
-could choose this format to hide a row, so verification also lists the rows that the current format derives from the
-same records.
+Format 1 has one row for each asset in an intent. The row shows only the last permit, along with the versions written
+under all of the permits. A dishonest node could choose this format to hide a row. Verification therefore also lists the
+rows that the current format derives from the same records.
 """
 
 from __future__ import annotations

@@ -274,7 +274,8 @@ def list_credential_warnings(signing: SigningContext, body: Credential, *, named
     """Return warnings about parts of a credential that have no effect, or may not have the intended effect.
 
     Args:
-        named: whether the user specified the assets. The default is all of the organization's assets.
+        named: whether the user specified which assets the credential covers. By default, a credential covers all of the
+            organization's assets.
     """
     from comity.node.signing.known_names import load_known_names
     from comity.protocol.decision_inputs.extracts import get_extract_source
@@ -461,7 +462,10 @@ def revoke(
 
 
 def _print_remaining_credentials(console: Console, others: tuple[str, ...], *, is_automation: bool) -> None:
-    """Print the other credentials that a revoked credential's key still has, such as one from before a renewal."""
+    """After a credential is revoked, print the other credentials that the same key still has.
+
+    For example, the key may still have a credential from before a renewal.
+    """
     if not is_automation:
         for other in others:
             console.print(
@@ -480,13 +484,14 @@ def _print_remaining_credentials(console: Console, others: tuple[str, ...], *, i
 def _prepare_counterpart_revocations(
     signing: SigningContext, credential: str, reason: str, at: SigningOptions, *, should_sign: bool
 ) -> tuple[list[dict[str, str]], list[SignedRecord]]:
-    """List the records for the same holder and key as `credential` in other coalitions, and optionally revoke them.
+    """Find the counterparts of a credential that is being revoked, and optionally sign revocations for them too.
 
-    If `should_sign` is true, also list the credential's renewals, and sign a revocation for each listed record. With
+    A counterpart is a record for the same holder and key in another coalition. If `should_sign` is true, the
+    credential's renewals are included as well, and a revocation is signed for each record found. If the user passed
     `--coalition`, the records in other coalitions are listed but not revoked.
 
     Returns:
-        A summary of each record, and the signed revocations.
+        A summary of each record found, and the signed revocations.
     """
     from comity.node.signing.counterparts import find_counterpart_records, find_linked_renewals
     from comity.node.signing.credentials import sign_record_revocation

@@ -121,10 +121,10 @@ def import_key(
 def _select_key_coalition_ids(
     signing: SigningContext, coalition_name: str, purpose: str, *, is_new: bool
 ) -> list[bytes]:
-    """Return the IDs of the coalition that a shared pseudonym key applies to, and of that coalition's predecessors.
+    """Return the ID of the coalition that a shared pseudonym key is for, then the IDs of the coalitions it replaced.
 
-    The default coalition is the one that has partners. The list is empty if the node has no coalition, or if a key from
-    an earlier release applies to all coalitions.
+    If the user didn't specify a coalition, the one that has partners is selected. The list is empty if the node has no
+    coalition. It is also empty if the key dates from an earlier Comity release and applies to all coalitions.
 
     Raises:
         `RequestRefusedError`: if several coalitions match, or if the node has no coalition with the given name.

@@ -93,10 +93,10 @@ class ToolCaller:
 
 
 def _select_credentials(credentials: Sequence[AgentCredential], purpose: object) -> list[AgentCredential]:
-    """Select the newest active credential in each coalition, preferring those that allow `purpose` if it is given.
+    """Select the credentials under which an agent makes a tool call: the newest active one in each coalition.
 
-    If no credential is active, select the newest one anyway, so that the node explains why it is invalid and records
-    the call.
+    If the call specifies a `purpose`, credentials that allow that purpose are preferred. If no credential is active,
+    the newest is selected anyway, so that the node records the call and explains why the credential is invalid.
     """
     if not credentials:
         raise RequestRefusedError(

@@ -180,9 +180,10 @@ def _print_signed_response(
 
 
 def _require_can_decline(details: IntentDetails, key: str, credential: str, reason: str) -> None:
-    """Raise an error if a decline's reason cannot be signed, or if the signer has already approved the intent.
+    """Raise an error if an approver may not decline an intent.
 
-    Only a valid, effective approval with the same key and credential prevents the decline.
+    This happens if the text of their reason is invalid, or if they have already approved the intent. An earlier
+    approval counts only if it is still in effect and was signed with the same key and credential.
     """
     from comity.node.signing.approvals_and_tickets import validate_decline_reason
 

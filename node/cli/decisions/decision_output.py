@@ -42,7 +42,7 @@ def print_decision_details(
 ) -> None:
     """Print a decision with its votes, listing each cause once along with the members that reported it.
 
-    Unless `full` is true, omit the explanations of obligations and of a policy's own rules.
+    If `full` is false, obligations and custom policy rules are listed without explanations.
     """
     voters = ", ".join(
         f"{vote['member']} {_get_strictest_outcome(vote)}"
@@ -132,7 +132,7 @@ def print_reason(
     *,
     show_advice: bool = True,
 ) -> None:
-    """Print a cause, need, or obligation with its code and meaning.
+    """Print a cause, an obligation, or a deferred step's unmet requirement, with its code and meaning.
 
     If `show_advice` is true, also print who can fix the problem and how.
     """

@@ -200,10 +200,10 @@ def explain(
 def _list_asset_typo_warnings(
     signing: SigningContext, options: StepOptions, drafts: Iterable[Path], *, near_only: bool
 ) -> list[str]:
-    """Return a warning for each of a step's assets that no policy covers, suggesting the closest covered asset.
+    """Warn about likely typos in a step's asset names, by returning a message for each asset that no policy covers.
 
-    An input that no policy covers is left out of the evaluation. An output that no policy covers may still be governed
-    through its inputs.
+    Each message suggests the closest covered asset. Such a typo matters because an uncovered input is left out of the
+    policy evaluation. An uncovered output may still be governed through its inputs.
     """
     from comity.node.coalition.governance_files import read_policy
     from comity.node.signing.known_names import load_known_names

@@ -58,8 +58,8 @@ def format_asset_partitions(
 ) -> str:
     """Format assets and their partitions for a table cell, such as `released` or `pooled@2026-01-01,2026-01-02`.
 
-    A long list is truncated, and assets that match the pattern `asset_pattern` come first. Assets that belong to `own_member`
-    are shown without the member's domain.
+    A long list is truncated, and assets that match the pattern `asset_pattern` come first. Assets that belong to
+    `own_member` are shown without the member's domain.
     """
     return _format_truncated_assets(
         rows, asset_pattern, lambda row: _format_asset_with_partitions(row, own_member)
@@ -186,10 +186,10 @@ def format_permitted_columns(
 ) -> str:
     """Describe which columns of an output a decision permits.
 
-    If the policy has an allowlist, no other column is written.
+    If the policy has an allowlist, only the columns in the description can be written.
 
     Args:
-        intent: the intent. If given, the withheld columns are listed too.
+        intent: the intent that was decided. If given, the withheld columns are listed too.
         excluded_label: the label to print before the withheld columns.
     """
     if not output["columns"] and output.get("is_listed"):
@@ -338,10 +338,10 @@ def _print_input(out: Console, indent: str, version_id: str, inputs: Any) -> Non
 
 
 def is_decisive_cause(evaluation: AssetVote, cause: VoteCause) -> bool:
-    """Check whether a cause explains a vote's outcome, rather than only adding a restriction.
+    """Check whether a cause is the reason for a vote's outcome, rather than an additional restriction.
 
-    A rule that restricts is not the reason for a refusal, because it would still apply without the refusal. However, if
-    no column is left, the rules that remove columns are the reason.
+    For example, a rule that only restricts the output is not the reason for a refusal. The exception is a refusal
+    because no column is left. In that case, the rules that remove columns are the reason.
     """
     is_empty = any(other["code"] == "extent_empty" for other in evaluation["causes"])
     if is_empty and "columns" in cause["parameters"]:
@@ -357,7 +357,8 @@ def get_vote_cause_label(evaluation: AssetVote, cause: VoteCause) -> str:
 def get_intent_cause_label(cause: VoteCause, *, is_open: bool = True) -> str:
     """Return the label to print before an intent's cause: `because` or `also restricted:`.
 
-    A rule that only restricts the output is not a reason why an open intent is waiting.
+    The second label is used if the intent is still waiting and the cause only restricts the output, because such a
+    cause doesn't explain the wait.
     """
     return "also restricted:" if is_open and cause["mode"] == "restrict" else "because"
 

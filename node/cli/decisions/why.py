@@ -278,13 +278,13 @@ def _print_explanation(
     headline: str = "",
     printed: list[str] | None = None,
 ) -> None:
-    """Print one coalition's `comity why` explanation.
-
-    Its summary line is omitted if it equals `headline`, the summary already printed for all coalitions.
+    """Print one coalition's section of the `comity why` output.
 
     Args:
-        printed: the messages about blocked copies that other coalitions' sections have already printed. These messages
-            apply to all coalitions.
+        headline: the summary line that was already printed for all coalitions. The section's own summary line is
+            omitted if it is the same.
+        printed: the messages that earlier sections printed about copies blocked from reaching partners. These messages
+            apply to all coalitions, so they aren't repeated.
     """
     # A single coalition cannot determine why a column is missing.
     if (summary := format_summary_line([explanation])) != headline and not (
@@ -351,7 +351,10 @@ def _print_refusals(out: Console, explanation: WhyResponse, printed: list[str]) 
 
 
 def _format_refusal_heading(refusal: BridgeRefusal) -> str:
-    """Return the heading for a refusal, failure, or blocked copy that occurred without a vote by the members."""
+    """Return the `comity why` heading for a problem that arose without a vote by the members.
+
+    The problem is a refused step, a failed step, or a copy that was blocked from reaching partners.
+    """
     if is_copy_refusal(refusal):
         if "has_copy" in refusal:
             return "A version was written, but the node is blocking further sharing"
@@ -413,9 +416,9 @@ def _print_asset_status(out: Console, explanation: WhyResponse, *, full: bool) -
 
 
 def _print_column_details(out: Console, explanation: WhyResponse, request: ExplainedIntent) -> None:
-    """Print a column's classes, obligations, and other details that the `comity why` summary line does not cover.
+    """Print the details about a column that the `comity why` summary line omits, such as classes and obligations.
 
-    `request` must already be narrowed to the column's asset.
+    `request` is the intent to explain. It must already be filtered to the asset that contains the column.
     """
     decision, column = request["decision"], explanation["column"].casefold()
     if decision is None or not decision["outputs"]:
@@ -608,9 +611,10 @@ def _print_approvals(out: Console, approvals: Iterable[ApprovalSummary]) -> None
 
 
 def describe_permit_usage(request: ExplainedIntent, now: int) -> str:
-    """Return a clause that says whether a permit's outputs were written, its work started, it expired, or it is unused.
+    """Return a clause that describes how far a permit has been used.
 
-    `now` is the current time as a Unix timestamp.
+    The clause says that the outputs were written, that work started, that the permit expired, or that it is still
+    unused. `now` is the current time as a Unix timestamp.
     """
     for kind, done in (("actuation", "written"), ("start", "started")):
         # Outputs that were staged but not committed don't count as written.
@@ -676,8 +680,8 @@ def _print_undecided_intent(out: Console, intent: IntentDetails) -> None:
 def _print_evidence(out: Console, intent: IntentDetails, *, full: bool) -> None:
     """Print the trust tier of an intent's attestation evidence, and the checks behind that tier.
 
-    Unless `full` is true, print them only if the evidence comes from hardware, or if its tier or freshness is
-    insufficient.
+    If `full` is false, the evidence is printed only if it comes from hardware, has too low a tier, or isn't fresh
+    enough.
     """
     codes = {term["code"] for term in (*intent.get("needs", ()), *intent.get("causes", ()))}
     is_insufficient = bool(codes & {"tier", "fresh", "trust_slope"})

@@ -93,7 +93,8 @@ _UNDECIDED_STATES: Final = {
 class PermitEffect:
     """One change that a permit makes to a table, such as dropping or masking a column.
 
-    If `column` is empty, `action` is a phrase that completes a sentence about the whole table.
+    For a change to the whole table, `column` is empty, and `action` is the end of a sentence, such as "with
+    restrictions".
     """
 
     action: str
@@ -107,19 +108,19 @@ class AssetSummary:
 
     Attributes:
         label: the asset's display name, including its partition.
-        at, run, step: the time of the request, and the run and step that made it.
-        generation: the version number that the request would write, or 0 if there is no request.
-        declared: the columns that the request declares.
+        at, run, step: the time of the intent to write the asset, and the run and step that submitted the intent.
+        generation: the version number that the intent would write, or 0 if there is no intent.
+        declared: the columns that the intent declares.
         is_listed: whether the declared columns are an export's allowlist.
         columns: the columns listed in the materialization record.
-        is_checked: whether the step wrote its table directly, and Comity only checked it.
-        notes: additional sentences.
-        copies: `(column, sentence)` pairs, for each column that copies an input column and for each source column.
-            The sentence mentions both the copy and its source.
+        is_checked: whether the step wrote its table directly, so that Comity could only check the table.
+        notes: additional sentences to display.
+        copies: `(column, sentence)` pairs about output columns that are copies of input columns. Each sentence mentions
+            both columns, and is listed once under each.
         withheld: the withheld columns, according to the materialization record or else the permit.
-        absent_disallowed: the columns that the permit does not allow and that the step's table did not have.
-        unnamed_count: the number of additional withheld columns, or `None` if the record does not say what the step
-            returned.
+        absent_disallowed: the columns that the permit does not allow, but that the step's table didn't contain anyway.
+        unnamed_count: the number of withheld columns whose names weren't recorded, or `None` if the materialization
+            record doesn't say what the step returned.
     """
 
     asset: str
@@ -255,7 +256,10 @@ def is_outdated(explanation: WhyResponse) -> bool:
 
 
 def _list_latest_version_notes(explanation: WhyResponse, state: AssetState) -> list[str]:
-    """Return notes on what happened to an asset's latest version, unless the newest request's `state` covers it."""
+    """Return notes for `comity why` about an asset's latest version, such as that steps are blocked from reading it.
+
+    `state` is the state of the newest intent to write the asset. A note is omitted if that state already conveys it.
+    """
     invalid_version, is_barred = explanation["wrong"], bool(explanation.get("barred"))
     is_earlier = (
         bool(explanation["actuation"]) and state < AssetState.TAINTED and state is not AssetState.INVALIDATED
@@ -283,10 +287,13 @@ def _reads_governed_data(request: ExplainedIntent) -> bool:
 
 
 def select_relevant_intents(explanation: WhyResponse) -> list[ExplainedIntent]:
-    """Return the intents that explain an asset's current state, each narrowed to that asset.
+    """Return the intents that explain an asset's current state, each filtered to that asset.
 
-    The newest request for a later version comes first. It is followed by the intents that wrote the invalidated or
-    tainted version, if there is one, and the current version.
+    The list contains the following intents, in order, where they exist:
+
+    1. The newest intent that requests a version after the current one.
+    2. The intent that wrote an invalidated or tainted version.
+    3. The intent that wrote the current version.
     """
     asset, invalid_version = explanation["name"], explanation["wrong"]
     requests = [narrow_intent_to_asset(request, asset) for request in explanation["intents"]]
@@ -366,9 +373,9 @@ def is_offered_extract(intent: IntentDetails, asset: str) -> bool:
 
 
 def is_served_extract(row: WorkRecord) -> bool:
-    """Check whether a work record is for an extract that was read for queries.
+    """Check whether a record of a step's work is for an extract (a restricted copy of a table) that served queries.
 
-    Such an extract is discarded after use, which does not indicate a failure.
+    Such an extract is discarded after use, so the discarded output does not indicate a failure.
     """
     return [cause["code"] for cause in row["discarded"]] == ["extract_served"]
 
@@ -399,11 +406,15 @@ def _shorten_refusal_message(refusal: BridgeRefusal) -> str:
 def _summarize_requested_asset(
     explanation: WhyResponse, request: ExplainedIntent, asset: str
 ) -> AssetSummary:
-    """Summarize the state of `asset` under an intent that has already been narrowed to that asset.
+    """Summarize what happened to `asset` under one intent, for `comity why`.
 
-    If no version was written, an undecided intent keeps its status. An asset with no permitted output is deferred if it
-    has votes and none of them refuses it, and is refused otherwise. A permitted asset gets the first state that
-    applies: the state of its written version, served, failed, barred, offered, begun, lapsed, or permitted.
+    The intent must already be filtered to that asset. The state is chosen as follows:
+
+    - If the intent is undecided and no version was written, the state is the intent's status.
+    - If no output is permitted, the state is normally refused. It is deferred if there are votes and none is a refusal.
+    - If a version was written, the state is that version's state.
+    - Otherwise, the first of these applies: read for queries, failed, blocked from starting, offered for pooled
+      queries, started, permit expired, or permitted.
     """
     intent, decision = request["intent"], request["decision"]
     version = next((row for row in request["written"] if row["asset"] == asset), None)
@@ -514,7 +525,7 @@ def _describe_unnamed_columns(count: int) -> str:
 def _iter_drop_effects(
     request: ExplainedIntent, output: PermittedPart, version: WrittenVersion | None, column: str
 ) -> Iterator[PermitEffect]:
-    """Yield an effect for each column or column class that a permit drops from an output."""
+    """Yield a `PermitEffect` for each column, or class of columns, that a permit drops from an output."""
     causes = list_vote_causes(request)
     declared, permitted = get_declared_columns(request["intent"], output), frozenset(output["columns"])
     dropped = [name for name in declared if name not in permitted]
@@ -592,7 +603,8 @@ def _list_obligation_reasons(
 ) -> tuple[str, ...]:
     """Return the messages of the policy rules that require an obligation.
 
-    If `column` is given, prefer the rules that mention the column, and fall back to the rules that mention a class.
+    If `column` is given, use only the rules that mention that column. If there are none, use the rules that select
+    columns by class.
     """
     requiring_rules = [rule for rule in request["rule_obligations"] if rule["code"] == obligation["code"]]
     if column_class := obligation["parameters"].get("class"):
@@ -629,7 +641,10 @@ def _format_reasons(causes: Iterable[ReasonEntry]) -> tuple[str, ...]:
 
 
 def _format_reason(cause: ReasonEntry) -> str:
-    """Format a cause or a need for the summary line, including its rule but omitting the rule's parameters."""
+    """Format a cause, or a deferred step's unmet requirement, for the summary line of `comity why`.
+
+    If the cause comes from a policy rule, the text includes the rule but not its parameters.
+    """
     message = (
         _CLASS_ORIGIN_SUFFIX.sub("", cause["message"])
         if "column_classes" in cause["parameters"]

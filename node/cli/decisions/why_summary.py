@@ -1,8 +1,8 @@
 """Formats the summary line of `comity why`: what happened to an asset, column, intent, or run, and why.
 
-The line reports only what the node has observed. An asset is *written* only if a record says so, and a column was
-*dropped* only if that record lists the table's columns. `comity.node.cli.decisions.why_asset_states` interprets the
-node's response, and this module produces the text.
+The line reports only what the node has observed. It calls an asset *written* only if there is a materialization record.
+It calls a column *dropped* only if that record lists the table's columns. `comity.node.cli.decisions.why_asset_states`
+interprets the node's response, and this module produces the text.
 """
 
 from __future__ import annotations
@@ -188,7 +188,7 @@ def _format_restrictions(effects: Iterable[PermitEffect]) -> str:
 
 
 def _select_strictest_effects(effects: Iterable[PermitEffect]) -> list[PermitEffect]:
-    """Return the strictest effect on each column, and each distinct effect on the table's rows."""
+    """Reduce a permit's changes to a table to the strictest one per column, plus each distinct change to rows."""
     ranks = {action: rank for rank, action in enumerate(_COLUMN_ACTION_VERBS)}
     strictest: dict[str, PermitEffect] = {}
     for effect in sorted(effects, key=lambda effect: ranks.get(effect.action, len(ranks))):

@@ -69,9 +69,10 @@ def renew_certificates(at: SigningOptions, days: int) -> None:
 
 @contextmanager
 def _capture_coalition_error(row: dict[str, Any]) -> Generator[None]:
-    """Catch a Comity error and store its message in `row["problem"]`, so that other coalitions are still processed.
+    """Catch a Comity error while renewing one coalition's certificate, so that other coalitions are still processed.
 
-    An error from the signing device is re-raised, which aborts the command.
+    The error message is stored under `problem` in `row`, the result for that coalition. An error from the device that
+    stores the signing key is re-raised instead, which aborts the command.
     """
     try:
         yield

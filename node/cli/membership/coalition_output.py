@@ -107,7 +107,10 @@ def _format_pending_signers(status: Any) -> str:
 
 
 def print_coalition_warnings(out: Console, warnings: Sequence[Any], limit: int | None = None) -> None:
-    """Print warnings about entries that are valid but possibly unintended, limited to the first `limit` if given."""
+    """Print warnings about coalition settings and rules that are valid but possibly unintended.
+
+    If `limit` is given, print at most that many warnings.
+    """
     for warning in warnings[:limit]:
         location = f":{warning['line']}:{warning['column']}" if warning["line"] else ""
         hint = f" ({warning['hint']})" if warning["hint"] else ""
@@ -352,9 +355,10 @@ def print_draft_changes(out: Console, changes: Sequence[Any], previous_epoch: in
 
 
 def _strip_unchanged_entries(change: Any) -> Sequence[Any]:
-    """Return a change's old and new values, without the column classes or table lines that they share.
+    """Return the old and new values of a setting that a draft epoch changes, without the entries that they share.
 
-    In a long `column_classes` list, a reader would otherwise overlook a removed entry.
+    This applies to lists of column classes and to the lines of table definitions. In a long list, a reviewer would
+    otherwise overlook a removed entry.
     """
     values = change["before"], change["after"]
     if change["what"] == "table":
@@ -427,10 +431,11 @@ _VALUE_FORMATTERS: Final[Mapping[str, Callable[[Any], str]]] = {
 
 
 def warn_if_draft_is_old(out: Console, epoch: SignedRecord | None) -> None:
-    """Warn that recent outputs will be refused as inputs if an epoch was drafted too long ago.
+    """Print a warning if an epoch was drafted so long ago that activating it will make recent outputs unusable.
 
-    The epoch's policy engine sets the time limit. A coalition's first epoch needs no warning, because no outputs
-    precede it.
+    Once the epoch takes effect, partners refuse an input that was written under the previous epoch too long after the
+    draft. The new epoch's policy engine sets that time limit. A coalition's first epoch needs no warning, because no
+    outputs precede it.
 
     Spec: docs/spec/lineage.md section 3, row 4a.
     """

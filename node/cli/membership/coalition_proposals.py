@@ -142,9 +142,11 @@ def _get_proposal_deadline(signing: SigningContext, draft: bytes) -> int:
 
 
 def require_open_draft(signing: SigningContext, file: CoalitionFile, action: str) -> None:
-    """Reject a draft if its epoch number has already been adopted, or if its author has withdrawn it.
+    """Raise an error if it is too late to sign or propose a draft epoch.
 
-    In a coalition without ballots, signing a withdrawn draft only prints a warning. `action` is `sign` or `propose`.
+    It is too late if an epoch with the same number has been adopted, or if the author has withdrawn the draft. As an
+    exception, a coalition without ballots allows signing a withdrawn draft, with a warning. `action` is what the user
+    is trying to do: `sign` or `propose`.
     """
     from comity.node.client import NodeError
     from comity.node.coalition.epoch_signing import requires_ballot

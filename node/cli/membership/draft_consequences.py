@@ -90,9 +90,9 @@ def _describe_edition_changes(before: Epoch, after: Epoch) -> list[str]:
 
 
 def describe_newly_shared_assets(signing: SigningContext, file: CoalitionFile) -> list[str]:
-    """Return a warning that lists the internal assets that partners would vote on if the draft took effect.
+    """Return a warning about this organization's internal assets that a draft epoch would expose to partners' votes.
 
-    The list is empty if there are no such assets.
+    The warning is returned in a list, which is empty if there are no such assets.
     """
 
     def is_governed(epoch: SignedRecord, asset: str) -> bool:

@@ -1,4 +1,7 @@
-"""Generates or reads, validates, and saves the initial rules for `comity coalition invite --name`."""
+"""Prepares a new coalition's initial rules for `comity coalition invite --name`.
+
+The rules are either generated or read from files, and are then validated and saved.
+"""
 
 from __future__ import annotations
 
@@ -123,7 +126,7 @@ class NewCoalitionSpec:
     def adapt_to_invitees(self, at: SigningOptions, editions: Mapping[str, int]) -> NewCoalitionSpec:
         """Return rules that every invitee's node can evaluate, and print whether exports are closed.
 
-        `editions` maps each invitee to the newest policy engine edition that its node supports.
+        `editions` maps each invitee to the newest version of the policy engine that its node supports.
 
         Raises:
             `ConfigError`: if an invitee can't evaluate the rules that the inviter explicitly requested.

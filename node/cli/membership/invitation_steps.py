@@ -1,6 +1,7 @@
 """Invitation logic that the inviter and the invitee share.
 
-Both sides compare keys (`--expect-key`, `--fingerprint`), join the coalition, and apply `--automation`.
+Both sides compare keys (`--expect-key`, `--fingerprint`), join the coalition, and can issue a credential for their
+pipelines (`--automation`).
 """
 
 from __future__ import annotations
@@ -74,9 +75,10 @@ def format_key_line(member: str, key: PublicKey) -> str:
 
 
 def confirm_partner_key(at: SigningOptions, own: Card, other: Card, expected: str, question: str) -> None:
-    """Print both organizations' keys, and require the other organization's key to be confirmed.
+    """Print this organization's key and a partner's key, and require the partner's key to be confirmed.
 
-    The key must start with `expected`. If `expected` is empty, the user is prompted instead.
+    `expected` is the value of `--expect-key`, and the partner's key must start with it. If `expected` is empty, the
+    user is prompted to confirm the key instead.
 
     Raises:
         `RequestRefusedError`: if the key doesn't match or the user declines.
@@ -174,7 +176,8 @@ def confirm_fingerprint(fingerprint: bytes, expected: bytes | None, question: st
 def build_own_card(signing: SigningContext, key: PublicKey, other_addresses: Sequence[str]) -> Card:
     """Return the card that this node presents when it joins a coalition.
 
-    Loopback addresses are included only if all of `other_addresses` are also loopback addresses.
+    The card includes this node's loopback addresses only if all of the other party's addresses (`other_addresses`) are
+    loopback addresses too.
 
     Raises:
         `ConfigError`: if the signing key, `key`, isn't the organization key on the card.

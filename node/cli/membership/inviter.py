@@ -78,7 +78,7 @@ class _OpenInvitation:
     """An invitation whose code the inviter's node currently accepts.
 
     Attributes:
-        context: The bytes that the invitee's signed introduction must be bound to.
+        context: The bytes that the invitee must sign along with its card, which ties the signature to this invitation.
         via: The relay through which the invitee connects, if any.
     """
 
@@ -252,10 +252,10 @@ def _validate_new_coalition(
 def _wait_for_cards(
     at: SigningOptions, invitations: dict[str, _OpenInvitation], until: int
 ) -> tuple[dict[str, Card], dict[str, int]]:
-    """Wait for every invitee to send its card and its newest supported policy engine edition.
+    """Wait for every invitee to send its card and the newest version of the policy engine that it supports.
 
     Raises:
-        `RequestRefusedError`: if an organization used a code that was issued for a different organization.
+        `RequestRefusedError`: if an organization used an invitation code that was issued for a different organization.
     """
     cards: dict[str, Card] = {}
     editions: dict[str, int] = {}
@@ -283,9 +283,10 @@ def _publish_founders(invitations: dict[str, _OpenInvitation], founders: Founder
 def _iter_invitee_requests(
     at: SigningOptions, invitations: dict[str, _OpenInvitation], until: int, members: tuple[Member, ...]
 ) -> Generator[tuple[str, InviteeRequest]]:
-    """Yield each invitee's name and request as the requests arrive.
+    """Wait for one request from each invitee, and yield the invitee's name and the request as each arrives.
 
-    If `members` is empty, wait for each invitee's first request. Otherwise, wait for its response to the draft.
+    `members` lists the founding members once they are known. While the list is empty, the awaited request is the
+    invitee's first contact. Afterward, it is the invitee's response to the draft epoch.
     """
     pending = {name: invitation.folder for name, invitation in invitations.items()}
     while pending:
@@ -332,10 +333,11 @@ def _select_target_coalition(at: SigningOptions, signing: SigningContext) -> Sig
 
 
 def _require_no_proposal(signing: SigningContext) -> None:
-    """Raise `ConfigError` if an existing proposal would conflict with a new draft.
+    """Raise `ConfigError` if an already proposed epoch would conflict with a new draft epoch.
 
-    Any open proposal conflicts, because only one draft of an epoch can take effect. Without ballots, each member signs
-    only one draft, so any proposal by another member that the node still lists also conflicts.
+    An open proposal always conflicts, because only one draft of an epoch can take effect. In a coalition without
+    ballots, each member can sign only one draft. There, another member's proposal conflicts even after it has closed,
+    for as long as the node lists it.
     """
     has_ballots = bool(drafts.decode_epoch(signing.read_coalition_file().epochs[-1]).ballot_keys)
     for proposal in signing.create_reader_client().list_proposals():

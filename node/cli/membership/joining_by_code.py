@@ -146,9 +146,9 @@ def _build_expired_error(code: InvitationCode) -> RequestRefusedError:
 def _review_and_sign_draft(
     client: _InviterClient, context: bytes, expect_key: str, expect_fingerprint: str | None, automation: str
 ) -> SignedDraftState:
-    """Introduce this organization to the inviter, and sign the inviter's draft once the keys are confirmed.
+    """Send this organization's card to the inviter, confirm the keys, and sign the inviter's draft epoch.
 
-    Either the user confirms the keys interactively, or they must match the expected key or fingerprint.
+    The organization keys are confirmed either interactively by the user, or against `--expect-key` or `--fingerprint`.
     """
     at, signing, code = client.at, client.signing, client.code
     expected_key = "" if code.founder else steps.parse_expected_key(at, expect_key)
@@ -202,9 +202,10 @@ def _review_and_sign_draft(
 
 
 def _verify_and_print_founders(at: SigningOptions, founders: Founders, own_card: Card) -> bytes:
-    """Check that this organization is among the founding members, then print them and return their fingerprint.
+    """Print a new coalition's founding members and return their fingerprint, if the invitee is among them.
 
-    By reading the fingerprint aloud, an invitee confirms its own key, so a list without that key must never be shown.
+    The list must include the invitee's own key. Reading the fingerprint aloud tells the others that this key is
+    correct, so the fingerprint of a list without the key must never be shown.
     """
     if own_card.to_member_entry().to_member() not in founders.members:
         raise ConfigError(
@@ -237,10 +238,10 @@ def _validate_offered_draft(
     own_card: Card,
     compared_fingerprint: bytes | None = None,
 ) -> tuple[Card, CoalitionFile, SignedRecord]:
-    """Validate the draft that the inviter sent, and return the inviter's card, the coalition file, and the draft.
+    """Validate an inviter's draft epoch, and return the inviter's card, the coalition file, and the draft.
 
-    All three must be consistent with the invitation code, and the draft must list this organization exactly as its card
-    does.
+    All three must be consistent with the invitation code. The draft's entry for this organization must also match this
+    organization's card exactly.
     """
     file = parse_coalition_file(offer.file, "the inviter's file") if offer else None
     if offer is None or file is None or file.draft is None:
@@ -303,7 +304,7 @@ def _print_offered_draft(out: Console, inviter: Card, file: CoalitionFile, draft
 class _InviterClient:
     """A client that an invitee uses to send requests to the inviter's node.
 
-    After the first response, the client waits for an unreachable node instead of failing.
+    If the node becomes unreachable after it has responded once, the client waits for it instead of failing.
     """
 
     at: SigningOptions

@@ -304,7 +304,7 @@ def _print_ready_message(ready: dict[str, Any], *, as_json: bool) -> None:
 def _save_addresses_and_lock(home: NodeDirectory, addresses: list[str], listen: str | None) -> None:
     """Save the node's addresses, and acquire the process lock to signal immediately that a node is starting.
 
-    This runs early because the imports that follow take a second or two.
+    `comity node start` calls this before importing the rest of the node, because those imports take a second or two.
     """
     from comity.node.os_utils.process_lock import acquire_process_lock
 

@@ -117,9 +117,10 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
 
 
 def _list_forbidden_columns(version: LineageVersion) -> list[str]:
-    """Return the columns that a version must not contain.
+    """Return the columns that an asset version must not contain.
 
-    This includes columns that the version's step didn't return, because older files may still contain them.
+    This includes disallowed columns that the step never returned, because the table's older data files may still
+    contain them.
     """
     return [*version.get("columns_withheld", ()), *version.get("columns_not_allowed", ())]
 
@@ -148,9 +149,9 @@ def _collect_withheld_column_keys(
 
 
 def _find_withheld_column_copies(client: NodeClient, asset: str, versions: list[LineageVersion]) -> list[str]:
-    """Return the columns that the asset's recent permits withhold because they are copies of other columns.
+    """Return the columns that an asset's recent permits withhold because they are copies of other columns.
 
-    The steps that received those permits may not have produced a materialization record.
+    The function inspects permits because a permitted step may not have produced a materialization record.
     """
     partition = versions[0]["partition"] if versions else ""
     slot = f"{asset}@{partition}" if partition else asset
@@ -182,7 +183,10 @@ def _is_column_withheld(intent: ExplainedIntent, asset: str, column: str) -> boo
 def _collect_permitted_outputs(
     at: CommonOptions, asset: str, versions: list[LineageVersion]
 ) -> list[PermittedOutput]:
-    """Return the outputs allowed by the permit that the asset would get now, and by its latest version's permit."""
+    """Return what an asset's table is allowed to contain, as a list of permitted outputs.
+
+    The outputs come from two permits: the one that the asset would get now, and the one for its latest version.
+    """
     request = build_step_request(None, StepOptions((asset,)))
     if versions:
         newest = versions[0]
@@ -225,9 +229,9 @@ def _collect_permitted_outputs(
 
 
 def _matches_recorded_version(history: TableHistory, versions: list[LineageVersion]) -> bool | None:
-    """Check whether a table's content matches the asset's latest recorded version.
+    """Check whether a Delta or Iceberg table's content matches the asset's latest recorded version.
 
-    Return `None` if there is no record that hashes the files of the whole table.
+    Return `None` if the check is impossible, because no materialization record has a digest of the whole table's files.
     """
     if not versions or versions[0]["partition"]:
         return None

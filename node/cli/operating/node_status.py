@@ -135,10 +135,10 @@ def _fetch_statuses(at: CommonOptions) -> CoalitionStatuses:
 def wait_for_status(
     client: NodeClient, until: str | None, within_s: float, on_wait: Callable[[str], None] = lambda _: None
 ) -> NodeStatus:
-    """Poll the node until the `until` condition is met, and return its latest status.
+    """Poll a node's status until the condition given with `--until` is met, and return the latest status.
 
-    Polling also stops if the node isn't a member, or after `within_s` seconds. Before each retry, `on_wait` is called
-    with the reason for waiting.
+    Polling also stops after `within_s` seconds, or if the node isn't a member of the coalition. Before each retry, the
+    callback `on_wait` receives the reason for waiting.
     """
     from comity.node.client import NodeNotRunningError
     from comity.node.client.node_errors import NodeStartingError

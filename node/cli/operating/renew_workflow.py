@@ -35,7 +35,10 @@ ALL: Final = "all"
 
 @dataclass(slots=True)
 class _RenewalRow:
-    """An expiring item, the signing context for its coalition, and the action that the command takes on the item."""
+    """One expiring item in `comity renew`, such as a certificate, and what the command does with it.
+
+    The row also contains the context needed to sign records in the item's coalition.
+    """
 
     signing: SigningContext
     coalition: str
@@ -96,10 +99,12 @@ def renew_expiring_items(
 def _fetch_expiring_items(
     signing: SigningContext, signing_contexts: Sequence[SigningContext]
 ) -> tuple[list[_RenewalRow], bool, list[str]]:
-    """Fetch the expiring items of the given coalitions, reading the store directly if the node is stopped.
+    """Fetch the expiring certificates, credentials, and other items of the given coalitions.
+
+    If the node is stopped, its store is read directly.
 
     Returns:
-        The rows, whether the node is running, and an error message for each coalition that couldn't be read.
+        A row for each item, whether the node is running, and an error message for each coalition that couldn't be read.
     """
     rows, failures = list[_RenewalRow](), list[str]()
     signing.wait_for_node_startup()
@@ -145,9 +150,9 @@ def _read_items_from_stopped_node(
 
 
 def _find_rows_by_name(all_rows: Sequence[_RenewalRow], name: str) -> list[_RenewalRow]:
-    """Return the rows that match an item's ID or name.
+    """Return the expiring items whose ID or name matches an argument of `comity renew`.
 
-    If several items have the name, prefer those that are due for renewal.
+    If several items have that name, prefer those that are due for renewal.
     """
     if name == ALL:
         return [row for row in all_rows if row.is_due]
@@ -229,9 +234,9 @@ def _renew_without_organization_key(row: _RenewalRow, key: Path | None, *, is_ru
 
 @contextmanager
 def _record_error_on_rows(rows: Sequence[_RenewalRow]) -> Generator[None]:
-    """Catch an error in the block and store its message as the `problem` of each row.
+    """Catch an error in the `with` block, and store its message as the `problem` of each item being renewed.
 
-    An error from the signing device propagates and aborts the command.
+    An error from the device that stores the signing key is re-raised instead, which aborts the command.
     """
     try:
         yield

@@ -74,9 +74,10 @@ def print_verdict(out: Console, audit: ReportStatement, verdict: LogVerdict, hea
 def print_coverage(
     out: Console, audit: ReportStatement, verdict: LogVerdict | None, *, indent: str = ""
 ) -> None:
-    """Print the node's own claim about how complete an audit report is.
+    """Print the node's own, unconfirmed assessment of how complete an audit report is.
 
-    Parts of the claim that `verdict` has already stated or corrected are omitted.
+    `verdict` is the result of checking the report's log, if available. Anything that this check has already reported or
+    corrected is omitted.
     """
     coverage = verdict.coverage if verdict else audit.coverage
     if verdict is None or not (coverage.missing_count or verdict.has_losses):
