@@ -44,12 +44,17 @@ _SQL_TYPES: Final = {
 
 
 class Column(CanonicalStruct, frozen=True):
-    """A column that pooled queries can use. Queries group and filter by a `key`, and sum a `measure`.
+    """A column that pooled queries can use, either to group and filter rows or to compute sums.
 
-    `places` is the number of decimal places. `values` lists all possible values of a key, as SQL casts them to text; if
-    it is empty, any value is allowed. `edges` divides a measure into bins for medians, in ascending order: bin 0 is
-    below the first edge, and each edge starts the next bin. `cutoffs` lists, in ascending order, the thresholds that a
-    filter can compare the measure against. In a policy file, `edges` is called `bins`, and `cutoffs` is called `edges`.
+    Attributes:
+        key: whether queries can group and filter by the column.
+        measure: whether queries can sum the column.
+        places: the number of decimal places.
+        values: all possible values of a key, as SQL casts them to text. If it is empty, any value is allowed.
+        edges: the ascending boundaries that divide a measure into bins for medians. Bin 0 is below the first edge, and
+            each edge starts the next bin. Policy files call this field `bins`.
+        cutoffs: the ascending thresholds that a filter can compare a measure against. Policy files call this field
+            `edges`.
     """
 
     name: Name

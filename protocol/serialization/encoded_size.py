@@ -17,10 +17,16 @@ _SIZE_IN_FIRST_BYTE: Final = -1
 
 
 def _build_format_table() -> tuple[tuple[int, int, int], ...]:
-    """Build a table that maps each MessagePack first byte to its kind, size field width, and inline size mask.
+    """Build the lookup table that tells the size check how to read a MessagePack value from its first byte.
 
-    For a scalar, the width is that of the value itself. Extension types and the unused byte stop the scan, because the
-    codec rejects them before it decodes what follows.
+    Each entry has three parts:
+
+    - The kind of value, such as a map or an array.
+    - The width in bytes of the size field. For a scalar, this is the width of the value itself.
+    - The bit mask that extracts the size, for formats that store the size in the first byte.
+
+    Extension types and the unused byte `0xC1` end the size check, because the decoder rejects them and reads no
+    further.
     """
     table = [(_PLAIN, 0, 0)] * 256
     table[0x80:0x90] = [(_MAP, _SIZE_IN_FIRST_BYTE, 0x0F)] * 16

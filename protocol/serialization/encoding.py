@@ -40,9 +40,11 @@ class CanonicalStruct(msgspec.Struct, frozen=True, omit_defaults=True, gc=False)
     """The base class of every struct that is serialized as canonical MessagePack.
 
     Required fields are always encoded. An optional field defaults to `None` or to its type's empty value, and must be
-    omitted when it is empty, whether or not the reader recognizes the field. Unknown fields remain in the original
-    bytes, which are never rewritten. The reader ignores an unknown field unless its name is listed in the `critical`
-    field of the same map.
+    omitted when it is empty.
+
+    A decoder may find a field that it doesn't recognize. It ignores that field, unless the field is empty or is listed
+    in the struct's `critical` field, either of which is an error. Ignored fields remain in the original bytes, which
+    are never rewritten.
     """
 
 
@@ -138,10 +140,11 @@ _encoder = msgspec.msgpack.Encoder(order="sorted")
 
 
 def _encode_fast(struct: CanonicalStruct) -> bytes | None:
-    """Encode a struct on the fast path, or return `None` if it is large or a field has the wrong type.
+    """Encode a struct without full validation, or return `None` if it is large or a field has the wrong type.
 
-    Most structs take this path, and `encode` fully validates the rest. All field types are within the value model, so a
-    struct that decodes back successfully is also within it. A test checks that both paths produce the same bytes.
+    Most structs are encoded this way, and `encode` fully validates the rest. The only check here is that the bytes
+    decode back into the struct's type. That is enough, because structs declare only field types that canonical
+    MessagePack supports. A test checks that both methods produce the same bytes.
     """
     try:
         data = _encoder.encode(struct)
@@ -156,11 +159,11 @@ def _encode_fast(struct: CanonicalStruct) -> bytes | None:
 def try_decode_fast(
     data: bytes, schema: type[T], bytes_max: int, array_max: int = INTENT_PARTITIONS_MAX
 ) -> T | None:
-    """Decode data on the fast path, or return `None` if it is large, has unknown fields, or isn't canonical.
+    """Decode data directly into the type `schema`, or return `None` if the data needs the slower, full check.
 
-    Most structs take this path. The data is decoded directly into `schema`, so no objects are built for unknown fields.
-    Data that is long enough to exceed the array or string limits is left to the full check, which enforces them. `None`
-    doesn't mean that the data is invalid: call `decode_value` or `decode` to check it fully.
+    Most structs are decoded this way, which builds no objects for unknown fields. The result is `None` if the data has
+    unknown fields, isn't canonical, or is long enough that it could exceed a size limit. `None` doesn't mean that the
+    data is invalid: call `decode_value` or `decode` to find out.
     """
     if len(data) > min(bytes_max, array_max, STRING_BYTES_MAX):
         return None
@@ -260,10 +263,11 @@ def _is_array(value: Any) -> TypeGuard[Sequence[Any]]:
 
 
 def _compare_known_fields(round_tripped: Any, value: Any, path: str) -> None:
-    """Reject explicitly encoded defaults and unknown critical fields, but accept other unknown fields.
+    """Check that a decoded value differs from its schema only by extra fields that are safe to ignore.
 
-    `round_tripped` is `value` after conversion to the schema and back. Any difference between the two is either an
-    unknown field or a field that is present although it equals its default.
+    `value` is the decoded data, and `round_tripped` is the same data after conversion to the schema and back. That
+    conversion drops unknown fields, and fields that equal their default. An explicitly encoded default is rejected, and
+    so is an unknown field that is marked as critical. Other unknown fields are accepted.
     """
     if _is_map(round_tripped) and _is_map(value):
         for key in value:

@@ -58,7 +58,11 @@ _encode_parts: Final = msgspec.msgpack.Encoder().encode
 
 
 class BodyReference(CanonicalStruct, frozen=True):
-    """A header's commitment to its record's body: the digest and size of the body's bytes, including the salt."""
+    """The digest and size of a record's body, which the signed header stores to identify the body.
+
+    Both cover all of the body's bytes, including its salt (unpredictable bytes that prevent guessing the body from its
+    digest).
+    """
 
     form: Literal["clear", "sealed"]
     digest: Digest
@@ -77,9 +81,10 @@ class Header(CanonicalStruct, frozen=True):
         number: the record's position in that sequence. If two different records have the same author, kind, name, and
             number, both are ignored.
         subject: the records that this record is about.
-        outcome: the result that determines whether the record is adverse (docs/spec/record.md section 4). It is in the
-            header so that it survives erasure of the body.
-        governance: in a materialization record, the governance state of the data. It also survives erasure of the body.
+        outcome: the result that the record reports, which determines whether the record counts against an intent
+            (docs/spec/record.md section 4). It is in the header so that it survives erasure of the body.
+        governance: in a materialization record, the data's owners, classes, and restrictions. This field also survives
+            erasure of the body.
     """
 
     v: Literal[1]

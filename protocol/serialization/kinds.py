@@ -1,13 +1,17 @@
-"""The table of all record kinds.
+"""The table of all kinds of signed record.
 
-Each row specifies everything that the code needs to know about a kind: its body's schema and size limit, the log that
-stores it, its polarity, the key that signs it, the records that it depends on, and its traits. Kind numbers are never
-reused.
+Each row specifies everything that the code needs to know about one kind: the schema and size limit of the body, the log
+that stores the record, the signing key, the records that it depends on, its traits (flags that other code tests), and
+its polarity. Kind numbers are never reused.
 
-*Polarity* is whether a record counts for or against an intent. A favorable record takes effect only if a vote request
-depends on it. An adverse record takes effect as soon as a voter has it. For polarity `by_outcome`, the header contains
-the outcome, and the table lists which outcomes are adverse. Adverse records of every kind are stored in the governance
-log, because every member needs them.
+*Polarity* is whether a record counts for or against an intent:
+
+- A *favorable* record counts for an intent. It takes effect only if a vote request depends on it.
+- An *adverse* record counts against an intent. It takes effect as soon as a voter has it.
+- With polarity `by_outcome`, the outcome in the record's header decides. The table lists which outcomes are adverse.
+
+Every member needs all adverse records, so they are always stored in the governance log, from which the coalition's
+state is derived.
 
 Spec: docs/spec/kinds.md.
 """
@@ -116,9 +120,9 @@ def _define_kind(
     bytes_max: int = BODY_BYTES_MAX,
     log: Log | None = None,
 ) -> RecordKind:
-    """Build a `RecordKind` from space-separated lists of traits, outcomes, and dependency fields.
+    """Build a `RecordKind`, given its traits, outcomes, and dependency fields as space-separated strings.
 
-    In `outcomes`, the adverse outcomes follow a `|`.
+    In the `outcomes` string, the outcomes after a `|` are the ones that make a record count against an intent.
     """
     log = log or ("execution" if number in _EXECUTION_KIND_NUMBERS else "governance")
     favorable, _, adverse = outcomes.partition("|")

@@ -151,9 +151,10 @@ def qualify_asset_pattern(
 ) -> str:
     """Convert a user's asset pattern to the escaped, fully qualified pattern that records use.
 
-    A pattern without a domain refers to the assets of `member`.
+    A fully qualified pattern starts with a member's domain name.
 
     Args:
+        member: the domain to add to a pattern that doesn't start with one.
         domains: the domains in which members write assets. If it is empty, any first segment that contains a dot is
             treated as a domain.
         of_everybody: whether `**` on its own matches the assets of all members.
@@ -191,10 +192,11 @@ def unescape_asset_names(text: str) -> str:
 
 
 def quote_asset_for_shell(name: str) -> str:
-    """Unescape an asset name, and quote it as a single argument for a POSIX shell.
+    """Restore an asset name's original spelling, and quote it as a single argument for a POSIX shell.
 
-    Unescaping is repeated until no escapes remain. Otherwise, unescaping the whole command later could break out of the
-    quotes.
+    Records escape special characters in asset names, and this function unescapes repeatedly until no escapes remain. A
+    leftover escape would be unsafe: if the whole command were unescaped later, the restored characters could end the
+    quoted string.
     """
     unescaped = unescape_asset_names(name)
     return shlex.quote(name) if unescaped == name else quote_asset_for_shell(unescaped)

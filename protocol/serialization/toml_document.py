@@ -156,10 +156,14 @@ class TomlDocument:
     def read(self, schema: Any, key: KeyPath = (), value: Any = None) -> Any:
         """Convert a TOML value and everything nested in it to the type `schema`.
 
+        `schema` is one of the following:
+
+        - For a table with fixed keys, a class with those fields, or a mapping from each key to its `Field`.
+        - For an array of tables, a tuple type of such a class.
+        - For a table whose keys the user chooses, a `Mapping` type.
+        - For any other value, a type annotated with `TomlFormat`.
+
         Args:
-            schema: a mapping of a table's fields, or a class that has such fields; a tuple of such a class, for an
-                array of tables; a `Mapping` type, for a table whose keys the user chooses; or a type annotated with
-                `TomlFormat`.
             key: the path of the value. By default, the whole file is converted.
             value: the value at `key`.
 
@@ -467,7 +471,11 @@ def _parse_dotted_key(statement: str) -> KeyPath:
 
 
 def _insert_array_indices(names: KeyPath, counts: dict[KeyPath, int]) -> KeyPath:
-    """Return the key path `names` with the index of the last element inserted after each array of tables."""
+    """Add an index to a TOML key path after each name that refers to an array of tables.
+
+    The index is that of the array's latest element. For example, after the second `[[members]]` header, `members.nodes`
+    becomes `members[1].nodes`.
+    """
     key: KeyPath = ()
     for name in names:
         key = (*key, name)

@@ -22,11 +22,13 @@ Role: TypeAlias = Literal["members", "organization", "ballot", "node", "subject"
 class VerifiedRecord(DecodedRecord[B_co]):
     """A record whose signature has been verified against a key that its author is responsible for.
 
+    The signing key is either an organization key, or is authorized by a chain of records that leads back to one.
+
     Attributes:
-        role: which kind of the author's keys signed the record.
-        root_key: the ID of the organization key at the root of the signing key's chain of authority.
-        valid_from: the start of the signing key's validity, taking every record in that chain into account.
-        valid_until: the end of that validity period.
+        role: which kind of key signed the record.
+        root_key: the ID of the organization key at the start of the chain.
+        valid_from: the start of the period in which the signing key is valid, taking the whole chain into account.
+        valid_until: the end of that period.
     """
 
     role: Role

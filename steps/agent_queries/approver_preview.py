@@ -1,8 +1,10 @@
-"""Builds an approver's preview of a pending result: its columns, first rows, smallest groups, and changes.
+"""Builds a preview of a table that awaits approval, for the approver to inspect.
 
-Rows are read in batches, and nothing is written. Groups and differences are computed from a 64-bit hash of each row.
-The hash keys are chosen at random for each preview, so a table's author can't precompute rows that hide each other by
-colliding.
+The preview shows the table's columns, first rows, and smallest groups, and what changed since the last released
+version. Rows are read in batches, and nothing is written.
+
+Groups and changes are computed from a 64-bit hash of each row. Each preview uses new random hash keys, so that the
+table's author can't hide a row by crafting a hash collision.
 """
 
 from __future__ import annotations

@@ -1,10 +1,14 @@
-"""Converts Arrow and pandas types in the runner, both for an agent's extract and for storing a query result.
+"""Converts Arrow and pandas types when an agent's extract is written, and when a query result is stored.
 
 An extract is stored as Parquet, which has no durations, periods, or category order. Such values are written as strings,
 and the table's SQL view casts them back. If a column can't be converted, every query that reads it fails with an error
-that identifies the column. `steps/agent_queries/sandbox_types.py` is the counterpart in the sandbox.
+that identifies the column.
 
-A *leaf* is a non-nested field of a column's type. A *type hint* records a leaf's original SQL type.
+This module runs in the process that builds extracts. `steps/agent_queries/sandbox_types.py` is its counterpart in the
+sandbox process, which runs the agent's SQL.
+
+In this module, a *leaf* is a field of a column that has no nested fields of its own. A *type hint* records a leaf's
+original SQL type.
 """
 
 from __future__ import annotations
@@ -107,10 +111,10 @@ class ExtractTypeConverter:
         return _build_transforming_reader(table, unwrap) if isinstance(table, ParquetTable) else unwrap(table)
 
     def _move_index_to_columns(self, frame: Any) -> Any:
-        """Return the data frame with its named index levels converted to columns and the rest of its index dropped.
+        """Return a data frame without its index, after converting the named index levels to columns if allowed.
 
-        The levels are kept only if the permit has a column allowlist, so they reach the agent only if the permit lists
-        them.
+        The levels are converted only if the permit has a column allowlist. An agent therefore sees an index level only
+        if the permit lists it.
         """
         levels = [name for name in frame.index.names if isinstance(name, str) and name not in frame.columns]
         return (frame.reset_index(levels) if levels and self._has_allowlist else frame).reset_index(drop=True)
@@ -187,9 +191,10 @@ class ExtractTypeConverter:
         return table
 
     def _convert_leaf_for_parquet(self, name: str, casts: list[str], array: Any, leaf_index: int) -> Any:
-        """Convert the values of one leaf (a non-nested field of a column) to a type that Parquet preserves.
+        """Convert the values of one non-nested field of a column to a type that Parquet preserves.
 
-        If the SQL view must cast the values back, the target type is stored in `casts[leaf_index]`.
+        The SQL view over the Parquet file may have to cast the values back. In that case, the original SQL type is
+        stored in the list `casts`, at the field's position `leaf_index`.
         """
         arrow_type, leaf = array.type, (name.casefold(), leaf_index)
         type_hint = self._type_hints.get(leaf, "")
@@ -220,10 +225,12 @@ class ExtractTypeConverter:
         return array.cast(pa.float32()) if pa.types.is_float16(arrow_type) else array
 
     def write_view_casts(self, files: Sequence[str]) -> None:
-        """Save the SQL casts that restore the table's column types next to its Parquet files, if any are needed.
+        """Write a file with the SQL casts that restore the table's column types, if any casts are needed.
+
+        The file is saved next to the table's Parquet files.
 
         Raises:
-            `UnwritableError`: if a column that needs a cast has a name that differs from another only by case.
+            `UnwritableError`: if two column names differ only by case, and one of those columns needs a cast.
         """
         replaced: list[str] = []
         for name in sorted(self._names):
@@ -296,10 +303,11 @@ class ExtractTypeConverter:
 
 @redact_errors
 def read_query_result(result: ParquetTable) -> Any:
-    """Return a batch reader for the sandbox's query result, with the types that it will have as an asset version.
+    """Read the Parquet file of an agent's query result in batches, with the types to store in the asset version.
 
-    The file was written by the statement from `build_result_copy_sql`. Sums become integers, intervals become
-    durations, and ENUMs become ordered categories, provided that all of the values allow the conversion.
+    The file must have been written by the statement from `build_result_copy_sql`. DuckDB's 128-bit integers, such as
+    sums, become 64-bit integers, intervals become durations, and ENUMs become ordered categories. A column is converted
+    only if all of its values allow it.
     """
     stored, categories = json.loads(bytes.fromhex(result.schema.metadata[RESULT_TYPES_KEY.encode()].decode()))
     type_hints: TypeMarkers = read_type_markers({TYPE_MARKERS_KEY: json.dumps(stored).encode()})

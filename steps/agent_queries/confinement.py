@@ -74,8 +74,7 @@ def confine_process(readable: Path, writable: Path, memory_bytes: int, cpu_s: in
         The protections that are in force, out of `limits`, `landlock`, and `seccomp`.
 
     Raises:
-        `ConfigError`: if another thread is running. The restrictions would apply only to the calling thread and the
-            threads that it starts.
+        `ConfigError`: if another thread is running, because the restrictions wouldn't apply to that thread.
     """
     deadline = time.monotonic() + _THREAD_EXIT_TIMEOUT_S
     while not has_one_thread():

@@ -1,8 +1,11 @@
-"""Checks pseudonyms, masks, and filter lists in an agent's extracts and results, and rejects unmasked copies.
+"""Checks pseudonyms, masks, and filter lists in an agent's extracts and query results.
 
 An agent writes its own SQL, and must not be able to learn which pseudonyms a key produces or who is on a filter list.
-`steps/agent_queries/extracts.py` reads and writes the tables. The node rejects tables whose pseudonyms were computed
-from values that an agent chose.
+This module therefore rejects a result if a pseudonym key or filter list would be applied to values that the query made
+up. It also rejects a result that contains an unmasked copy of a masked column. Separately, the node rejects tables
+whose pseudonyms were computed from values that an agent chose.
+
+`steps/agent_queries/extracts.py` reads and writes the tables.
 
 Spec: docs/spec/execution.md section 12.2.
 """
@@ -53,13 +56,13 @@ from comity.steps.tables.parquet_reader import ParquetReader
 
 @dataclass(frozen=True, slots=True)
 class ExtractTable:
-    """The files and masking details of one table in an extract, after the table has been written.
+    """The files and masking details of one table in an agent's extract, after the table has been written.
 
     Attributes:
-        pseudonyms: The origin of the pseudonyms in each column where pseudonyms were found.
-        keys: The pseudonym keys that the extract used, in the format of a materialization record.
-        lists: The filter lists that were applied, each paired with its column.
-        by_agent: Whether an agent chose the table's values.
+        pseudonyms: The columns that contain pseudonyms, with where and how the pseudonyms were created.
+        keys: The pseudonym keys that the extract used, identified as in a materialization record.
+        lists: The filter lists that were applied, each paired with the column that it filtered on.
+        by_agent: Whether the table's values come from an asset that an agent wrote, directly or indirectly.
     """
 
     files: Sequence[str]
@@ -90,9 +93,9 @@ def _get_list_version_id(obligation: CodedReason, values: PermitValues) -> str:
 
 
 def list_remaining_obligations(permitted: PermittedOutput) -> list[CodedReason]:
-    """Return the obligations that still have to be applied to an extract.
+    """Return the permit's obligations that still have to be applied when building an agent's extract.
 
-    Row conditions that the source table has already met, and that can't be tested again, are omitted.
+    A row filter is omitted if it was already applied to the original table and can't be tested again.
     """
     met, remaining = (
         _get_permit_values(permitted).earlier.get(permitted.asset, UpstreamMasking()).met,
@@ -121,7 +124,8 @@ def inspect_extract_table(
 ) -> ExtractTable:
     """Scan the files of one extract table, and return its columns, pseudonyms, keys, and applied filter lists.
 
-    `step` supplies the table's name, and the writer and purpose of the extract.
+    The `step` argument is a template for describing newly pseudonymized columns. It contains the table's name, and the
+    extract's writer and purpose.
     """
     values = _get_permit_values(permitted)
     columns = list(dict.fromkeys(name for file in files for name in ParquetReader(file).names))
@@ -178,10 +182,10 @@ def check_pseudonym_keys(tables: Iterable[ExtractTable]) -> str:
     """Check that the tables in a SQL statement use compatible pseudonym keys.
 
     Returns:
-        A warning if the tables have pseudonyms from several owners' separate keys, or else an empty string.
+        A warning if several owners pseudonymized the tables, each with its own key. Otherwise, an empty string.
 
     Raises:
-        `UnwritableError`: `pseudonyms_differ`, if pseudonyms that should share one key use different keys.
+        `UnwritableError`: with the cause `pseudonyms_differ`, if pseudonyms that should share a key use different keys.
     """
     refusal, warning = find_pseudonym_key_mismatch(
         [replacement for table in tables for replacement in table.pseudonyms]
@@ -243,15 +247,17 @@ class QueryResultLineage:
     def prepare_permit(
         self, file: str, permitted: PermittedOutput
     ) -> tuple[PermittedOutput, list[str], bool]:
-        """Validate the query result in `file`, and adapt the permit's obligations so that they can be applied to it.
+        """Validate an agent's query result, and adapt its permit so that the obligations can be applied to it.
+
+        A filter list that was already applied to the queried tables isn't applied again.
 
         Returns:
-            The adapted permit, the pseudonym key IDs for the version's record, and whether a filter list will be
-            applied.
+            The adapted permit, the IDs of the pseudonym keys to record for the result, and whether any filter list
+                remains to be applied.
 
         Raises:
-            `UnwritableError`: if pseudonymization or a filter list would be applied to values that didn't come from a
-                source table.
+            `UnwritableError`: if a pseudonym key or filter list would be applied to values that aren't in the queried
+                tables.
         """
         earlier = UpstreamMasking(
             sorted(replacement for table in self.tables for replacement in table.pseudonyms)
@@ -300,10 +306,14 @@ class QueryResultLineage:
     def _require_values_from_sources(
         self, change: ColumnObligation, texts: set[bytes], *, include_agent_tables: bool
     ) -> None:
-        """Raise an error unless every value in `texts` occurs in one of the source columns of the result column.
+        """Raise an error if an agent's query made up values in a column instead of selecting them from a table.
 
-        The values that are found are removed from `texts` in place. Tables whose values an agent chose are searched
-        only if `include_agent_tables` is true.
+        Each value must occur in one of the table columns that the result's column is derived from.
+
+        Args:
+            change: The obligation that specifies which column of the result to check.
+            texts: That column's distinct values. Values are removed from this set as they are found.
+            include_agent_tables: Whether to also search tables whose values were written by an agent.
         """
         tables = [table for table in self.tables if include_agent_tables or not table.by_agent]
         for source in self._get_source_columns(change.column):

@@ -54,9 +54,9 @@ from comity.steps.tables.parquet_reader import ParquetReader
 
 
 class DataUnreadableError(ComityError):
-    """Raised when no source has data that the node accepts as the required version.
+    """Raised when none of the configured locations has data that matches the required version's record.
 
-    `private` contains additional detail that is meant for people instead of the agent.
+    The `private` attribute contains additional detail that is meant for people instead of the agent.
     """
 
     def __init__(self, asset: str, private: str) -> None:
@@ -73,7 +73,10 @@ class SealedDataOnDiskError(BaseException):
 
 @dataclass(slots=True)
 class Extract:
-    """An extract's Parquet files for each asset, and the input reads that the node accepted while it was built."""
+    """The Parquet files that an agent's SQL runs against, grouped by asset.
+
+    `reads` lists the input partitions that the node verified while the files were built.
+    """
 
     folder: Path
     in_memory: bool = False
@@ -145,10 +148,10 @@ def read_partition(
     partition: str,
     sources: Sequence[DataSource],
 ) -> object:
-    """Read a partition from the first source whose content digest the node accepts.
+    """Search the configured data locations for a partition, and return the first copy that matches its record.
 
     Raises:
-        `DataUnreadableError`: if no source has matching data.
+        `DataUnreadableError`: if no location has matching data.
     """
     read_requests: list[ReadRequest] = []
     problems: list[str] = []
@@ -203,11 +206,13 @@ def concatenate_partitions(values: Iterator[object]) -> object:
 
 
 def apply_permit_to_table(value: Any, permitted: PermittedOutput, met: Sequence[CodedReason]) -> Any:
-    """Apply a permit to a table, and return the permitted rows and columns.
+    """Apply a permit to a table for an agent's extract, and return the permitted rows and columns.
 
-    `met` lists the obligations under which the source version was written. An obligation about groups or counts in
-    `met` is skipped for columns that the table lacks. Distinct people are counted again only if the extract could lose
-    rows, because the version may no longer contain their IDs.
+    `met` lists the obligations that were already applied when the table was written. Two kinds aren't fully reapplied:
+
+    - A minimum group size or count is skipped for columns that the table no longer has.
+    - A minimum number of distinct people is rechecked only if the permit could remove more rows, because the table may
+      no longer contain the people's IDs.
     """
     value = to_batch_reader(value) if isinstance(value, ParquetTable) else value
     if not isinstance(value, pa.RecordBatchReader):
@@ -247,9 +252,9 @@ def apply_permit_to_table(value: Any, permitted: PermittedOutput, met: Sequence[
 
 
 def _narrow_to_present_columns(obligation: CodedReason, names: Sequence[str]) -> list[CodedReason]:
-    """Narrow an obligation about groups or counts to those of its columns that are in `names`.
+    """Reduce a minimum group size or minimum count obligation to the columns that a table has.
 
-    Return an empty list if none of its columns are present.
+    `names` lists the table's columns. Return an empty list if the table has none of the obligation's columns.
     """
     columns = resolve_obligation_columns(obligation.parameters)
     present = [column for column in columns if find_matching_columns(names, column)]

@@ -1,12 +1,12 @@
 """The runner process, which handles one agent's query jobs or builds previews of results for approvers.
 
-The runner caches extracts and enforces a timeout on the sandbox's queries. Its node starts it with the following
-command, and sends it jobs on standard input:
+The node starts the runner with the following command, and sends it jobs on standard input:
 
     python -m comity.steps.agent_queries.runner SETTINGS
 
-The runner has the stores' credentials, so it leaves all SQL to its sandbox. It exits when its input is closed or when
-it has been idle for too long.
+The runner builds and caches extracts. Because it has credentials for the data stores, it never runs an agent's SQL
+itself. It passes the SQL to a separate sandbox process, and enforces a timeout. The runner exits when its input is
+closed or when it has been idle for too long.
 """
 
 from __future__ import annotations
@@ -299,9 +299,9 @@ class Runner:
         return extract
 
     def _compute_extract_cache_key(self, job: QueryJob) -> bytes:
-        """Return a digest of everything that can make two extracts differ under the same intent.
+        """Return the cache key for an extract: a digest of everything that can change its content for one intent.
 
-        For example, a later permit may allow less, or a key may have changed.
+        The intent alone isn't enough, because a later permit may allow less, or a pseudonym key may have changed.
         """
         response = job.extract.answer
         values = fetch_permit_values(self._client, response.intent) if response.intent else None

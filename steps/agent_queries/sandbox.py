@@ -122,8 +122,12 @@ class Sandbox:
     ) -> dict[str, Any]:
         """Run one sandbox job for a SQL query, and return the response.
 
-        Without `views`, only list the tables that the query references. Otherwise, write the result to a file if `keep`
-        is true, return up to `rows` rows, or describe only the columns if `rows` is 0.
+        The first matching case determines what the job does:
+
+        - If no table definitions (`views`) are given, it only lists the tables that the query references.
+        - If `keep` is true, it writes the query's result to a file.
+        - If the row limit `rows` is 0, it only describes the result's columns.
+        - Otherwise, it returns up to `rows` rows.
         """
         if "\0" in sql:
             raise StatementError("sql_wrong", "The SQL contains a null byte.")

@@ -45,9 +45,10 @@ def read_select_list(files: Sequence[str]) -> str:
 
 
 def strip_enum_categories(sql_type: str) -> str:
-    """Remove the ENUM categories from a SQL type name.
+    """Remove the list of categories from each ENUM in a SQL type name, before the name is shown to an agent.
 
-    The categories are cell values, and a response to an agent must mark every cell value as data.
+    The categories are values from the table. Responses to an agent must label every such value as data, to guard
+    against prompt injection, and a type name has no such label.
     """
     return _CATEGORIES.sub("ENUM", sql_type)
 

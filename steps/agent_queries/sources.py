@@ -1,7 +1,7 @@
-"""Finds an asset version in the directories and DuckDB files that are listed under `[agents] data`.
+"""Finds an asset version in the directories and DuckDB files that the `[agents] data` setting lists.
 
-The data is parsed only after the node has accepted its content, and nothing is written to these locations. A name only
-suggests where to search. The digest determines whether the data is the required version.
+The asset's name only suggests where to search. The digest determines whether a file or table is the required version.
+Data is parsed only after the node has confirmed the digest, and nothing is written to these locations.
 """
 
 from __future__ import annotations
@@ -82,8 +82,8 @@ ContentCheck: TypeAlias = Callable[[str, int], ReadResponse]
 class PartitionLookup:
     """A request to find and read one partition of a table.
 
-    `way` is a value from `get_output_folder`. It selects the folder for results that are stored apart from production
-    data, such as those of a preview.
+    `way` selects the folder to search for data that is stored apart from production, such as `preview/pr-12` for a
+    preview. Its value comes from `get_output_folder`.
     """
 
     table: ExtractTableSpec
@@ -135,8 +135,11 @@ def open_version_file(
 ) -> OpenFile | bytes | None:
     """Find and open the file that matches the recorded digest of one of this organization's versions.
 
-    Both current and retained files are searched. Return the open file, its plaintext bytes if it is sealed or stored
-    for a share, or `None` if no file matches.
+    The search covers the asset's current file and the files that are retained for its other versions.
+
+    Returns:
+        The open file, or `None` if no file matches. If the file is sealed, or is the node's copy for sharing with
+            partners, its plaintext bytes are returned instead.
     """
     path = AssetName.from_id(job.asset).unescaped_parts
     for root in filter(Path.is_absolute, map(Path, (*settings.data, settings.results))):
@@ -165,9 +168,10 @@ def open_version_file(
 
 
 def _read_shared_file(job: ResultPreviewJob, version: VersionContent) -> bytes | None:
-    """Return the plaintext of the copy that the node stores for a share, or `None` if it can't be verified or read.
+    """Read the copy of a version that the node keeps for sharing with partners, and return its plaintext.
 
-    This fallback is needed because a store retains results that await approval only if it publishes them.
+    Return `None` if the copy can't be verified or read. This copy is a fallback for versions that await approval,
+    because a store keeps such versions only if it is also the store that publishes them.
     """
     path = Path(version.shared_file)
     file, keys = OpenFile(path), dict(job.keys)
@@ -181,9 +185,9 @@ def _read_shared_file(job: ResultPreviewJob, version: VersionContent) -> bytes |
 
 
 class _FolderSource:
-    """A directory of data files with sidecar records.
+    """A directory of data files, each with its materialization record in a separate file next to it.
 
-    The files come from Comity's IO manager or `comity exec`, or are copies received from partners.
+    The data files come from Comity's IO manager or `comity exec`, or are copies received from partners.
     """
 
     def __init__(self, root: Path) -> None:
@@ -209,7 +213,10 @@ class _FolderSource:
     def iter_candidate_paths(
         self, asset: str, path: Sequence[str], partition: str, way: str = ""
     ) -> Iterator[Path]:
-        """Yield the standard paths of an asset partition, and then the files whose sidecar records identify it."""
+        """Yield the paths that may contain an asset partition, starting with its standard locations.
+
+        The remaining paths are found by reading the materialization record that is stored next to each data file.
+        """
         asset_folder, writer = AssetFolder(self._root, shared=False), AssetName.from_id(asset).member
         for file_format in FORMATS.values():
             with contextlib.suppress(ConfigError):
@@ -263,7 +270,10 @@ def _parse_csv_table(data: bytes, bounds: ReadLimits | None) -> Table:
 
 
 class _DuckDBSource:
-    """A DuckDB file that either belongs to Comity's IO manager or contains the asset as a table or view."""
+    """A DuckDB file in which to look for an asset's data.
+
+    The file is either managed by Comity's IO manager, or is an ordinary database that has the asset as a table or view.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -31,12 +31,12 @@ _TYPES_WITH_FIELD_NAMES: Final = ("STRUCT", "UNION")
 def infer_column_types(
     request: TableToDescribe, client: NodeClient, sources: Sequence[DataSource], folder: Path
 ) -> dict[str, str]:
-    """Return the SQL type of each permitted column of a table, or an empty dict if no source has the table.
+    """Return the SQL type of each permitted column of a table, or an empty dict if its data isn't found.
 
-    `folder` is a scratch directory that the sandbox can't access.
+    `folder` is a scratch directory that an agent's SQL can't access.
 
     Raises:
-        Exception: anything that the project's own code raises.
+        Exception: anything that the user's Dagster project raises while the table is read.
     """
     table, (partition,) = request.table, request.table.partitions
 

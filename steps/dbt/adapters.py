@@ -1,7 +1,8 @@
 """Runs Comity's SQL through a dbt adapter, on the calling thread's connection.
 
-For DuckDB and PostgreSQL, statements bypass dbt's log and run in dbt's transaction. Other adapters, including Spark,
-have many ways to connect, so dbt runs their statements, and Comity only reads through them.
+For DuckDB and PostgreSQL, Comity's statements bypass dbt's log and run in dbt's transaction. Other adapters, including
+Spark, can connect in many different ways. For those adapters, Comity asks dbt to run each statement, and only reads
+data.
 """
 
 from __future__ import annotations

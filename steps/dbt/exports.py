@@ -42,10 +42,10 @@ def describe_model_columns(model: DbtModel, permitted: PermittedOutput) -> Retur
 
 
 def require_no_pii_in_query(model: DbtModel, permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` if an export's restricted query returns PII, such as email addresses or phone numbers.
+    """Raise `UnwritableError` if an export's query still returns PII after the permit has been applied to it.
 
-    The built relation is scanned again later, because a hook, an older row, or a second run of the query may add a
-    value.
+    Examples of PII are email addresses and phone numbers. This check runs before dbt builds the model. The built table
+    or view is scanned again, because PII may also come from a hook, an older row, or a second run of the query.
     """
     if needs_pii_scan(permitted) and _has_runnable_query(model):
         with _translate_engine_errors():
@@ -65,7 +65,10 @@ def _translate_engine_errors() -> Generator[None]:
 
 
 def record_audit_mode_columns(plan: DbtPlan, model: DbtModel) -> None:
-    """Append the columns of an export built in audit mode to the results file, without ever failing the build."""
+    """Report the columns of an export that dbt built in audit mode, by appending them to the run's results file.
+
+    Errors are ignored, so that reporting never fails the build.
+    """
     permitted = plan.models.get(model.id)
     if permitted is None:
         return

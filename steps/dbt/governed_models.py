@@ -252,9 +252,10 @@ class PermitEnforcer:
         return "; ".join(hints)
 
     def _get_permit_values(self, model: DbtModel) -> PermitValues | None:
-        """Return the pseudonym keys and filter lists for a model.
+        """Return the pseudonym keys and filter lists that are needed to apply a model's permit.
 
-        A filter list doesn't count as already applied if an upstream table has kept rows from earlier runs.
+        The result also says which filter lists were already applied upstream. If any upstream table has kept rows from
+        earlier runs, no list is marked as applied, because those rows may not have been filtered.
         """
         values = self._plan.values
         if values is None or not any(
@@ -343,9 +344,9 @@ def _quarantine_relation(model: DbtModel, permitted: PermittedOutput) -> str:
 
 
 def _restrict_existing_table(model: DbtModel, permitted: PermittedOutput) -> str:
-    """Remove what the permit withholds from a model's table, and return the name of a full copy of the original.
+    """Back up a model's existing table, then remove the data that the permit withholds from the table.
 
-    A view is dropped instead, in which case the name is empty.
+    Return the name of the backup table. If the model is a view, drop the view instead and return an empty string.
     """
     relation = BuiltRelation(model)
     filled, removal = relation.list_non_empty_columns(relation.names), ""
@@ -387,7 +388,10 @@ def _find_permit_violation(model: DbtModel, permitted: PermittedOutput) -> Coded
 
 
 class BuiltRelation(EngineRows):
-    """The table or view of a dbt model. The columns that dbt adds automatically don't have to be in the permit."""
+    """The table or view that dbt built for a model, wrapped so that it can be checked against a permit.
+
+    The metadata columns that dbt adds to a snapshot are always allowed, even if the permit doesn't list them.
+    """
 
     def __init__(self, model: DbtModel) -> None:
         super().__init__(model.engine, model.name, "added_to")
@@ -398,8 +402,9 @@ class BuiltRelation(EngineRows):
         return dbt_columns | super().get_allowed_columns(permitted)
 
     def require_columns_absent(self, names: Sequence[str]) -> None:
-        """Raise an error if any of the given columns contains a value.
+        """Raise an error if any of the given columns contains a non-null value.
 
-        An empty column passes regardless of its type, because a contract or an older table may have fixed the type.
+        A column that contains only nulls passes, whatever its type, because a dbt contract or an existing table may
+        dictate the type.
         """
         super().require_columns_absent(self.list_non_empty_columns(names))

@@ -289,8 +289,11 @@ class DbtModel:
     def get_required_columns(self, names: Iterable[str]) -> set[str]:
         """Return the case-folded columns among `names` that must exist in the model, even if they are withheld.
 
-        A column is required if the model has a contract, if a setting refers to it, or if it is in an existing table
-        that dbt adds to.
+        A column is required in any of these cases:
+
+        - The model has a dbt contract.
+        - One of the model's settings refers to the column.
+        - dbt will add rows to an existing table that has the column.
         """
         required = self._get_columns_in_settings(_COLUMN_SETTINGS)
         if self.will_add_to_existing_table():
@@ -299,9 +302,9 @@ class DbtModel:
         return columns if self.has_contract else columns & required
 
     def find_self_referenced_column(self, withheld: Iterable[str]) -> str:
-        """Return the first of the `withheld` columns that the model's query needs from the model's own table.
+        """Return the first withheld column that a model's query reads from its own existing table (`{{ this }}`).
 
-        Return an empty string if the query needs none of them.
+        Return an empty string if the query doesn't need any withheld column from that table.
         """
         if not self.reads_itself or not self.will_add_to_existing_table():
             return ""
@@ -362,18 +365,20 @@ class DbtModel:
         return "ctid" if self.dialect == "postgres" else "rowid"
 
     def back_up_and_restrict_table(self, columns_to_clear: Iterable[str], delete_sql: str) -> str:
-        """Copy the model's table to a new table that only its owner can read, then remove data from the original.
+        """Back up the model's table, then delete rows and clear columns in the original.
 
-        The original table keeps its indexes, grants, and dependent views. If the model is a view, it has no rows of its
-        own and is dropped, as dbt also does when it rebuilds a view. If Comity doesn't use the adapter's driver
-        directly, the table is only renamed.
+        Only the backup's database owner can read the backup. The original table keeps its indexes, grants, and
+        dependent views. There are two exceptions:
+
+        - A view has no rows of its own, so it is dropped, as dbt also does when it rebuilds a view.
+        - With adapters other than DuckDB and PostgreSQL, the table is only renamed to the backup's name.
 
         Args:
             columns_to_clear: The columns to set to null.
             delete_sql: The statement that deletes rows, or an empty string.
 
         Returns:
-            The name of the new table, or an empty string for a view.
+            The name of the backup table, or an empty string for a view.
         """
         relation, connections = self.get_relation(), self._adapter.connections
         if not connections.get_thread_connection().transaction_open:
@@ -533,7 +538,10 @@ def require_supported_dbt() -> None:
 
 
 def _find_signature_mismatch(function: Any, used: list[str]) -> str:
-    """Describe how a function's parameters differ from those in `used`, or return an empty string if they match."""
+    """Describe how a dbt function's parameters differ from the parameter names that Comity relies on (`used`).
+
+    Return an empty string if they match.
+    """
     parameters = signature(function).parameters
     if missing := [name for name in used if name not in parameters and name != "..."]:
         return f"it has no parameter {missing[0]!r}"

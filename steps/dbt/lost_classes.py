@@ -1,7 +1,8 @@
-"""Finds the columns of a dbt model that would lose a class, in its compiled SQL or in its table's older rows.
+"""Finds columns of a dbt model that contain classified data but would be recorded without that class.
 
-The permit is based on a prediction of each column's sources, which can't know what a macro, a loop, or a `*` expands
-to.
+Before the run, Comity predicts which input columns each column comes from, and the permit is based on that prediction.
+The prediction can't know what a macro, a loop, or a `*` expands to, so this module checks the model's compiled SQL. It
+also checks the rows that remain in the model's table from earlier runs.
 """
 
 from __future__ import annotations
@@ -26,10 +27,13 @@ if TYPE_CHECKING:
 
 
 def withhold_derived_columns(model: DbtModel, permitted: PermittedOutput) -> PermittedOutput:
-    """Return a model's permit, extended to withhold the columns that turn out to derive from a withheld class.
+    """Extend a model's permit to withhold columns that its compiled SQL derives from a withheld class of data.
+
+    Return the extended permit.
 
     Raises:
-        `UnwritableError`: if a column derives from a class that is not withheld, and its record would omit that class.
+        `UnwritableError`: if a column would be recorded without a class that it inherits from an input column, and the
+            permit doesn't withhold that class.
     """
     if not any(class_keys.read for class_keys in permitted.classed) or model.kind in ("seed", "python"):
         return permitted
@@ -63,17 +67,17 @@ def _format_class_remedy(data_class: str) -> str:
 def require_classified_older_rows(
     model: DbtModel, permitted: PermittedOutput, withheld_upstream: Collection[str]
 ) -> None:
-    """Check that rows from earlier runs don't retain unclassified values in a column that is withheld upstream.
+    """Reject an incremental build if the table's old rows contain data that is now withheld but has no class.
 
-    A column normally keeps the classes of the previous version, but the table may predate its records. A permit that
-    has a column allowlist always passes.
+    A column normally keeps the classes of the previous version, but a table may be older than its first record. The
+    check is skipped if the permit has a column allowlist.
 
     Args:
         withheld_upstream: The columns that this run has withheld from the model's ancestors.
 
     Raises:
-        `UnwritableError`: if one of those columns has no class in this model, and has values in the existing table but
-            not in the model's current query.
+        `UnwritableError`: if the existing table has values in one of those columns, the column has no class in this
+            model, and the model's current query returns no values for it.
     """
     if not withheld_upstream or permitted.columns or not model.will_add_to_existing_table():
         return
@@ -95,7 +99,10 @@ def require_classified_older_rows(
 
 
 def _does_query_fill_column(model: DbtModel, name: str) -> bool:
-    """Check whether the model's current query returns any values for a column, for example from another input."""
+    """Check whether a model's current query returns any non-null value for a column.
+
+    A column that is withheld from one input may still get values from another input.
+    """
     if model.kind == "python" or model.has_header:
         return False
     model.run_pre_hooks()

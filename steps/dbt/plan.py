@@ -22,15 +22,15 @@ class DbtPlan:
     Attributes:
         models: The permit for each model, seed, and snapshot that may be built, keyed by dbt's unique ID.
         left_out: The unique IDs of the models that aren't built. Nothing that reads them is built either.
-        results: The path of the file to which the process appends one line for each governed model.
-        values: The pseudonym keys and filter lists that obligations need. A plan file that has them is deleted when it
-            is read.
+        results: The path of the file to which the dbt process appends one line for each governed model.
+        values: The pseudonym keys and filter lists that obligations need. If this field is set, the plan's file is
+            deleted after it is read.
         without_digest: The unique IDs of the models whose `comity.Table` has `digest=False`.
         sources: The source files that the intent lists, keyed by dbt's unique ID.
-        in_audit_mode: Whether dbt builds as it would without Comity. In that case, only the columns of `models` are
-            reported.
-        stopped: The exports whose allowlisted columns are all personal, keyed by unique ID. They have no permit, and
-            they fail the run.
+        in_audit_mode: Whether dbt builds as it would without Comity. In that case, Comity only reports the columns of
+            each model in `models`.
+        stopped: The exports that fail the run because every column on their allowlist contains personal data, keyed by
+            unique ID. They have no permit.
     """
 
     models: dict[str, PermittedOutput]
@@ -47,16 +47,16 @@ class DbtPlan:
 class ModelResult:
     """The result for a governed dbt model that was built, or that was refused because of its permit.
 
-    The fields from `digest` to `bound_by` are the same as in `MeasuredVersion`.
+    The fields from `digest` to `bound_by` describe the built table or view, as they do in `MeasuredVersion`.
 
     Attributes:
         model: dbt's unique ID for the model.
-        columns: The relation's permitted columns.
+        columns: The permitted columns of the table or view.
         columns_withheld: The additional columns that the model would have had without its permit.
         rows_withheld: The number of rows that the permit's obligations removed.
-        set_aside: The new name of an older table that contained more than the permit allows. Its permitted part was
-            kept.
-        dataset: The relation's location.
+        set_aside: The name of the backup that was created if the existing table contained more than the permit allows.
+            The model's table kept only the permitted part.
+        dataset: The location of the table or view.
         keeps_rows: Whether dbt added to an existing table.
         warnings: Messages for the run's log.
         returned: For an export, the columns of its query before the permit was applied.

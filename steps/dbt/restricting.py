@@ -91,7 +91,8 @@ def restrict_model_query(model: DbtModel, permitted: PermittedOutput) -> ModelWi
 def needs_python_functions(permitted: PermittedOutput) -> bool:
     """Check whether applying a permit requires Python functions, which a database view can't contain.
 
-    Python functions are needed for obligations about values, and for counting distinct people.
+    Python functions are needed to replace values (for example, by masking), to filter rows by value, and to count
+    distinct people.
     """
     return has_value_obligations(permitted) or has_person_count_obligation(permitted)
 
@@ -162,10 +163,11 @@ def _format_value_obligation_codes(permitted: PermittedOutput) -> str:
 
 
 def require_full_rebuild(model: DbtModel, permitted: PermittedOutput) -> None:
-    """Raise `UnwritableError` if the permit changes values or counts people, and dbt won't fully rebuild the table.
+    """Raise `UnwritableError` if a permit can only be enforced by a full rebuild, and dbt won't do one.
 
-    There is no way to tell whether older rows comply with the current permit. The model's query must also not use its
-    own table or a `sql_header`.
+    A full rebuild is required if the permit replaces values, filters rows by value, or counts distinct people, because
+    there is no way to tell whether older rows comply. With such a permit, the model's query must also not read its own
+    table or use a `sql_header`.
     """
     if not needs_python_functions(permitted):
         return

@@ -64,9 +64,9 @@ _YEARS: Final = range(1800, 2200)
 
 
 def is_identifier(value: str, *, is_rare: bool) -> bool:
-    """Check whether a single value is distinctive enough to be traced to its input.
+    """Check whether a value is so distinctive that finding it in an output shows that it came from the input.
 
-    That applies to an email address, and to a UUID, long number, or code that few rows contain.
+    An email address always qualifies. A UUID, long number, or code qualifies only if few rows of the input contain it.
     """
     if "@" in value[1:-1]:
         return True
@@ -82,13 +82,17 @@ def _is_distinctive_word(value: str) -> bool:
 
 
 def are_distinctive_strings(shared: Mapping[str, bool]) -> bool:
-    """Check whether the strings that two columns share are evidence of a copy.
+    """Check whether the strings that an output column shares with an input column are evidence of a copy.
 
-    The evidence can be an identifier, words of sufficient total length, or many short codes. Numbers, dates, strings of
-    up to three characters, and common words such as "unknown" don't count as words.
+    Any of the following is enough evidence:
+
+    - One identifier, such as an email address.
+    - Words whose total length reaches a threshold, which is lower for words that are rare in the input. Numbers, dates,
+      strings of up to three characters, and common words such as "unknown" don't count.
+    - Many short codes.
 
     Args:
-        shared: each shared value, mapped to whether it is rare in the input. Rare words need fewer characters.
+        shared: each shared value, mapped to whether it is rare in the input.
     """
     if any(is_identifier(value, is_rare=is_rare) for value, is_rare in shared.items()):
         return True
@@ -101,7 +105,10 @@ def are_distinctive_strings(shared: Mapping[str, bool]) -> bool:
 
 
 def may_be_labels(shared: Sequence[str], share_of_rows: float) -> bool:
-    """Check whether shared values could be hard-coded labels: a few single words that few input rows contain."""
+    """Check whether the values that an output shares with an input could be labels hard-coded in the step.
+
+    That is plausible if there are only a few values, each is a single word, and few rows of the input contain them.
+    """
     if len(shared) >= SEVERAL_VALUES:
         return False
     if share_of_rows > 1 / SEVERAL_VALUES:
@@ -121,13 +128,14 @@ def has_irregular_order(values: Sequence[str]) -> bool:
 def are_sparse_in_input(
     shared: Sequence[str], distinct_count: int, share_in_input: Callable[[list[str]], float]
 ) -> bool:
-    """Check whether many shared numbers or dates are too sparse in the input to be shared by chance.
+    """Check whether an output shares too many numbers or dates with an input column for chance to explain it.
 
-    An input that also contains most of the neighboring values would share any such value by chance.
+    The test is whether the input also contains the neighbors of the shared values. If it does, as a column of
+    consecutive IDs would, almost any value would match by chance. If it doesn't, many matches are evidence of a copy.
 
     Args:
         distinct_count: the number of distinct values in the input.
-        share_in_input: returns the fraction of a list of values that the input contains.
+        share_in_input: a function that takes a list of values and returns the fraction of them that the input contains.
     """
     needed = min(MANY_VALUES, max(SEVERAL_VALUES, distinct_count // SEVERAL_VALUES))
     for pattern, list_neighbors in ((_NUMBER, _list_neighboring_numbers), (_DATE, _list_neighboring_dates)):
@@ -178,10 +186,10 @@ def _list_neighboring_dates(values: Sequence[str]) -> list[str]:
 
 
 def is_distinctive_order(first_values: Sequence[str], changes: int, distinct_count: int) -> bool:
-    """Check whether a sequence of values is too distinctive to match an input's order without being copied.
+    """Check whether the order of a column's values is too distinctive to match an input's order by chance.
 
     Args:
-        first_values: the first distinct values, in row order.
+        first_values: the column's first distinct values, in row order.
         changes: the number of rows whose value differs from that of the previous row.
     """
     if changes < distinct_count and _are_consecutive(first_values):

@@ -61,11 +61,11 @@ RowOrigin: TypeAlias = Literal["restricted", "added_to", "older", "written"]
 class TableToCheck:
     """A table to check against its permit before it is recorded.
 
-    A store that needs to be inspected differently overrides the methods.
+    Subclasses override the methods for stores whose tables have to be inspected differently.
 
     Attributes:
-        read_batches: returns all rows of the given columns, in one or more Arrow tables. `None` if the rows can't be
-            inspected.
+        read_batches: a function that returns all rows of the given columns, in one or more Arrow tables. It is `None`
+            if the rows can't be inspected.
         withheld: the columns that Comity removed before the store received the table.
         what: a phrase that identifies the table in error messages.
     """
@@ -104,7 +104,11 @@ class TableToCheck:
         )
 
     def count_rows_below_minimum(self, obligation: CountObligation) -> int:
-        """Count the rows that are in a group below the minimum size, or whose count is below the minimum."""
+        """Count the rows that violate a minimum group size or minimum count obligation.
+
+        A row violates the first kind if its group is too small, and the second if the value in its count column is too
+        low.
+        """
         from comity.steps.enforcement.masking import add_person_id_columns
         from comity.steps.enforcement.restriction import count_groups
 
@@ -136,10 +140,11 @@ def wrap_arrow_table(table: Table, row_origin: RowOrigin = "restricted") -> Tabl
 
 
 def require_within_permit(result: TableToCheck, permitted: PermittedOutput) -> list[str]:
-    """Check a written table against its permit, and return its column names for the record.
+    """Check a written table against its permit, and return the column names for its materialization record.
 
-    Rows that the step wrote itself (`written`) never pass a value replacement or a row filter. An export also needs an
-    allowlist, and its allowlisted text must contain no email addresses or phone, bank account, or card numbers.
+    If the step wrote the rows directly, the permit must not require any value replacement or row filter, because only
+    Comity may apply those. An export must have an allowlist, and the allowlisted columns must contain no email
+    addresses, phone numbers, bank account numbers, or card numbers.
 
     Raises:
         `UnwritableError`: if the table has a disallowed column, an unmasked value, a row that fails a filter, or a
@@ -177,9 +182,12 @@ def find_permit_violation(result: TableToCheck, permitted: PermittedOutput) -> C
 
 
 def _require_checkable_without_rows(result: TableToCheck, permitted: PermittedOutput) -> None:
-    """Reject a table whose rows can't be inspected, unless the permit can be verified without them.
+    """Reject a table whose rows Comity can't read, if checking the permit would require reading them.
 
-    It can't be verified if the permit has obligations, or if it restricts the output and the columns are unknown.
+    The table is rejected in either of these cases:
+
+    - The permit has obligations.
+    - The permit allows only part of the output, and the table's column names are unknown.
     """
     if permitted.obligations:
         obligations_text = "; ".join(obligation.describe() for obligation in permitted.obligations)
@@ -204,8 +212,11 @@ def _require_changes_applied(
 ) -> None:
     """Check that replaced columns have the expected format, and that the rows pass the permit's row filters.
 
-    A filter isn't tested if Comity has already filtered all rows, or if its column is withheld or replaced. In the
-    second case, a table with `older` rows is rejected, because Comity didn't filter those rows under this permit.
+    Row filters aren't tested if Comity itself has just filtered all of the rows.
+
+    A filter also can't be tested if its column is withheld or has had its values replaced. Such a filter is normally
+    skipped. If the table retains rows from earlier runs, however, the table is rejected, because Comity didn't filter
+    those rows under this permit.
     """
     values = (permitted.values or PermitValues()).for_output(permitted.asset)
     replaced = find_replaced_columns(allowed, permitted)
@@ -258,11 +269,14 @@ def _require_changes_applied(
 def _require_minimum_group_sizes(
     result: TableToCheck, allowed: Mapping[str, str], permitted: PermittedOutput
 ) -> None:
-    """Check that no group in a table is too small and no count is too low, as far as its columns show.
+    """Check that a written table meets the permit's minimum group sizes and minimum counts.
 
-    Groups that are defined by a withheld column were counted before the column was removed, and so were people whose
-    IDs the permit withholds or replaces. The table can then only show that each group has enough rows. Rows retained
-    from earlier runs weren't counted, so a table with `older` rows needs every grouping column and the real IDs.
+    The check is limited to what the table's columns show. If a grouping column is withheld, rows are grouped by the
+    remaining columns. If the permit withholds or replaces people's IDs, rows are counted instead of people. These
+    weaker checks are enough, because Comity did the exact count before it changed the columns.
+
+    Rows retained from earlier runs weren't part of that count. A table with such rows must therefore contain every
+    grouping column and the real IDs.
     """
     unchanged = allowed.keys() - find_replaced_columns(allowed, permitted)
     for obligation in resolve_count_obligations(result.names, permitted):

@@ -2,10 +2,11 @@
 
 Every engine and every check uses this module, which follows two rules:
 
-- A name that allows data matches only the column with exactly that name. A database may return a name in a different
-  case, and such a column counts only if the match is unambiguous.
-- A name that hides data (in a class, replacement, row filter, group, or count) matches every column with that name,
-  case-insensitively. Classes and replacements also consider the suffixes that joins add, as in `email_x`.
+- When a permit allows a column, the name must match exactly. A database may change the case of a name, so a difference
+  in case is accepted there if the match is unambiguous.
+- When a permit restricts a column (through a class, value replacement, row filter, or minimum group size or count), the
+  name matches case-insensitively. Classes and value replacements also match names with the suffixes that joins add,
+  such as `email_x`.
 """
 
 from __future__ import annotations
@@ -73,9 +74,10 @@ def find_allowed_columns(
 
 
 def resolve_count_obligations(names: Sequence[str], permitted: PermittedOutput) -> list[CountObligation]:
-    """Return a permit's group size and count obligations, rewritten to use the table's own column names.
+    """Return a permit's minimum group size and count obligations, with column names spelled as in the table.
 
-    An obligation is repeated for each column that matches case-insensitively. A name that the table lacks is unchanged.
+    Names are matched case-insensitively. If several of the table's columns match a name, the obligation is repeated for
+    each of them. If none matches, the permit's spelling is kept.
     """
     obligations: list[CountObligation] = []
     for obligation in parse_count_obligations(permitted.obligations):
@@ -164,12 +166,18 @@ def require_class_filter_columns(
 def plan_column_obligations(
     names: Collection[str], permitted: PermittedOutput, needed: Collection[str]
 ) -> list[ColumnObligation]:
-    """Return the obligations to apply to a table: all row filters, and the replacements for `needed` columns.
+    """Return the row filters and value replacements to apply to a table, after checking its columns.
 
-    A row filter always requires its column. If the permit has no allowlist, a value could get through under another
-    name, so the table must have each replaced column unless Comity knows of a copy of it. The table also must not have
-    an untracked copy from a join, because a real value next to its pseudonym defeats the pseudonym. A class follows
-    copies of its column, so a replacement for a class requires no particular column.
+    All row filters are returned, and the table must have the column of each one. Replacements are returned only for the
+    columns in `needed`.
+
+    If the permit has no allowlist, original values could be written under another column name. Two more rules then
+    apply:
+
+    - The table must have each column that the permit replaces, unless Comity already tracks a copy of that column. A
+      replacement that targets a class is exempt, because copies of a column inherit its class.
+    - The table must not have an untracked duplicate from a join, such as `email_x`, which would show the real value
+      next to its pseudonym.
 
     Raises:
         `UnwritableError`: with the cause `obligation_column_missing` or `obligation_column_invalid`.

@@ -1,8 +1,10 @@
-"""Detects values from classified input columns in an output's columns, regardless of the column names.
+"""Detects output columns that copy values from classified input columns, even under a different name.
 
-Classified columns are hashed as they are loaded. Other input columns matter only if they could explain a match, so they
-are retained as they are and hashed on demand. Importing this module imports pandas and pyarrow. See section 6.1 of
-docs/spec/lineage.md.
+A classified column is one that has a class, such as `personal`. Its values are hashed when it is loaded. Other input
+columns are needed only to test whether a matching value could have come from them instead, so they are kept as they are
+and hashed on demand.
+
+Importing this module imports pandas and pyarrow. See section 6.1 of docs/spec/lineage.md.
 """
 
 from __future__ import annotations
@@ -113,7 +115,10 @@ class InputColumn:
         )
 
     def has_rows_in_any_order(self, rows: Any) -> bool:
-        """Check whether `rows` is a permutation of the column, with frequencies too varied to match by chance."""
+        """Check whether the row hashes in `rows` are this column's rows in a different order, and not by chance.
+
+        A match counts only if the column has several distinct values that occur with varied frequencies.
+        """
         own_hashes, counts = self._get_hash_counts()
         if len(rows) != self.row_count or len(own_hashes) < chance_matches.SEVERAL_VALUES:
             return False
@@ -122,7 +127,10 @@ class InputColumn:
         )
 
     def is_classified_copy_of(self, source: InputColumn) -> bool:
-        """Check whether this column is classified and is an exact copy of `source`, perhaps from an earlier step."""
+        """Check whether this column has a class and is an exact copy of another input column, `source`.
+
+        An earlier step may have made the copy.
+        """
         return self.is_classified and source.has_rows_in_order(_concat_hashes(self.partition_hashes))
 
     @property
@@ -135,7 +143,10 @@ class InputColumn:
         return counts[own_hashes.searchsorted(hashes)] / self.row_count
 
     def has_dense_subsequence(self, rows: Any) -> bool:
-        """Check whether `rows` occur in the column in the same order, and closer together than chance would explain."""
+        """Check whether the row hashes in `rows` occur in this column in the same order, and not by chance.
+
+        Other rows may lie between the matches, but the gaps must be smaller than chance would produce.
+        """
         if not self.contains_hashes(rows).all():
             return False
         own_hashes, indexes = _concat_hashes(self.partition_hashes).tobytes(), [0]
@@ -147,10 +158,10 @@ class InputColumn:
         return bool(gaps.mean() <= chance_matches.GAP_MAX)
 
     def may_contain_any(self, texts: Any) -> bool:
-        """Check whether the column may contain any of a few values.
+        """Return `False` if a quick search shows that the column contains none of a few given values.
 
-        A long unhashed column is searched directly, which is cheaper than hashing it. Other columns always return
-        `True`.
+        Only a long column that hasn't been hashed yet is searched, because searching it is cheaper than hashing it. For
+        any other column, the result is always `True`.
         """
         if self.partition_hashes or sum(column.rows for column in self.unhashed) <= RETAINED_HASHES_MAX:
             return True
@@ -218,9 +229,10 @@ class CopyMatch:
 
 
 class OutputColumn:
-    """The values of one output column, or of one of its nested fields, collected for comparison with inputs.
+    """The values of one output column, or of one of its nested fields, collected to detect copies of inputs.
 
-    A batch that contains no value from a classified column is only counted.
+    Values are added in batches. If a batch shares no value with a classified input column, its values are counted but
+    not kept.
     """
 
     def __init__(self, name: str, sources: Sequence[InputColumn]) -> None:
@@ -231,10 +243,11 @@ class OutputColumn:
         self._sources_in_free_text: list[InputColumn] = []
 
     def add_batch(self, cells: Any) -> None:
-        """Add a batch of the column's values, retaining it only if it shares values with a source column.
+        """Add a batch of this output column's values, keeping the batch only if it may be copied from an input.
 
-        A batch of numbers or times must share many values. Also record the sources whose email addresses appear inside
-        longer strings.
+        A batch is kept if it shares a value with one of the input columns under comparison. A batch of numbers or times
+        must share many values. This method also notes each input column that has an email address that appears inside
+        one of the batch's strings.
         """
         if is_number_or_time(cells):
             sample = np.unique(hash_strings(normalize_to_strings(sample_non_null(cells, SAMPLE_VALUES))))
@@ -264,9 +277,10 @@ class OutputColumn:
 
     @cached_property
     def _first_row_indexes(self) -> Any:
-        """The index of the first row with each distinct value, ordered by the values' hashes.
+        """For each distinct value, the index of the first row that contains it.
 
-        The masks and indexes in this class refer to the distinct values in this order.
+        The entries are sorted by the hash of the value. Every boolean mask and index array in this class lists the
+        distinct values in that same order.
         """
         # `np.unique` would use a stable sort, which takes three times as long.
         order = self.row_hashes.argsort()
@@ -302,15 +316,20 @@ class OutputColumn:
     def iter_matches(
         self, others: Sequence[InputColumn], known_sources: Sequence[InputColumn]
     ) -> Iterator[CopyMatch]:
-        """Yield a match for each source that this column copies, unless chance or `others` explain the overlap.
+        """Yield a match for each input column that this output column copies, ignoring overlaps due to chance.
 
-        A full copy gets at least `FULL_COPY_SHARE` of its distinct values from its source. Partial copies are searched
-        for only if no source reaches that threshold. A source below the threshold still matches as `some` if a string
-        contains one of its email addresses.
+        There are three kinds of match:
+
+        - A full copy: at least `FULL_COPY_SHARE` of the output's distinct values come from the input column.
+        - A partial copy, which is searched for only if no input column reaches that threshold.
+        - An embedded address: an output string contains an email address from an input column that is below the
+          threshold. This match has the extent `some`.
 
         Args:
-            others: the input columns that wouldn't give this column a new class. They may explain shared values.
-            known_sources: the sources that this column has copied before, for which `KNOWN_COPY_SHARE` is enough.
+            others: the input columns that wouldn't give the output a new class. A shared value may have come from one
+                of them instead, which can rule out a match.
+            known_sources: the input columns that the output has copied before. For these, the threshold is
+                `KNOWN_COPY_SHARE`.
         """
         masks = ((source, source.contains_hashes(self.distinct_hashes)) for source in self.sources)
         shared = {source: mask for source, mask in masks if mask.any()}
@@ -340,9 +359,10 @@ class OutputColumn:
     def _find_partial_matches(
         self, shared: dict[InputColumn, Any], others: Sequence[InputColumn]
     ) -> list[CopyMatch]:
-        """Return a match for each source that supplies part of this column's values.
+        """Return a match for each input column that supplies part of this output column's values.
 
-        If the sources together supply nearly all of the values, each match has the extent `all`.
+        The matches are marked `all` if those input columns together supply nearly all of the values, and `some`
+        otherwise.
         """
         parts = {
             source: mask for source, mask in shared.items() if self._is_partial_copy(source, mask, others)
@@ -354,9 +374,10 @@ class OutputColumn:
         return [CopyMatch(self.name, source, "all" if is_made_of_parts else "some") for source in parts]
 
     def _is_still_copy(self, mask: Any, others: Sequence[InputColumn]) -> bool:
-        """Check whether a column that used to copy a source still does.
+        """Check whether an output column that previously copied an input column is still a copy of it.
 
-        Other input columns may contain a few of the shared values by chance.
+        The two columns must still share enough values. If they share more than a few, at least one of those values must
+        be absent from the step's other input columns.
         """
         if self._compute_share(mask) < KNOWN_COPY_SHARE:
             return False
@@ -367,14 +388,21 @@ class OutputColumn:
     def _classify_copy(
         self, source: InputColumn, mask: Any, others: Sequence[InputColumn]
     ) -> Literal["all", "doubtful", ""]:
-        """Classify a column that shares nearly all of its values with a source as `all`, `doubtful`, or "" (no copy).
+        """Decide whether an output column is a copy of an input column that contains nearly all of its values.
 
-        The evidence for a copy is the values themselves, or else their order or frequencies. Evidence doesn't count if
-        the columns in `others` explain it equally well. Many unexplained values without such evidence are `doubtful`.
-        `mask` selects the shared values.
+        Return `all` for a copy, `doubtful` if unsure, or an empty string for no copy. The first case that applies
+        decides:
 
-        Values are evidence if they are distinctive strings, or many sparse numbers or dates. They are only `doubtful`
-        if they may be hard-coded labels, or if they are contact data that `others` also contain.
+        1. The shared values are distinctive strings, or many sparse numbers or dates. If `others` lack some of them,
+           the result is `all`, or `doubtful` for possible hard-coded labels. If `others` contain them all, there is no
+           copy, except that contact data such as an email address is `doubtful`.
+        2. The values have the same order or frequencies as in the input column. The result is `all`, unless a column in
+           `others` matches in the same way.
+        3. Many values are shared, and `others` lack some of them. The result is `doubtful`.
+
+        Args:
+            mask: selects the output's distinct values that the input column also contains.
+            others: the step's other input columns, which the values may have come from instead.
         """
         sample = self._sample_shared_values(source, mask)
         if self._has_distinctive_values(source, sample):
@@ -394,9 +422,10 @@ class OutputColumn:
         return "doubtful" if self._find_unexplained_values(mask, others).any() else ""
 
     def _may_be_labels(self, source: InputColumn, mask: Any) -> bool:
-        """Check whether shared words may be hard-coded labels that happen to match names in the source.
+        """Check whether words shared with an input column may be hard-coded labels that match by coincidence.
 
-        For the column to be a copy, the names of a few people would have to fill as many rows as the entire source has.
+        For example, a label may also be a person's name. Labels are the likelier explanation if the output is at least
+        as long as the input, but uses only a few words that are rare in the input.
         """
         if len(self.row_hashes) < source.row_count:
             return False
@@ -406,7 +435,10 @@ class OutputColumn:
         )
 
     def _is_filtered_copy(self, source: InputColumn) -> bool:
-        """Check whether the column starts with a source's rows in order, as a filter or a join would produce them."""
+        """Check whether this output column looks like an input column after a filter or a join.
+
+        That is the case if the output's first rows occur in the input column in the same order.
+        """
         first = np.flatnonzero(self._first_row_indexes < SAMPLE_VALUES)
         in_row_order = self._get_distinct_values(first[self._first_row_indexes[first].argsort()])
         if not chance_matches.has_irregular_order(in_row_order.to_pylist()):
@@ -438,11 +470,14 @@ class OutputColumn:
         )
 
     def _is_partial_copy(self, source: InputColumn, mask: Any, others: Sequence[InputColumn]) -> bool:
-        """Check whether the values shared with a source (`mask`) are a partial copy and not a coincidence.
+        """Check whether the values that this output column shares with an input column are a partial copy.
 
-        Contact data among mostly other strings counts even if `others` contain it too. Otherwise, only values that
-        `others` lack count. These must include an identifier that isn't all digits, or be at least `PARTIAL_COPY_SHARE`
-        of the values and be distinctive strings that aren't just labels.
+        Shared contact data, such as an email address, is always a copy if the output consists mostly of other text.
+        Otherwise, values that also occur in the step's other input columns (`others`) are ignored. The remaining shared
+        values are a copy in either of these cases:
+
+        - They include an identifier that isn't all digits.
+        - They are distinctive strings rather than labels, and make up at least `PARTIAL_COPY_SHARE` of the values.
         """
         sample = self._sample_shared_values(source, mask)
         if not chance_matches.are_distinctive_strings(sample):
@@ -476,7 +511,11 @@ class OutputColumn:
 
 
 def _find_source_of_column_name(name: str, sources: Iterable[InputColumn]) -> InputColumn | None:
-    """Return the source that contains a column's name as an email address, phone number, or IBAN, as after a pivot."""
+    """Return the input column from which an output column's name was taken, or `None` if there is none.
+
+    A pivot can turn values into column names. Only names that are email addresses, phone numbers, or IBANs are looked
+    up.
+    """
     for source in sources:
         text = name.removeprefix(f"{source.name}_").strip().lower()
         contacts = [word for word in (text, *text.split("'")) if classify_contact_value(word)]
@@ -495,9 +534,9 @@ def find_copied_columns(
     """Compare an output's columns with the loaded input columns, and return the copies that are found.
 
     Args:
-        get_sources: returns the input columns that the output column with a given name may copy.
-        get_known_sources: returns the input columns that it has copied before. These need less evidence, and none if
-            the table is empty.
+        get_sources: takes an output column's name, and returns the input columns to compare it with.
+        get_known_sources: takes an output column's name, and returns the input columns that it has copied before. Less
+            evidence is needed to match those columns. If the output has no rows, they match without any evidence.
 
     Raises:
         `UnwritableError`: if a column's name is an email address, phone number, or IBAN from a classified column.

@@ -16,10 +16,10 @@ from comity.steps.tables.table_inspection import find_column_names
 
 
 def restrict_empty_export(value: Any, permitted: PermittedOutput) -> RestrictedTable | None:
-    """Return an empty restricted table for an export with no rows or columns, or `None` for any other value.
+    """Build the table to write for an export that has no rows and no columns. Return `None` for other values.
 
-    Comity's stores get the allowlisted columns, because CSV and DuckDB need at least one. A project's own IO manager
-    gets no columns, as it would without Comity.
+    For Comity's own stores, the empty table has the allowlisted columns, because CSV and DuckDB need at least one
+    column. For a project's own IO manager, it has no columns, just as it would without Comity.
 
     Raises:
         `UnwritableError`: if the export has no allowlist.

@@ -138,7 +138,8 @@ def build_personal_data_error(
 
     Args:
         reasons: a phrase for each column that explains why it is personal.
-        always_searched: the columns that are scanned even if the policy lists them under `plain`.
+        always_searched: the columns that are scanned for PII even if the policy declares them non-personal with
+            `plain`. The message doesn't suggest `plain` for these columns.
     """
     from comity.protocol.serialization.toml_values import quote_toml_string
 

@@ -1,4 +1,7 @@
-"""Rejects a flattened DataFrame whose unnamed index or column labels could contain withheld data."""
+"""Rejects a DataFrame if withheld data could be hidden in its unnamed index or in its column labels.
+
+The check runs after the DataFrame has been flattened into plain columns.
+"""
 
 from __future__ import annotations
 

@@ -72,12 +72,12 @@ _SHA256_BLOCK_BYTES: Final = 64
 class BatchMasker:
     """A callable that applies a permit's row filters and value replacements to each batch of a table.
 
-    `withheld` reports the rows that have been removed from all batches so far.
+    The `withheld` property reports the rows that have been removed from all batches so far.
 
     Args:
-        groups: the group size obligations. Their columns are replaced even if the permit withholds them, because rows
-            are counted by those columns. Each batch also gets the columns from `add_person_id_columns`, computed from
-            its original values.
+        groups: the permit's minimum group size obligations. Groups are formed from replaced values, so replacements are
+            applied to the grouping columns even if those columns are dropped later. To count people, each batch also
+            gets temporary ID columns, which `add_person_id_columns` computes from the original values.
     """
 
     def __init__(
@@ -126,9 +126,10 @@ class BatchMasker:
 
 @redact_errors
 def add_person_id_columns(table: Table, obligations: Iterable[CountObligation]) -> Table:
-    """Return the table with an extra column of normalized IDs for each column by which obligations count people.
+    """Return the table with extra columns of normalized person IDs, for counting distinct people in a group.
 
-    Equal values in an added column identify the same person.
+    One column is added for each ID column that the obligations refer to. Equal values in an added column identify the
+    same person.
     """
     for name, person_column in map_person_id_columns(obligations).items():
         ids = decode_dictionary(table.column(name))
@@ -200,9 +201,10 @@ def _apply_replacement(column: Any, obligation: ColumnObligation, values: Permit
 
 
 def get_mask_value(kind: Any, obligation: ColumnObligation) -> Any:
-    """Return the constant that masks every row of a column: the rule's value (`amount`), or null if it has none.
+    """Return the constant that replaces every value in a masked column.
 
-    A string column accepts any value, a numeric column an integer that fits, and any other column only null.
+    The constant is the value that the masking rule specifies, or null if the rule specifies none. A string column
+    accepts any value, and a numeric column accepts an integer that fits its type. Other columns accept only null.
 
     Raises:
         `UnwritableError`: with the cause `obligation_column_invalid`, if the column's type can't store the value.
@@ -229,13 +231,13 @@ def get_mask_value(kind: Any, obligation: ColumnObligation) -> Any:
 def replace_values(distinct: Any, obligation: ColumnObligation, values: PermitValues) -> Any:
     """Pseudonymize or generalize an array of distinct values as an obligation requires.
 
-    Generalizing keeps a value's first characters (`first`), reduces it to a year or month (`to`), or rounds it down to
-    a multiple of a step.
+    Depending on the obligation, generalizing keeps a value's first characters, reduces a date to its year or month, or
+    rounds a number down to a multiple of a given size.
 
     Raises:
-        `UnwritableError`: if the obligation can't be applied to the type or to a value. For pseudonyms, also if the key
-            is missing, an agent chose the values, or the column has pseudonyms from another key that must be
-            regenerated.
+        `UnwritableError`: if the obligation can't be applied to the array's type or to one of its values.
+            Pseudonymizing also fails if the key is missing, if an AI agent wrote the values, or if
+            `can_reuse_pseudonyms` rejects pseudonyms that were created with another key.
     """
     was_coarsened = any(
         (prior.code, prior.column) == (COARSER, fold_case(obligation.column))
@@ -268,8 +270,9 @@ def replace_values(distinct: Any, obligation: ColumnObligation, values: PermitVa
 def _pseudonymize(texts: list[bytes | None], obligation: ColumnObligation, values: PermitValues) -> Any:
     """Return the pseudonym of each string, leaving pseudonyms that already use the required key unchanged.
 
-    Creating a pseudonym requires the key, and a value that no agent chose. Pseudonyms from another key are hashed
-    again, unless `can_reuse_pseudonyms` rejects them. An empty string becomes null.
+    A pseudonym that was created with another key is pseudonymized again, unless `can_reuse_pseudonyms` raises an error
+    for it. An empty string becomes null. Creating a new pseudonym fails if the key is missing, or if an AI agent wrote
+    the values.
     """
     reused = None
     if values.earlier:
@@ -293,15 +296,19 @@ def _set_none_where(texts: Sequence[bytes | None], mask: Any) -> list[bytes | No
 
 
 def can_reuse_pseudonyms(obligation: ColumnObligation, values: PermitValues) -> bool:
-    """Check whether a column's existing pseudonyms satisfy an obligation, or must be replaced like other values.
+    """Check whether a column's existing pseudonyms can be kept, instead of being pseudonymized again.
 
-    They are reused if the records show only the key that the obligation requires. If the records show no pseudonyms,
-    they are reused only if an agent chose the values.
+    The result depends on what the records of the step's inputs say about the column:
+
+    - If it was pseudonymized only with the key that the obligation requires, return `True`.
+    - If it was never pseudonymized, return `True` only if an AI agent wrote the values, because the agent already knows
+      them.
+    - If it was pseudonymized with another key, return `False` or raise an error.
 
     Raises:
-        `UnwritableError`: with the cause `pseudonyms_differ`, if the pseudonyms use another key and an agent chose the
-            values. Also if they are this member's own and their key is outdated, uncertain, or should be the shared
-            key.
+        `UnwritableError`: with the cause `pseudonyms_differ`, if another key was used and an agent wrote the values.
+            Also if this member created the pseudonyms itself, with a key that is outdated, is uncertain, or should have
+            been the shared key.
     """
     pseudonyms = find_column_pseudonyms(values.list_replaced_columns(), obligation.column)
     of_other_keys = [prior for prior in pseudonyms if not (prior.stays and prior.kind == obligation.value)]
@@ -333,9 +340,9 @@ def _require_not_chosen_by_agent(obligation: ColumnObligation, values: PermitVal
 
 
 def build_agent_values_error(obligation: ColumnObligation, reason: str) -> UnwritableError:
-    """Build the error for pseudonymizing or list-filtering values that an AI agent chose.
+    """Build the error that refuses to apply a pseudonym key or filter list to values that an AI agent wrote.
 
-    The agent could otherwise match the results to the values that it knows.
+    The agent knows those values, so the result could tell it who is behind a pseudonym or who is on the list.
     """
     revealed = "who is behind a pseudonym" if obligation.code == PSEUDONYM else "who is on the list"
     return build_invalid_column_error(
@@ -502,19 +509,22 @@ def _round_down(value: Any, obligation: ColumnObligation) -> object:
 
 
 def build_row_filter(obligation: ColumnObligation, values: PermitValues) -> Callable[[Any], Any]:
-    """Build a function that maps an array of a column's values to a mask of the rows to keep.
+    """Build the function that applies a row filter: it takes a column's values and returns which rows to keep.
 
-    With a filter list, a row whose ID is missing or empty is never kept. A list that excludes rows also matches the
-    normalized spelling of an ID. Pseudonyms are kept without a lookup if the list was already applied to their real
-    values.
+    A filter on a flag column keeps only the rows whose value is missing, empty, zero, false, or "no".
 
-    With a flag column, only rows whose value is missing, empty, zero, false, or "no" are kept.
+    A filter that uses a filter list follows these rules:
+
+    - A row whose ID is missing or empty is never kept.
+    - If the list excludes people, an ID also matches after its spelling is normalized.
+    - A pseudonym is kept without a lookup if the list was applied before the column was pseudonymized.
+
+    The returned function raises `UnwritableError` if an AI agent wrote the values. It also does so if the list and the
+    column can't be compared, because only one of them is pseudonymized or because they use different pseudonym keys.
 
     Raises:
         `UnwritableError`: with the cause `obligation_unmet` if the list is unavailable, or `obligation_column_invalid`
-            if the values were masked or generalized so that the list can't match them. The returned function raises
-            this error if an agent chose the values, if only one of the list and the column has pseudonyms, or if their
-            pseudonym keys differ.
+            if the column was masked or generalized so that the list can't match it.
     """
     if obligation.code == WITHOUT_FLAGGED:
         return lambda distinct: pa.array(list(map(_is_false_flag, distinct.to_pylist())), pa.bool_())
@@ -566,7 +576,10 @@ def build_row_filter(obligation: ColumnObligation, values: PermitValues) -> Call
 def _require_comparable_with_list(
     obligation: ColumnObligation, value_list: FilterListValues, values: PermitValues
 ) -> None:
-    """Reject a masked or generalized column, unless the filter list is empty or already excluded its rows upstream."""
+    """Raise an error if a filter list can't match a column, because the column was masked or generalized.
+
+    There is no error if the list is empty, or if an upstream step already removed the listed people's rows.
+    """
     name = fold_case(obligation.column)
     replacements = values.list_replaced_columns()
     if not value_list.hashes:
@@ -588,12 +601,13 @@ def _require_comparable_with_list(
 def _was_filter_list_applied(
     obligation: ColumnObligation, value_list: FilterListValues, values: PermitValues
 ) -> bool:
-    """Check whether this version of a filter list was applied before a column was pseudonymized.
+    """Check whether the current version of a filter list was applied before a column was pseudonymized.
 
-    If it wasn't, the caller has to look the pseudonyms up in the list.
+    If the result is `False`, the caller has to look up the column's pseudonyms in the list.
 
     Raises:
-        `UnwritableError`: if the list wasn't applied, and it contains real values or pseudonyms from another key.
+        `UnwritableError`: if that lookup is needed but can't work, because the list contains real IDs or uses another
+            pseudonym key.
     """
     list_key = format_list_filter(obligation.code, obligation.value)
     pseudonyms = find_column_pseudonyms(values.list_replaced_columns(), obligation.column)

@@ -1,6 +1,9 @@
-"""Rejects nested columns under a restricting permit, and matches the columns that dlt and Sling flatten or add.
+"""Applies permits to columns that have nested fields, such as structs and JSON.
 
-The same rule applies to every store: a permit lists only columns, so it can't withhold a single nested field.
+A permit lists only whole columns, so it can't withhold a single nested field. Every store therefore rejects nested
+columns if the permit withholds any column, or replaces the values of columns that have a certain class. The loading
+tools dlt and Sling flatten nested fields into columns and add columns of their own, so this module also matches those
+columns to the permit.
 """
 
 from __future__ import annotations
@@ -26,9 +29,10 @@ _DLT_FIELD_SUFFIX: Final = re.compile(r"(__value)?(__v_[a-z]+)?$", re.IGNORECASE
 
 
 def find_unrestrictable_columns(nested_columns: Iterable[str], permitted: PermittedOutput) -> list[str]:
-    """Return the nested columns that a permit can't allow, because it can't restrict their individual fields.
+    """Return the nested columns that must be rejected, because a permit can't restrict their individual fields.
 
-    That is all of them if the permit withholds any column or replaces the values of a class, and none otherwise.
+    All nested columns are returned if the permit withholds any column, or if it replaces the values of columns that
+    have a certain class. Otherwise, the result is empty.
     """
     return [] if permitted.all_columns and not has_class_replacement(permitted) else list(nested_columns)
 
@@ -49,11 +53,14 @@ def require_no_unrestrictable_columns(nested_columns: Iterable[str], permitted: 
 def find_allowed_flattened_columns(
     names: Iterable[str], path: str, permitted: PermittedOutput, fold_name: FoldName
 ) -> dict[str, str]:
-    """Return the columns that a permit allows in a table flattened by a loader, mapped to their recorded names.
+    """Return the columns that a permit allows in a table whose nested fields were flattened by dlt or Sling.
 
-    `path` is the nested field that a child table contains, or empty for the main table. If the permit has no allowlist,
-    it must allow every part of a column's path. The loader's own columns don't have to be listed, and may be mapped to
-    an empty name.
+    Each column is mapped to its name in the materialization record. If the permit has no allowlist, a flattened column
+    such as `user__email` is allowed only if every part of its name is allowed. The bookkeeping columns that the tool
+    adds don't have to be listed in the permit, and may be mapped to an empty name.
+
+    Args:
+        path: for a child table, the nested field whose items the table stores. It is empty for the main table.
     """
     full_names = {column: NESTED_SEPARATOR.join(filter(None, (path, column))) for column in names}
     allowed = find_allowed_columns(list(full_names.values()), permitted, fold_name)

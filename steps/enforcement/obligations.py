@@ -48,12 +48,12 @@ _PERSON_COLUMN_PREFIX: Final = f"comity_{secrets.token_hex(8)}"
 
 @dataclass(frozen=True, slots=True)
 class RestrictedTable:
-    """The part of a table that may be written, with the columns and rows that were removed from it.
+    """The part of a table that may be written, with a report of the columns and rows that were removed.
 
     Attributes:
-        withheld: the removed rows. Each row is counted once, under the first obligation that removes it.
-        value: if requested, the table as the same type of object as the original value. It is the original value itself
-            if nothing had to change.
+        withheld: the counts of removed rows. Each row is counted once, under the first obligation that removes it.
+        value: the restricted table converted back to the input's Python type, if the caller requested that. If nothing
+            had to change, this is the input object itself.
     """
 
     table: Table
@@ -90,9 +90,10 @@ class CountObligation:
         return replace(self, column=first, extra_columns=tuple(extra_columns))
 
     def project_onto_columns(self, names: Collection[str]) -> CountObligation | None:
-        """Return the weaker obligation that can be checked on a table that has only the columns in `names`.
+        """Return a copy of this obligation that groups only by the columns in `names`, for a table without the rest.
 
-        Its groups are unions of the real groups. Return `None` if none of the grouping columns is present.
+        The copy is a weaker check, because each of its groups may combine several of the original groups. Return `None`
+        if `names` contains none of the grouping columns.
         """
         present_columns = [name for name in self.group_columns if name in names]
         return self.with_group_columns(present_columns) if present_columns else None
@@ -122,9 +123,10 @@ def is_uninspected_export(permitted: PermittedOutput) -> bool:
 
 
 def needs_restricting_engine(permitted: PermittedOutput) -> bool:
-    """Check whether a permit can only be enforced by a database engine that supports restricting tables.
+    """Check whether enforcing a permit requires a database engine in which Comity can remove or change data.
 
-    An export's allowlist alone doesn't require one, because the table may already have only the listed columns.
+    An export's allowlist alone doesn't require such an engine, because the table may already have only the listed
+    columns.
     """
     return bool(permitted.obligations) if permitted.has_allowlist else is_withholding_data(permitted)
 
@@ -170,10 +172,10 @@ def is_column_allowed(permitted: PermittedOutput, column: str) -> bool:
 
 
 def find_unverifiable_count_obligations(permitted: PermittedOutput) -> list[CountObligation]:
-    """Return the group size and count obligations that can't be verified from the written table.
+    """Return the minimum group size and count obligations that can't be verified from the written table.
 
-    Each returned obligation is narrowed to the column that prevents verification, either because the permit withholds
-    that column or because it replaces the person IDs in the column.
+    An obligation can't be verified if the permit withholds one of its columns, or replaces the person IDs that it
+    counts. The result has one entry for each such column: a copy of the obligation that groups only by that column.
     """
     obligations = permitted.obligations if has_person_count_obligation(permitted) else ()
     persons = map_person_id_columns(parse_count_obligations(obligations))
@@ -194,7 +196,7 @@ def find_unverifiable_count_obligations(permitted: PermittedOutput) -> list[Coun
 def with_obligations_satisfied(permitted: PermittedOutput) -> PermittedOutput:
     """Return a copy of a permit without its obligations, for a table that already satisfies them.
 
-    The copy still counts as withholding data.
+    If any obligations were removed, the copy has the outcome `restrict`, so that it still shows that data was withheld.
     """
     return replace(permitted, mode="restrict", obligations=[]) if permitted.obligations else permitted
 
@@ -242,7 +244,8 @@ def parse_column_obligations(
 ) -> list[ColumnObligation]:
     """Parse the row filters and value replacements among a permit's obligations.
 
-    An obligation that refers to a class is resolved only against the columns in `names`.
+    An obligation may target a class instead of a column. It is then applied to the columns of that class that appear in
+    `names`, the table's column names.
 
     Raises:
         `UnwritableError`: with the cause `obligation_invalid`.

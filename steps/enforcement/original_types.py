@@ -70,11 +70,13 @@ def explain_unrestrictable_type(kind: type, permitted: PermittedOutput) -> str:
 def drop_columns_from_dicts(
     value: Any, permitted: PermittedOutput, names: Sequence[str], disallowed: Sequence[str]
 ) -> object:
-    """Return a list of dicts, or a dict of lists, without the `disallowed` columns that the policy doesn't list.
+    """Remove the `disallowed` columns from a table that is a list of dicts or a dict of lists, and return a copy.
+
+    This is supported only for columns that are disallowed because the policy doesn't list them.
 
     Raises:
-        `UnwritableError`: if the value has another type, no column would remain, or the permit restricts the output or
-            has obligations.
+        `UnwritableError`: if the table has another type, if no column would remain, or if the permit has the outcome
+            `restrict` or any obligations.
     """
     kind, unlisted = value.__class__, frozenset(disallowed)
     if len(disallowed) < len(names) and not is_withholding_data(permitted):
@@ -99,10 +101,10 @@ def drop_columns_from_dicts(
 
 
 def load_for_restriction(value: Any, permitted: PermittedOutput) -> tuple[Any, PermittedOutput]:
-    """Load a value into memory for restriction, and return it with the permit to apply to it.
+    """Load a step's output into memory so that a permit can be applied, and return the data and the permit.
 
-    A DuckDB relation is reduced to its schema, with no rows. A pandas DataFrame gets a row number column, which the
-    returned permit allows.
+    For a DuckDB relation, only the schema is loaded, without any rows. A pandas DataFrame gets an extra column of row
+    numbers, and the returned permit is extended to allow that column.
 
     Raises:
         `UnwritableError`: if a DataFrame has invalid column names, no permitted column, or index data that can't be
@@ -131,10 +133,11 @@ def load_for_restriction(value: Any, permitted: PermittedOutput) -> tuple[Any, P
 
 
 def restore_original_type(value: Any, loaded_value: Any, table: Table, permitted: PermittedOutput) -> Any:
-    """Return the permitted part of `value`, in the same class as `value`.
+    """Convert a restricted Arrow table back to the Python type of the step's original output.
 
     Args:
-        loaded_value: the result of `load_for_restriction`.
+        value: the step's original output.
+        loaded_value: that output as `load_for_restriction` loaded it.
         table: the Arrow table that remains after restricting `loaded_value`.
     """
     if is_duckdb_relation(value):
@@ -231,10 +234,10 @@ def _convert_to_same_class(table: Any, value: object) -> Any:
 
 @redact_errors
 def arrange_columns(value: Any, sources: Mapping[str, str | None]) -> Any:
-    """Return a table whose columns are the keys of `sources`, in that order.
+    """Return a copy of a table with its columns selected, renamed, and reordered.
 
-    Each column is copied from the existing column that its value specifies, or is filled with nulls if its value is
-    `None`.
+    `sources` maps each new column name, in order, to the existing column to copy. A name that is mapped to `None`
+    becomes a column of nulls.
     """
     if is_duckdb_relation(value):
         return value.project(

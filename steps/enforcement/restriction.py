@@ -211,10 +211,11 @@ def _is_ordered_dictionary(column: Any) -> bool:
 def _restrict_in_batches(
     tables: Iterable[Table], permitted: PermittedOutput, groups: GroupSizeFilter
 ) -> RestrictedTable:
-    """Restrict a table's batches lazily, using the group sizes in `groups`, which come from an earlier pass.
+    """Apply a permit lazily to a table's batches, using the group sizes that were counted in an earlier pass.
 
-    The source may have changed since that pass, so the remaining rows are counted again. After the last batch, the
-    iterator raises an error if a group is too small or if the PII scan of an export's text columns found a match.
+    The table may have changed since that pass, so the rows that are kept are counted again. After the last batch, the
+    iterator raises an error if a group turned out to be too small. For an export, it also raises an error if PII was
+    found in a text column.
     """
     rest = iter(tables)
     head = next(rest)
@@ -254,12 +255,16 @@ def _select_permitted_columns(
 ) -> tuple[Table, list[str]]:
     """Return a table with only its permitted columns, and the names of the removed columns.
 
-    Unused dictionary values are removed too. `dropped` lists the withheld columns that the caller has already removed.
+    Unused values of dictionary-encoded columns are removed too. `dropped` lists the withheld columns that the caller
+    has already removed.
+
+    A column is rejected if it could hide withheld data in any of the following:
+
+    - Nested fields, an extension type, or a nested dictionary.
+    - JSON text in which a key is the name of a withheld or replaced column.
 
     Raises:
-        `UnwritableError`: if no column is permitted, or if a column could hide withheld data. That applies to a column
-            with nested fields, an extension type, a nested dictionary, or JSON that uses the name of a withheld or
-            replaced column as a key.
+        `UnwritableError`: if a column is rejected, or if no column is permitted.
     """
     removed: list[str] = []
     if permitted.columns or not permitted.all_columns:
@@ -401,7 +406,10 @@ class GroupSizeFilter:
         return table
 
     def _build_combination_keys(self, table: Table, columns: Sequence[str]) -> Any:
-        """Return a string key for each row, made of the indexes of its `columns` values among the allowed values."""
+        """Return a string for each row that identifies the row's combination of values in the given columns.
+
+        Each value is represented by its position in the list of allowed values for its column.
+        """
         indexes = (
             pc.index_in(_to_groupable_values(table.column(name)), self._allowed_values[name])
             for name in columns
@@ -451,13 +459,16 @@ def _find_low_counts(table: Table, obligation: CountObligation) -> tuple[Any, li
 def _suppress_small_groups(
     table: Table, obligations: Sequence[CountObligation], keep_mask: Any, rows: Any
 ) -> list[WithheldData]:
-    """Set `keep_mask` to false for the rows of small groups, and return a report of the removed rows.
+    """Mark the rows of groups that are too small for removal, and return a report of those rows.
 
-    Each obligation sets a minimum number of rows per group, or of people if it has a `distinct` column. A row with a
-    null grouping value is always removed. Removing one group can make another too small, so the check repeats, and the
-    table is refused if `PASSES_MAX` passes are not enough.
+    Each obligation sets a minimum number of rows, or of distinct people, per group. A row with a null in a grouping
+    column is always removed. Removing one group can make another too small, so the check repeats. The table is refused
+    if `PASSES_MAX` passes are not enough.
 
-    `table` is pre-aggregated, and `rows` contains the number of original rows that each of its rows represents.
+    Args:
+        table: a pre-aggregated table, in which each row represents one or more original rows.
+        keep_mask: one boolean for each row of `table`, which is set to false in place to remove the row.
+        rows: the number of original rows that each row of `table` represents.
     """
     minimums = [obligation for obligation in obligations if obligation.code == MIN_GROUP_ROWS]
     groups = {
@@ -649,7 +660,8 @@ def _iter_columns_with_json_keys(table: Table, withheld: Sequence[str]) -> Itera
 def _has_fields(kind: Any) -> bool:
     """Check whether an Arrow type has named fields, as structs, unions, and JSON do.
 
-    When applied to nested types, this also catches maps, which Arrow stores as structs and whose keys can be any name.
+    A map's keys can also act as field names. Arrow stores a map's entries as structs, so a caller detects maps by also
+    checking a type's child types.
     """
     is_json = getattr(kind, "extension_name", "") == "arrow.json"
     return is_json or isinstance(kind, (pa.StructType, pa.UnionType))

@@ -92,7 +92,12 @@ class ConnectedTable:
     def find_matching_assets(
         self, names: Collection[TableName], tables: Mapping[str, Table]
     ) -> dict[str, TableName]:
-        """Return the assets in `tables` whose fully qualified table name is in `names`, each mapped to that name."""
+        """Find the assets that are stored in any of the given database tables, and map each to its table's name.
+
+        Args:
+            names: The fully qualified table names to look for.
+            tables: The candidate assets, each mapped to the `Table` that it declares.
+        """
         engine, table_names = self.engine, {name[-1].casefold() for name in names}
         declared_names = {
             asset: table.split_name(engine.resolve_unquoted_name, asset) for asset, table in tables.items()

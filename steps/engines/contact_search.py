@@ -48,9 +48,10 @@ def scan_rows_for_pii(
 
 
 def _build_candidate_query(engine: Engine, rows: str, texts: Sequence[str]) -> str:
-    """Build a query that selects the values of the expressions in `texts` that may contain PII.
+    """Build a query that evaluates the SQL expressions in `texts` and returns only values that may contain PII.
 
-    The query has one column for each expression. Other values are returned as null, so they never leave the engine.
+    The query has one column for each expression. A value that can't contain PII is replaced with null, so that it never
+    leaves the database.
     """
     conditions = [engine.build_regex_match_sql(text, ANY_CANDIDATE_PATTERN) for text in texts]
     if len(texts) > 1:

@@ -1,4 +1,6 @@
-"""Hashes a table and its dlt child tables in their engine, checks them against a permit, and lists their subjects.
+"""Hashes a table in its database, checks it against a permit, and lists the people whose data it contains.
+
+This includes the child tables in which the loading tool dlt stores a table's nested lists.
 
 Spec: docs/spec/table.md section 6.
 """
@@ -132,10 +134,10 @@ class EngineRows(TableToCheck):
 
 
 def find_child_tables(engine: Engine, name: TableName) -> dict[str, str]:
-    """Return the quoted names of the dlt child tables that store a table's nested lists, keyed by each list's path.
+    """Return the quoted names of the child tables in which dlt stores a table's nested lists, keyed by field path.
 
-    A matching name alone doesn't make a table a child, because readers must find the same tables no matter what else
-    has been added to the schema.
+    A child table's name starts with its parent's name, but it must also have dlt's column that links to the parent row.
+    Otherwise, adding an unrelated table with a similar name would change which tables a reader finds.
     """
     prefix = name[-1] + NESTED_SEPARATOR
     paths = sorted(

@@ -76,7 +76,10 @@ class EngineUnavailableError(EngineFailedError):
 
 @dataclass(frozen=True, slots=True)
 class ComputedColumn:
-    """A SQL expression that gives a function's result for each row of `comity_rows`, with any join that it needs."""
+    """A SQL expression for the result of applying a function to a column, with any JOIN clause that it needs.
+
+    Both refer to the input table by the alias `comity_rows`.
+    """
 
     expression: str
     join: str = ""
@@ -141,7 +144,7 @@ class Engine(ABC):
         return name.translate(ASCII_LOWERCASE_TABLE)
 
     def cast(self, value: str, family: TypeFamily) -> str:
-        """Return SQL that casts the expression `value` to the widest type in a type family."""
+        """Return SQL that casts the expression `value` to the engine's widest type of a given kind, such as text."""
         return f"cast({value} as {self.widest_types[family]})"
 
     # Statements
@@ -242,7 +245,10 @@ class Engine(ABC):
         """Return the family, such as `text` or `time`, that one of the engine's type names belongs to."""
 
     def get_enum_replacement_types(self, rows: str) -> dict[str, str]:
-        """Return a replacement type for each column whose type, such as an enum, would reveal removed rows' values."""
+        """Return a safe replacement type for each column whose type definition contains data values.
+
+        For example, an enum type lists all of its values, including those that occur only in removed rows.
+        """
         del rows
         return {}
 
@@ -302,7 +308,7 @@ class Engine(ABC):
             yield [pa.array(cells, pa.large_string()) for cells in zip(*records, strict=True)]
 
     def compute_group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
-        """Hash the rows in groups, and return the hex SHA-256 and the row count of each group of row hashes.
+        """Hash each row, split the row hashes into groups, and return each group's hex SHA-256 and row count.
 
         The result must not depend on the session's settings.
         """

@@ -222,11 +222,12 @@ class DuckDBEngine(Engine):
         return (batch.columns for batch in open_relation_reader(self.connection.sql(sql), BATCH_ROWS))
 
     def compute_group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
-        """Sort the row hashes, split them into fixed-size groups, and return each group's SHA-256 and row count.
+        """Sort a table's row hashes, split them into fixed-size groups, and return each group's SHA-256 and size.
 
-        Because groups are consecutive slices, duplicate rows don't make any group larger. DuckDB can spill a sort to
-        disk but not a string aggregation, so this process hashes each group as it arrives. It fetches plain rows,
-        because importing Arrow takes as long as Arrow would save on a million rows.
+        The groups are consecutive slices of the sorted hashes, so duplicate rows can't make a group larger. Each group
+        is hashed in Python as it is fetched, because DuckDB can spill a sort to disk but can't spill a string
+        aggregation. Rows are fetched without Arrow, because importing Arrow takes as much time as it would save on a
+        million rows.
         """
         cells = ", ".join(
             _build_cell_concat_args(self.quote_identifier(name), kind) for name, kind in types.items()
@@ -334,9 +335,10 @@ class DuckDBEngine(Engine):
         self._locks.enter_context(_WRITE_LOCKS.setdefault(self.fold_case(name[-1]), threading.Lock()))
 
     def replace_rows(self, name: TableName, columns: Sequence[str], staged: str, where: str) -> None:
-        """Replace the table's rows that match `where`, or all rows if `where` is empty, with the `staged` rows.
+        """Replace the table's rows that match the SQL condition `where`, or all rows if it is empty.
 
-        If the table has no index, the old rows are deleted last, so that a query can read them without a copy.
+        The new rows come from `staged`, which is a table or a query. If the target table has no index, the new rows are
+        inserted before the old ones are deleted. A query that reads the target table then needs no temporary copy.
         """
         table, names = self.quote_table_name(name), map(self.fold_case, columns)
         self._constraints = self.run(

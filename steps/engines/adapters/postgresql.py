@@ -617,10 +617,11 @@ class PostgreSQLEngine(Engine):
         return empty in str(self.run(f"explain with {empty} as ({query}) table {empty}"))
 
     def _replace_without_staging(self, table: str, columns: str, rows: str) -> None:
-        """Delete a table's rows and insert the new rows in one statement, so that the query sees the old rows.
+        """Replace a table's rows with a query's result in one statement, so that the query still sees the old rows.
 
-        The server evaluates `OFFSET` before it produces the first row. The offset expression waits for the deletion and
-        then makes the transaction read-only, so that the query can't write.
+        The query must not be able to write, so the statement switches the transaction to read-only in an `OFFSET`
+        expression. That expression waits until the old rows are deleted, and PostgreSQL evaluates it before the query
+        produces its first row.
         """
         self.allow_deletes(table)
         self._execute(

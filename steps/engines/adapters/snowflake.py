@@ -1,8 +1,8 @@
 """Snowflake adapter, which maps Snowflake's types, uploads masked values, and hashes tables.
 
 It uses `snowflake.connector` and is tested against fakesnow. Snowflake's query history shows both statement text and
-bound values. To keep data out of that history, Snowflake numbers the distinct values of a column, and Python uploads a
-file with the result for each number.
+bound values, so masking must not put data in either. Instead, Snowflake assigns a number to each distinct value of a
+column. Python then computes each value's replacement, and uploads a file that maps the numbers to the replacements.
 """
 
 from __future__ import annotations
@@ -82,7 +82,8 @@ class SnowflakeEngine(GenericDbApiEngine):
     def quote_table_name(self, name: TableName) -> str:
         """Return a table's quoted name, or a reference to the new rows if this transaction wrote the table.
 
-        A writer must hash the rows that it inserted, and by then the table may contain another writer's rows.
+        The reference lets a writer hash exactly the rows that it inserted, even if another writer has changed the table
+        since.
         """
         is_written = self._last_write[0] and self._last_write[0] == self._qualify_table_name(name)
         return self._last_write[1] if is_written else super().quote_table_name(name)

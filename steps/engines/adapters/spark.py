@@ -533,9 +533,10 @@ class SparkEngine(Engine):
             return {}
 
     def _drop_staging_table(self, name: TableName, staging: str, writer: str | None) -> None:
-        """Drop a staging table if it belongs to `writer`, together with the data directory that is no longer used.
+        """Drop a staging table and whichever data directory is no longer needed, if `writer` owns the staging table.
 
-        That is the target table's old directory if the write was committed, and the new directory otherwise.
+        If the write was committed, the target table's old directory is deleted. Otherwise, the directory with the new
+        rows is deleted.
         """
         if (
             not (properties := self._read_table_properties(staging))
