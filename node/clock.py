@@ -1,6 +1,6 @@
-"""The node's clock, which supplies the time to its cores and background tasks.
+"""Defines the clock that supplies the time to a node's coalitions and background tasks.
 
-Code that evaluates intents receives the time as an argument from the node.
+Code that evaluates intents doesn't read this clock. The node passes it the time as an argument.
 """
 
 from __future__ import annotations

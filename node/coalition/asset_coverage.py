@@ -1,7 +1,8 @@
-"""Maintains `reach.json`, the coverage file that lists the assets that a coalition makes decisions on.
+"""Maintains `reach.json`, the file that lists which assets a coalition governs.
 
-The file is maintained only if the node has several coalitions. It is separate from the coalition file and the store so
-that, if either of those is corrupted, the node can still tell which steps must wait. Without it, all steps wait.
+If a coalition's `coalition.toml` or store is corrupted, the node uses `reach.json` to tell which steps must wait for
+that coalition. If `reach.json` is missing too, all steps wait. The file is maintained only on a node that has several
+coalitions.
 """
 
 from __future__ import annotations
@@ -54,10 +55,10 @@ def write_coverage_file(home: NodeDirectory, coverage: CoalitionCoverage) -> Non
 
 
 def load_coverage(home: NodeDirectory) -> CoalitionCoverage:
-    """Return the assets covered by a coalition that the node has not loaded.
+    """Return which assets a coalition governs, for a coalition that the node has not loaded.
 
-    The result is the content of `reach.json`, extended with the policies in the coalition file if that file is
-    readable.
+    The result is read from the coalition's `reach.json`. If its `coalition.toml` is readable, the asset patterns of the
+    policies in that file are added.
     """
     coverage = read_coverage_file(home)
     with suppress(ConfigError):
@@ -121,7 +122,9 @@ class CoverageFileUpdater:
         )
 
     def add_assets(self, assets: Iterable[str]) -> None:
-        """Add this organization's `assets` to the coalition's `reach.json`. Call this before storing their versions.
+        """Add some of this organization's assets to `reach.json`, the list of assets that a coalition governs.
+
+        Call this method before storing any version of those assets.
 
         Raises:
             `ConfigError`: if the file cannot be written.

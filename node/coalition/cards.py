@@ -119,11 +119,12 @@ def _build_card(document: TomlDocument) -> Card:
 
 
 def check_card_addresses(cards: Sequence[Card], members: Sequence[MemberEntry] = ()) -> list[FileWarning]:
-    """Return lint-style warnings about duplicate node addresses and about members that can't reach each other.
+    """Return warnings if nodes' cards share an address, or if the cards' members can't reach each other.
 
     Args:
-        members: the current members of the coalition that the cards will join. If there are any, unreachable members
-            are not reported here, because `check_epoch_policies` reports them for the draft.
+        members: the current members, if the cards' organizations are joining an existing coalition. In that case, only
+            shared addresses are reported. `check_epoch_policies` reports unreachable members when it checks the draft
+            epoch.
     """
     warnings: list[FileWarning] = []
     nodes_by_address = {

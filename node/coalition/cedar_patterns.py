@@ -17,14 +17,14 @@ from comity.protocol.serialization.name_escaping import split_asset_name
 def build_entry_condition(
     entry: AssetRule, earlier: Sequence[AssetRule], id_expression: str, prefix: str = ""
 ) -> str:
-    """Build the Cedar `when` and `unless` clauses that select a policy entry's assets from those of its data class.
+    """Build the Cedar `when` and `unless` clauses that limit a rule to the assets of one policy entry.
 
-    The clauses never miss one of the entry's assets. They can match another asset only if a segment of the pattern
-    appears twice in that asset's name.
+    The rule must already be limited to the entry's data class. The clauses match every asset of the entry. They can
+    also match an unrelated asset, but only if a segment of the entry's pattern appears twice in that asset's name.
 
     Args:
         id_expression: the Cedar expression for the asset's ID.
-        prefix: text to prepend to each pattern.
+        prefix: text to prepend to each asset pattern in the clauses.
     """
     others = [other.pattern for other in earlier if is_class_within(other.data_class, entry.data_class)]
     # Exclude agent extracts, whose values have already been replaced. Row filters get a separate rule for extracts.
@@ -63,7 +63,8 @@ def _build_strict_match(pattern: str, id_expression: str) -> str:
 def _build_inclusive_match(pattern: str, id_expression: str) -> str:
     """Build a Cedar expression that is true for every asset that matches `pattern`, with no false negatives.
 
-    This includes IDs in which the pattern's literal segments appear again in the part that `**` matches.
+    Unlike `_build_strict_match`, this also covers an asset ID that repeats a literal segment of the pattern. For
+    example, `*/exports/**` must match `a/exports/exports/b`.
     """
     parts = split_asset_name(pattern)
     if parts[-1] != "**" or "*" not in parts:

@@ -5,12 +5,14 @@ The file contains:
 - The records that define the coalition: epochs, node certificates, the taxonomy, and policies.
 - The draft epoch that is still being signed, if there is one.
 - The addresses of the members' nodes, which are not signed in this file.
+- A list of the members, for human readers. The file is rejected if this list differs from the records.
 
-The list of members is included for human readers, and a file is rejected if that list differs from the records.
+A file goes through three states:
 
-A file goes through three states. In the *gathering* state, there are only candidates and no coalition yet. In the
-*draft* state, an epoch record exists and members are adding their signatures. In the *founded* state, the latest epoch
-is pinned. A founded coalition's file may also contain a draft of the next epoch, and candidates for it.
+1. *Gathering*: there is no coalition yet, only candidates (organizations that want to join).
+2. *Draft*: the first epoch has been drafted, and members are adding their signatures.
+3. *Founded*: the coalition exists, and the file identifies its latest epoch. The file may also contain a draft of the
+   next epoch, and candidates for that epoch.
 
 This module does not verify signatures. Code that reads the file must verify every record.
 """
@@ -312,9 +314,11 @@ def _iter_member_problems(file: CoalitionFile) -> Iterator[tuple[KeyPath, str]]:
 
 
 def _describe_unlisted_member(member_id: str, others: list[str]) -> tuple[KeyPath, str]:
-    """Return the TOML key and message for a member that is in the epoch record but not in the file's member list.
+    """Describe a member that a coalition file's epoch includes but the file's `members` list omits.
 
-    `others` are the listed names that are not in the epoch record. One of them may be a misspelling of `member_id`.
+    Returns the TOML key to report and an error message. `others` are the extra names in the `members` list, which the
+    epoch doesn't include. If one of them looks like a misspelling of `member_id`, the message reports that name
+    instead.
     """
     matches = difflib.get_close_matches(member_id, others, n=1)
     if matches:

@@ -1,7 +1,7 @@
-"""Proposes whether an export should keep or withhold each column, based on its name and value profile.
+"""Proposes whether to keep or withhold each column of an export, based on the column's name and sampled values.
 
-A wrong `withhold` costs the reviewer one edit, whereas a wrong `keep` exports data. This module therefore matches names
-more broadly than `node/coalition/personal_column_names.py` does, because the guesses there can block steps.
+This module treats more names as personal than `node/coalition/personal_column_names.py` does. A false positive in that
+module can block steps. Here it only costs the reviewer one edit, whereas a missed column exports data.
 """
 
 from __future__ import annotations
@@ -145,7 +145,10 @@ def _propose_for_text(shape: ColumnShape) -> ColumnProposal:
 
 
 def _is_non_person_label(shape: ColumnShape) -> bool:
-    """Check whether a column's values resemble people's names but its name indicates something else, such as cities."""
+    """Check whether a column's values only look like people's names, as in a column called `city`.
+
+    The column's own name must indicate something other than people.
+    """
     words = " ".join(_WORDS.findall(shape.name)).lower()
     return (
         shape.resembles == PERSON_NAMES
@@ -168,7 +171,11 @@ def _propose_for_integers(shape: ColumnShape) -> ColumnProposal:
 
 
 def _looks_like_row_number(shape: ColumnShape) -> bool:
-    """Check whether an integer column is unique even though its values are so short that measurements would repeat."""
+    """Check whether an integer column is probably a row number rather than a measurement.
+
+    The column qualifies if its values are all distinct and have few digits for the number of rows. Measurements in such
+    a small range would repeat.
+    """
     if shape.rows < ROWS_MIN:
         return False
     if shape.distinct < shape.rows:

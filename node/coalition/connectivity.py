@@ -1,8 +1,8 @@
 """Warns if members can't reach each other for lack of addresses, or if they all depend on a single relay.
 
-Two nodes can communicate if one can connect to the other, or if both can reach a third node that relays. For a draft,
-this is derived from the published addresses. A running node adds what it has observed (see
-`comity.node.views.connectivity`).
+Two nodes can communicate if one can connect to the other, or if both can reach a third node that relays. For a draft
+epoch, reachability is derived from the members' published addresses alone. A running node also uses the connections
+that it has observed (see `comity.node.views.connectivity`).
 """
 
 from __future__ import annotations

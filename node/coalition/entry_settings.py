@@ -139,13 +139,14 @@ class EntrySetting:
 
 @dataclass(slots=True)
 class CompiledSettings:
-    """The entry settings of a policy file, such as `mask`, and the rules and asset entries compiled from them.
+    """The Cedar rules and asset entries that were compiled from a policy file's settings, such as `mask`.
 
     Attributes:
-        source_rules: the handwritten or default Cedar rules, which precede the generated `rules`.
-        by_start_line: the setting that produced each rule, keyed by the rule's first line number in the policy's full
+        source_rules: the policy's handwritten or default Cedar rules. The full Cedar text consists of these, followed
+            by the generated `rules`.
+        by_start_line: the setting that produced each generated rule, keyed by the rule's first line number in the full
             Cedar text.
-        patterns: the pattern of each rule's entry, keyed by rule ID.
+        patterns: the asset pattern of the `[[assets]]` entry that produced each rule, keyed by rule ID.
     """
 
     document: TomlDocument
@@ -203,9 +204,9 @@ class CompiledSettings:
         extra_clauses: str = "",
         name_prefix: str = "",
     ) -> None:
-        """Generate a Cedar rule for one setting of the entry that is being compiled.
+        """Generate a Cedar rule for one setting, such as `mask`, of an `[[assets]]` entry.
 
-        If `obliges` is empty, the rule drops columns. Otherwise, the rule imposes those obligations.
+        `obliges` lists the obligations that the rule imposes. If that list is empty, the rule drops columns instead.
         """
         name = "-".join(
             [setting.verb, *re.findall("[a-z0-9_]+", AssetName.from_id(entry.pattern).path.lower())]
@@ -241,7 +242,9 @@ def compile_entry_settings(
 ) -> CompiledSettings:
     """Compile the settings of all `[[assets]]` entries, such as `mask`, into Cedar rules and column classes.
 
-    `assets` contains the same entries as `entries`, without their settings applied.
+    Args:
+        entries: the entries as they were read from the policy file.
+        assets: the same entries in their published form, before those settings are applied.
 
     Raises:
         `ConfigError`: if a setting is invalid. The message gives the line and the reason.
@@ -324,7 +327,10 @@ class _EntryCompiler:
                     )
 
     def _assign_column_class(self, name: str, column_class: str) -> None:
-        """Assign a class to a column name or wildcard, and update any matching columns in the entry's `columns`."""
+        """Assign a class to a column name or wildcard in the policy entry that is being compiled.
+
+        Any matching columns in the entry's explicit `columns` list get the class too.
+        """
         entry, key = self._entry, compute_policy_column_key(name)
         is_wildcard = name.startswith(WILDCARD)
         listed = {
@@ -350,7 +356,10 @@ class _EntryCompiler:
         self._result.add_rule(setting, self._entry, (), f"when {{ {tests} }}\n")
 
     def _exempt_columns_from_drop(self, setting: EntrySetting) -> None:
-        """Assign the class `plain` to each column that a setting transforms, if the entry would otherwise drop it."""
+        """Prevent a policy entry from dropping the columns that a setting, such as `mask`, transforms.
+
+        Each column that would be dropped because of its class gets the class `plain` (not protected) instead.
+        """
         for name in map(escape_column_name, setting.columns if self._dropped else ()):
             listed = (
                 column.name
@@ -371,7 +380,11 @@ class _EntryCompiler:
     def _require_classes_unused(
         self, setting: EntrySetting, classes: set[str], *, include_settings: bool
     ) -> None:
-        """Reject removing a class from a column if a row filter or a conditional rule selects columns by that class."""
+        """Raise an error if a setting would remove a class from a column while a rule still relies on that class.
+
+        Two kinds of rules rely on a class: row filters that find their columns by the class, and rules that withhold
+        the class from only some uses.
+        """
         filters = re.findall(
             rf"(?:{'|'.join(ROW_FILTERS)}) *\([^)]*\bclass *= *(\w+)", self._result.source_rules
         )
@@ -405,9 +418,10 @@ class _EntryCompiler:
                 raise self._document.build_error(setting.key, f"{text}. {fix}")
 
     def _find_conditional_rules(self, column_class: str) -> set[str]:
-        """Return the IDs of the source rules that withhold a column class from only some uses of the entry's assets.
+        """Return the IDs of the Cedar rules that withhold a column class in some cases but not always.
 
-        An example is a rule that applies only when an agent reads the asset.
+        An example is a rule that applies only when an agent reads the asset. Only handwritten or default rules are
+        searched, and only for the assets of the policy entry that is being compiled.
         """
         asset = build_example_asset_ids(self._entry.pattern)[0]
         on_write, on_read = (

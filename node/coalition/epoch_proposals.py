@@ -1,8 +1,10 @@
 """Handles `comity coalition propose`, `proposals`, and `withdraw` on the node, and summarizes proposed epochs.
 
-A member can withdraw its own proposal or decline another member's proposal. As with every epoch, people sign the draft
-in a file. The nodes then forward the draft with the signatures that it has so far. All functions run on the node's
-worker thread.
+A proposal is a draft epoch that the nodes forward to each other, along with the signatures collected so far. People
+still sign the draft in a file, as they do for any epoch. A member can withdraw its own proposal or decline another
+member's proposal.
+
+All functions run on the node's worker thread.
 """
 
 from __future__ import annotations
@@ -50,11 +52,13 @@ _BALLOT_CHANGE_MESSAGES: Final = {
 
 
 def propose_epoch(core: CoalitionCore, request: ProposalRequest) -> EpochProposal:
-    """Accept a draft epoch with its signatures, and forward it to the other members.
+    """Accept a draft epoch with its signatures, and forward it to the other members as a proposal.
+
+    The request may also set a signing deadline and a reason for the proposal.
 
     Raises:
-        `RequestRefusedError`: if the draft is not a valid successor of the latest epoch, a member other than its author
-            sets its deadline, or the reason is free text instead of a code.
+        `RequestRefusedError`: if the draft is not a valid successor of the latest epoch, if a member other than the
+            draft's author sets the deadline, or if the reason is free text instead of a code.
     """
     _require_reason_code(request.reason)
     draft, *others = (_decode_base64_record(text) for text in (request.draft, *request.records))
@@ -136,9 +140,10 @@ def summarize_proposal(core: CoalitionCore, draft: EpochDraft) -> EpochProposal:
 
 
 def _list_awaited_members(newest: EpochState, ballots: BallotTracker) -> list[str]:
-    """List the members that have not yet taken part in a ballot on the next epoch.
+    """List the members that a ballot (the nodes' vote on the next epoch) is still waiting for.
 
-    The list is empty unless other members have started a ballot and are too few to form a quorum.
+    These are the members that have not taken part yet. The list is empty if no member has taken part, or if a quorum
+    already has.
     """
     absent = [member for member in newest.members if ballots.get_member_state(member).last < 0]
     taking_part = len(newest.members) - len(absent)
@@ -183,7 +188,8 @@ def _have_records_changed(
 ) -> bool:
     """Check whether the policy or taxonomy records of two epochs differ in content.
 
-    Comparing digests is not enough, because a draft signs these records again, which always changes their digests.
+    Comparing digests is not enough. Drafting an epoch signs these records again, so even unchanged records get new
+    digests.
     """
     old, new = (
         [core.record_set.find_by_body_digest(kind, digest) for digest in digests]

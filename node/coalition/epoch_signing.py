@@ -60,12 +60,16 @@ def draft_genesis(
     founded_from: bytes | None = None,
     edition: Edition = NEWEST_EDITION,
 ) -> CoalitionFile:
-    """Draft a new coalition: its first epoch, signed only by `identity`, together with the taxonomy and policies.
+    """Draft the first epoch of a new coalition, and return a coalition file with the draft and its policies.
+
+    The file also contains the taxonomy. Only the drafting organization has signed the draft so far.
 
     Args:
-        founded_from: the latest epoch of another coalition that this coalition succeeds.
-        identity: the signing identity of one of the cards' organizations, not yet bound to a coalition.
-        quorum: the number of votes that a decision needs, if it should be more than floor(2n/3)+1.
+        founded_from: the ID of another coalition's latest epoch, if the new coalition replaces that coalition.
+        identity: the signing identity of the drafting organization, not yet bound to a coalition. That organization's
+            card must be among `cards`.
+        quorum: the number of votes that a decision needs, if it should exceed the default of floor(2n/3)+1 for n
+            members.
 
     Raises:
         `ConfigError`: if the arguments don't form a valid epoch. The message explains why.
@@ -105,7 +109,10 @@ def draft_genesis(
 
 
 def list_signature_suites(members: Iterable[Member]) -> tuple[str, ...]:
-    """Return the signature suites that an epoch must list: Ed25519 for nodes, plus those of the members' keys."""
+    """Return the signature algorithms (suites) that an epoch must list.
+
+    These are Ed25519, which nodes use, and the algorithm of each member's key.
+    """
     return tuple(sorted({ED25519, *(key.suite for member in members for key in member.keys)}))
 
 
@@ -267,9 +274,9 @@ def sign_node_certificate(
 def find_node_certificate(
     records: Iterable[SignedRecord], node: str, key: PublicKey, now: int = INT_MAX
 ) -> SignedRecord | None:
-    """Return the highest-numbered certificate for a node and key, or `None` if there is none.
+    """Return the certificate with the highest sequence number for a node and key, or `None` if there is none.
 
-    A certificate that becomes valid only after `now` is chosen only if there is no other.
+    A certificate that is not valid yet at the time `now` is chosen only as a last resort.
     """
     decoded = ((r, decode_body(r, NodeCertificate)) for r in records if r.header.kind == "node_certificate")
     ranks = {
@@ -315,9 +322,11 @@ def add_node_to_members(members: tuple[MemberEntry, ...], card: Card) -> tuple[M
 
 
 def finalize_draft_if_signed(file: CoalitionFile) -> CoalitionFile:
-    """Return the coalition file with its draft moved into the epochs, if the draft has all required signatures.
+    """Turn a coalition file's draft into its latest epoch if the draft has all required signatures.
 
-    A draft that requires a ballot remains a draft until the file also contains the ballot's commit records.
+    Returns the updated file, or the unchanged file if the draft is not ready. Some drafts must also be chosen in a
+    ballot, a vote among the members' nodes. Such a draft is not ready until the file contains that ballot's final votes
+    (`commit` records).
     """
     draft = file.draft
     if (
@@ -330,12 +339,15 @@ def finalize_draft_if_signed(file: CoalitionFile) -> CoalitionFile:
 
 
 def requires_ballot(draft: SignedRecord) -> bool:
-    """Check whether the members' nodes must choose a draft epoch in a ballot after a quorum has signed it."""
+    """Check whether a draft epoch needs a ballot, that is, a vote among the nodes after a quorum has signed it."""
     return decode_epoch(draft).certificate == "ballot"
 
 
 def _has_ballot_commits(file: CoalitionFile, draft: SignedRecord) -> bool:
-    """Check whether the coalition file contains the commit records showing that a ballot chose `draft`."""
+    """Check whether a coalition file proves that the members' nodes chose a draft epoch in a ballot.
+
+    The proof is a quorum of final votes (`commit` records) for that draft.
+    """
     commits = file.get_records_by_kind("commit")
     if not any(draft.id in commit.header.subject for commit in commits):
         return False
@@ -385,7 +397,10 @@ def _require_listed_key(file: CoalitionFile, identity: SigningIdentity, draft: S
 
 
 def _is_member_leaving(file: CoalitionFile, identity: SigningIdentity) -> bool:
-    """Check whether the signing organization is in the latest epoch with this key, but is not in the draft epoch."""
+    """Check whether a coalition file's draft epoch removes the organization that `identity` signs for.
+
+    The latest epoch must list the key of `identity` for that organization.
+    """
     if file.draft is None or not file.epochs:
         return False
     is_in_draft = identity.member in {member.id for member in decode_epoch(file.draft).members}

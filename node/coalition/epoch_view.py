@@ -1,8 +1,9 @@
 """Builds the data that `comity coalition show` and `comity coalition sign` display about a coalition file.
 
-This includes the members, missing signatures, rules, and the changes in a draft. The rules and classification are those
-of a single epoch, looked up by the digests that the epoch lists. The file also retains the policies of earlier epochs,
-for the votes cast under them, but those are not shown.
+The data covers the members, missing signatures, rules, and the changes in a draft epoch.
+
+Rules and classes are shown for a single epoch, which references its policies by digest. The file also retains the
+policies of earlier epochs, so that earlier votes can be verified, but those policies are not shown.
 """
 
 from __future__ import annotations
@@ -84,9 +85,10 @@ def summarize_coalition_status(file: CoalitionFile) -> JsonObject:
 
 
 def _count_required_signatures(file: CoalitionFile) -> int:
-    """Return how many current members must sign the draft epoch, or 0 if there is no draft or no earlier epoch.
+    """Return how many current members must sign a coalition file's draft epoch.
 
-    A quorum is enough if the latest epoch uses ballots. Otherwise, all of its members must sign.
+    All of them must sign, unless the latest epoch enables ballots, in which case a quorum is enough. The result is 0 if
+    there is no draft, or if the draft is the coalition's first epoch.
     """
     if file.draft is None or not file.epochs:
         return 0
@@ -99,7 +101,10 @@ def _count_required_signatures(file: CoalitionFile) -> int:
 
 
 def _list_missing_required_signers(file: CoalitionFile) -> list[str]:
-    """List the members that have not signed the draft and whose signatures are required no matter who else signs."""
+    """List the members whose signature on the draft epoch is mandatory and still missing.
+
+    Without ballots, every member's signature is mandatory. With ballots, only those of new and changed members are.
+    """
     if file.draft is None or not file.epochs:
         return []
     return [
@@ -273,7 +278,10 @@ def _summarize_rule(parsed_rule: ParsedRule, sentences: Mapping[str, str]) -> Js
 
 
 def _describe_need_or_obligation(requirement: Need | Obligation) -> str:
-    """Describe a rule's need or obligation in plain text, falling back to its code and parameters."""
+    """Describe in plain text a rule's obligation, or its need (a requirement such as an approval).
+
+    If there is no message for that kind of obligation or need, its code and parameters are shown instead.
+    """
     parameters = requirement.parameters
     message = (format_need if isinstance(requirement, Need) else format_obligation)(
         requirement.code, parameters

@@ -1,8 +1,11 @@
 """Lists what can expire: certificates, credentials, tokens, offers, consents, waivers, agreements, and reviews.
 
-These functions operate on a coalition's core. `node/views/health.py` reports the items as health problems,
-`node/views/expiry_warnings.py` warns steps about them, and `node/maintenance/expiry_renewal.py` signs their
-replacements.
+Each of these is called an *expiring item*, and the items are listed for one coalition at a time. Three modules use
+them:
+
+- `node/views/health.py` reports them as health problems.
+- `node/views/expiry_warnings.py` warns steps about them.
+- `node/maintenance/expiry_renewal.py` signs their replacements.
 """
 
 from __future__ import annotations
@@ -66,10 +69,13 @@ _SUBJECT_KINDS: Final = ("agent", "automation", "person")
 
 
 def list_expiring_items(core: CoalitionCore, *, for_renewal: bool = False) -> list[ExpiringItem]:
-    """List this organization's expiring items in a coalition, including reviews of its assets' code, soonest first.
+    """List this organization's credentials, certificates, and other items that can expire, soonest first.
+
+    The list is for one coalition. It includes the reviews of the code that the organization's assets use.
 
     Args:
-        for_renewal: whether to attach each item's signed record, and to also list reviews of other code.
+        for_renewal: whether to prepare the list for renewing items. If so, each item includes its signed record, and
+            the organization's reviews of any other code are listed too.
     """
     member, record_set = core.identity.member, core.record_set
     assets_by_subject = _map_subjects_to_assets(core)
@@ -103,10 +109,11 @@ def list_expiring_items(core: CoalitionCore, *, for_renewal: bool = False) -> li
 
 
 def find_earliest_credential_expiries(core: CoalitionCore, now: int) -> dict[str, int]:
-    """Return the earliest expiry time of any credential that needs renewal, for each kind of holder, or 0 if none.
+    """Return when the first credential expires for each kind of holder: agent, automation, and person.
 
-    Credentials that have already expired are included. A short-lived credential is included only once it is due,
-    because it would otherwise trigger an alert as soon as it is issued.
+    Only credentials that need renewal count, including those that have already expired. The time is 0 if a kind of
+    holder has no such credential. A short-lived credential counts only once it is close to expiry, because it would
+    otherwise trigger an alert as soon as it is issued.
     """
     kinds = {record.id.hex(): record.body.subject_kind for record in core.record_set.list_by_type(Credential)}
     ignored = read_expiry_dismissals(NodeDirectory(core.home)) if core.home is not None else frozenset[str]()
@@ -126,10 +133,10 @@ _governance_items_cache: Final[WeakKeyDictionary[CoalitionCore, tuple[object, li
 
 
 def _list_expiring_governance_items(core: CoalitionCore) -> list[ExpiringItem]:
-    """List the expiring items among this organization's governance records.
+    """List this organization's certificates, credentials, and other governance records that can expire.
 
-    The result is cached for up to a minute, or until any coalition receives a record, because a coalition accumulates
-    thousands of credentials over the years and the node's status is requested often.
+    A coalition accumulates thousands of credentials over the years, and the node's status is requested often. The
+    result is therefore cached for up to a minute, or until any of the node's coalitions receives a record.
     """
     stamp = core.clock.now() // 60, [len(other.record_set.state) for other in core.coalitions]
     if core not in _governance_items_cache or _governance_items_cache[core][0] != stamp:
@@ -146,9 +153,12 @@ def _list_expiring_governance_items(core: CoalitionCore) -> list[ExpiringItem]:
 def find_expiring_items(
     core: CoalitionCore, records: Iterable[AnyRecord], names: dict[bytes, str] | None = None
 ) -> list[ExpiringItem]:
-    """Return an expiring item for each of `records` that has not been renewed or replaced by another of them.
+    """Return an `ExpiringItem` for each record in `records` that can expire and has no renewal or replacement.
 
-    `names` maps the subject digests in record headers to asset IDs.
+    Renewals and replacements are looked for only among `records`.
+
+    Args:
+        names: the asset IDs to display, keyed by the digest by which a record's header refers to an asset or its code.
     """
     groups = defaultdict[object, list[AnyRecord]](list)
     for record in {record.id: record for record in records if compute_expiry_time(core, record)}.values():
@@ -189,7 +199,8 @@ def find_expiring_items(
 def compute_expiry_time(core: CoalitionCore, record: AnyRecord) -> int:
     """Return when a record expires, or 0 if it is not a renewable record.
 
-    A record that was signed under a credential expires no later than any credential in that delegation chain.
+    If the record was signed under a credential, it expires no later than that credential, or any credential from which
+    that one was delegated.
     """
     is_renewable = (
         isinstance(record.body, EXPIRING_RECORD_TYPES)
@@ -229,9 +240,10 @@ def _compute_renewal_key(record: AnyRecord) -> object:
 
 
 def _compute_warning_key(record: AnyRecord) -> object:
-    """Return a key that groups records of which only the newest should trigger an expiry warning.
+    """Return a key for grouping records, so that only the newest in each group triggers an expiry warning.
 
-    The older records in a group are obsolete, because a node gets new keys and new code gets new reference values.
+    A node's certificates form one group, and so do the reference values or hardware endorsements of one type. The older
+    records in a group are obsolete, because they are for earlier keys or code.
     """
     body = record.body
     if isinstance(body, NodeCertificate):
@@ -257,10 +269,10 @@ def _is_revoked_or_withdrawn(core: CoalitionCore, record: AnyRecord) -> bool:
 
 
 def _find_longest_valid_record(core: CoalitionCore, group: Sequence[AnyRecord]) -> AnyRecord | None:
-    """Return the valid record in `group` that expires last, or `None` if there is none.
+    """Return the valid record that expires last among a record and its renewals (`group`), or `None`.
 
-    Records that start in the future are ignored. They were signed with an incorrect clock and would leave a gap in
-    validity.
+    Records whose validity starts in the future are ignored. They were signed with an incorrect clock, and relying on
+    them would leave a gap in validity.
     """
     started = (record for record in group if _get_start_time(record) <= core.clock.now())
     # A node uses its certificate with the highest number, even if an earlier one lasts longer.
@@ -297,9 +309,10 @@ def _find_superseded_credentials(core: CoalitionCore, records: Iterable[AnyRecor
 def _is_superseded_by_later_review(
     core: CoalitionCore, last: AnyRecord, others: Sequence[AnyRecord], assets_by_subject: dict[bytes, str]
 ) -> bool:
-    """Check whether the code review or authorship statement `last` no longer needs to be renewed.
+    """Check whether a signed code review or authorship statement (`last`) no longer needs to be renewed.
 
-    This is the case if longer-lasting statements by the same signer cover all of its code that is still in use.
+    Only the part of the statement's code that is still in use matters. No renewal is needed if the same signer has
+    covered all of that part with statements that expire later.
     """
     in_use, expiry, header = (
         assets_by_subject.keys() & last.header.subject,
@@ -320,11 +333,13 @@ def _is_superseded_by_later_review(
 def _was_deliberately_revoked(
     core: CoalitionCore, last: AnyRecord, group: Sequence[AnyRecord], keys: _Revocations
 ) -> bool:
-    """Check whether revocations show that the record `last` should not be renewed.
+    """Check whether a record (`last`) should not be renewed because a related record was revoked.
 
-    This is the case if a newer record in its group was revoked, or if another record of the same holder was revoked, in
-    any coalition, after `last` expired. No one bothers to revoke an expired record, so renewing `last` would
-    bypass that revocation.
+    Either of these revocations counts:
+
+    - A newer renewal of `last` was revoked.
+    - After `last` expired, another record of the same holder was revoked, in any coalition. No one bothers to revoke a
+      record that has expired, so renewing `last` would restore the access that was meant to be revoked.
     """
     if has_body_type(last, Offer):
         return False
@@ -457,9 +472,10 @@ _subjects_cache: Final[WeakKeyDictionary[CoalitionCore, tuple[int, dict[bytes, s
 
 
 def _map_subjects_to_assets(core: CoalitionCore) -> dict[bytes, str]:
-    """Map subject digests to asset IDs, so that release approvals and code reviews can be looked up by subject.
+    """Return asset IDs, keyed by the digests that release approvals and code reviews use to refer to them.
 
-    The map covers the assets whose copies may need an approval, and the code of this organization's assets.
+    These digests are called *subjects*, and records can be looked up by them. There is one for each asset whose copies
+    may need an approval, and one for each current code version of this organization's assets.
     """
     period = core.clock.now() // SUBJECTS_CACHE_S
     if core in _subjects_cache and _subjects_cache[core][0] == period:
@@ -493,15 +509,18 @@ def _iter_latest_source_digests(core: CoalitionCore, asset: str) -> Iterator[byt
 
 
 def _is_own_or_code_statement(core: CoalitionCore, record: AnyRecord) -> bool:
-    """Check whether a record is a code authorship or review statement, or was signed by this organization."""
+    """Check whether a record was signed by this organization, or is anyone's statement about code.
+
+    A statement about code is a signed code review or declaration of authorship.
+    """
     return is_unexpired_code_statement(record, 0) or record.member == core.identity.member
 
 
 def _list_own_release_approvals(core: CoalitionCore) -> list[VerifiedRecord[Observation]]:
-    """List this organization's approvals of copies to partners.
+    """List the records in which this organization approved sending copies of assets to partners.
 
-    They are looked up by signer rather than by asset, because an owner can approve copies of an asset that it does not
-    store.
+    The records are looked up by signer rather than by asset, because an owner can approve copies of an asset that
+    another member stores.
     """
     if not any(bundle.policy.releases for bundle in core.policies):
         return []
@@ -516,10 +535,11 @@ def _list_own_release_approvals(core: CoalitionCore) -> list[VerifiedRecord[Obse
 
 
 def iter_expiring_consents(core: CoalitionCore, member: str) -> Iterator[ExpiringItem]:
-    """Yield an expiring item for each standing consent in a member's latest owner policy, except short-lived ones.
+    """Yield an `ExpiringItem` for each consent that a member has given in advance to uses of its data.
 
-    A standing consent is one that the owner gave in advance. Its start time is that of the first owner policy that
-    contained it with the same expiry.
+    These *standing consents* come from the member's latest owner policy, the record that contains its consent settings.
+    Short-lived consents are skipped. A consent's start time is the time of the first owner policy that contained it
+    with the same expiry.
     """
     policies = _list_owner_policies(core, member)
     if (
@@ -568,9 +588,9 @@ def iter_expiring_recognitions(core: CoalitionCore) -> Iterator[ExpiringItem]:
 
 
 def list_expiring_tokens(home: NodeDirectory, member: str) -> list[ExpiringItem]:
-    """List the expiring items for worker tokens, except short-lived ones.
+    """List the node's worker tokens with their expiry times, skipping short-lived tokens.
 
-    If a token is corrupted, return an empty list. `comity node doctor` reports that problem.
+    If any token is corrupted, the list is empty. `comity node doctor` reports the corruption.
     """
     with suppress(ConfigError):
         items = (build_expiring_token_item(token, member) for token in list_tokens(home))

@@ -1,6 +1,8 @@
 """Compiles the policy settings `closed`, `keep`, `keep_personal`, `plain`, and `withhold` into export definitions.
 
-These settings generate no Cedar rules. The evaluation applies them directly (see `attestation/policy/exports.py`).
+An export definition is the part of a published policy entry that specifies which columns may be exported. These
+settings generate no Cedar rules. Nodes apply them directly when they evaluate an intent (see
+`attestation/policy/exports.py`).
 """
 
 from __future__ import annotations
@@ -38,7 +40,10 @@ def has_allowlist(entry: AssetRule) -> bool:
 def compile_exports(
     document: TomlDocument, policy_file: PolicyFile, assets: Sequence[AssetRule], rules: str
 ) -> tuple[AssetRule, ...]:
-    """Return the policy entries with an export definition added to each one that has `keep` or a closed data class.
+    """Add an export definition, which specifies the columns that may be exported, to a policy's entries.
+
+    An entry gets a definition if it has a `keep` allowlist or if its data class is closed. Other entries are returned
+    unchanged.
 
     Raises:
         `ConfigError`: if settings contradict each other or would have no effect.
@@ -134,9 +139,10 @@ def _dedupe_column_names(names: Iterable[str]) -> tuple[str, ...]:
 
 
 def _find_overridable_drop_rules(rules: str, entry: AssetRule, classes: set[str]) -> tuple[str, ...]:
-    """Return the IDs of the Cedar rules that always drop a column class from a policy entry's assets.
+    """Return the IDs of the Cedar rules that a policy entry's export settings, such as `keep`, override.
 
-    These are the rules that the entry's export settings override. Conditional rules are never overridden.
+    These are the rules that always drop a class of columns from the entry's assets. A rule that drops columns only in
+    some cases is never overridden.
     """
     effects = AssetProtections.from_rules(rules, entry, build_example_asset_ids(entry.pattern)[0], classes)
     dropping = {rule for name in effects.dropped for rule in effects.rules_by_class[name]}

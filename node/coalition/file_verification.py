@@ -28,9 +28,9 @@ class CoalitionFileStatus:
 
     Attributes:
         epoch: the latest epoch that all members have signed, or `None` if the first epoch still lacks signatures.
-        unsigned: the members that have not signed the draft.
-        uncertified: the nodes without a certificate, among those of the members of the latest epoch or of the draft.
-        missing: the policies and taxonomy that the latest epoch refers to but the file doesn't contain.
+        unsigned: the members that have not signed the file's draft epoch.
+        uncertified: the nodes that have no certificate. This covers the members of both the latest epoch and the draft.
+        missing: the policy and taxonomy records that are absent from the file although the latest epoch refers to them.
     """
 
     epoch: EpochState | None
@@ -101,9 +101,10 @@ def get_new_members(file: CoalitionFile) -> frozenset[str]:
 
 
 def _verify_new_member_records(file: CoalitionFile) -> None:
-    """Verify the records that invitees have signed so far, using the keys that the draft epoch lists for them.
+    """Verify the records that new members have signed, using the keys that the draft epoch lists for them.
 
-    An invitee may be a former member. Its records from that time are verified with the keys that it had then.
+    A new member may have belonged to the coalition before. Records from its earlier membership are verified with the
+    keys that it had at the time.
     """
     new_members = get_new_members(file)
     if file.draft is None or not new_members:

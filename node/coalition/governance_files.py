@@ -91,7 +91,10 @@ class NamedPolicy:
 
 @dataclass(frozen=True, slots=True)
 class PolicySource(NamedPolicy):
-    """A policy that was read from its files. Its body has a new salt, and `rules_path` is its Cedar file."""
+    """A policy that was read from its files.
+
+    The policy gets a new random salt each time it is read. `rules_path` is the path of its Cedar file.
+    """
 
     rules_path: Path
     lines: CompiledSettings
@@ -308,7 +311,10 @@ def _build_release(entry: ReleaseEntry) -> Release:
 def _detect_critical_fields(
     parsed_file: PolicyFile, assets: Iterable[AssetRule], shared: Sequence[ColumnClass]
 ) -> dict[str, object]:
-    """Map each policy field that older releases don't support to a value that is truthy if the policy uses it."""
+    """Detect which features a policy uses among those that older Comity versions don't support.
+
+    The result maps each such policy field to a value that is truthy if the policy uses the field.
+    """
     return {
         "closed": parsed_file.closed or any(entry.export for entry in assets),
         "column_classes": shared,
@@ -319,7 +325,10 @@ def _detect_critical_fields(
 
 
 def _remove_shared_classes(entry: AssetRule, shared: Sequence[ColumnClass]) -> AssetRule:
-    """Return a policy entry without the `shared` column classes, which the published policy lists only once."""
+    """Return a policy entry without the column classes that all entries have in common (`shared`).
+
+    The published policy lists those classes once, instead of repeating them in each entry.
+    """
     common = set(shared)
     own = tuple(column for column in entry.column_classes if column not in common)
     return msgspec.structs.replace(entry, column_classes=own)
@@ -341,10 +350,13 @@ def _read_recognitions(
     entries: Sequence[RecognitionEntry],
     texts: Mapping[Path, str] | None,
 ) -> tuple[Recognition, ...]:
-    """Build a policy's coalition recognitions from its `[[recognises]]` entries and their roots files.
+    """Read which other coalitions a policy accepts vouchers from.
+
+    Each coalition is specified by a `[[recognises]]` entry and the roots file that the entry refers to.
 
     Raises:
-        `ConfigError`: if a roots file cannot be read, two entries are for the same coalition, or a date is before 1970.
+        `ConfigError`: if a roots file cannot be read, two entries are for the same coalition, or an entry's `until`
+            date is before 1970.
     """
     by_coalition: dict[bytes, Recognition] = {}
     for index, entry in enumerate(entries):
@@ -374,12 +386,14 @@ def _read_recognitions(
 def _compile_column_classes(
     document: TomlDocument, position: int, parsed_file: PolicyFile
 ) -> tuple[ColumnClass, ...]:
-    """Return the column classes for one policy entry, combining its own with those defined for its data class.
+    """Return the column classes for one policy entry.
 
-    Columns that the entry lists as plain get no other class.
+    The result combines the entry's own `column_classes` with those that the policy defines for the entry's data class.
+    Columns that the entry lists as `plain` (not protected) get no other class.
 
     Raises:
-        `ConfigError`: if a listed name would not have the effect that it appears to have, such as an invalid wildcard.
+        `ConfigError`: if a listed column name would not work as intended, for example because it is an invalid
+            wildcard.
     """
     entry = parsed_file.assets[position]
     entry_key = ("assets", position, "column_classes")
@@ -422,7 +436,10 @@ def _compile_shared_classes(document: TomlDocument, parsed_file: PolicyFile) -> 
 
 
 def _validate_column_class_entry(document: TomlDocument, key: KeyPath, name: str) -> None:
-    """Validate one column name or wildcard in the list for a column class. The last part of `key` is that class."""
+    """Validate one column name or wildcard from a policy's `column_classes`.
+
+    `key` is the TOML key path of the list that contains the name. The path's last part is the column class.
+    """
     is_wildcard = name.startswith(WILDCARD)
     if WILDCARD in name[1:] or (is_wildcard and not 0 < len(split_into_words(name)) <= WORDS_MAX):
         text = (

@@ -1,12 +1,16 @@
 """Generates the initial policy for `comity init`, or the entries that an existing policy is missing.
 
-It guesses which assets are exports from the tables in an organization's Dagster projects or scripts, or writes generic
-rules.
+This module inspects the tables in an organization's Dagster projects or scripts, and guesses which are exports. If it
+finds no tables, it writes generic rules. The result is only a proposal, so each entry has a comment that explains why
+it is there and helps users correct it.
 
-The result is only a proposal. Each entry has a comment that explains why it is there, so that users can correct it.
-Generated entries have no column allowlist, because users must write those. Until they do, an export is not written at
-all under a closed policy, and loses its columns with personal-looking names under an open policy. Open policies match
-the behavior of earlier releases, and scripts continue to get them.
+Generated entries have no column allowlist, because users must write the allowlists themselves. Until they do:
+
+- Under a closed policy, an export is not written at all.
+- Under an open policy, an export loses the columns whose names look personal.
+
+Earlier Comity versions generated only open policies, so that is still the default when `comity init` runs
+non-interactively.
 """
 
 from __future__ import annotations
@@ -107,18 +111,19 @@ when { context.external_effect } unless { context.approvals.contains("data-prote
 
 @dataclass(frozen=True, slots=True)
 class AssetProposal:
-    """The proposed policy treatment of one asset.
+    """How a generated policy would treat one asset, and why.
 
     Attributes:
         personal: the columns that look personal, each with a description of what it appears to contain.
         export_reason: why the asset is probably an export, or empty if it appears to be internal.
-        possible_export_reason: weaker evidence of an export, if there is nothing clearer. It does not affect the rules.
+        possible_export_reason: a weaker sign that the asset is an export. It is set only if `export_reason` is empty,
+            and does not affect the generated rules.
         has_known_columns: whether all of the asset's columns are known.
         exposed_columns: for an export, the personal columns that it has or may inherit from upstream assets.
-        downstream_exports: the exports that may receive the asset's personal columns under other names that can be
-            traced through SQL or metadata.
-        is_closed: whether the policy is closed. A closed policy classifies personal names globally, so entries list
-            none.
+        downstream_exports: the exports that the asset's personal columns may reach under new names. This is set only if
+            Comity can trace such renames through SQL or metadata.
+        is_closed: whether the policy is closed. A closed policy lists personal column names once for all assets,
+            instead of in each entry.
     """
 
     table: ProjectAsset
@@ -134,7 +139,11 @@ class AssetProposal:
     def from_asset(
         cls, table: ProjectAsset, remote_managers: Collection[str], *, is_closed: bool
     ) -> AssetProposal:
-        """Create the proposal for a project's asset. `remote_managers` is the result of `find_remote_io_managers`."""
+        """Propose how a generated policy should treat one of a project's assets.
+
+        `remote_managers` contains the keys of the IO managers that write to a remote service (see
+        `find_remote_io_managers`).
+        """
         personal = detect_personal_columns(table.asset, table.columns or table.mentioned)
         export_reason = table.find_export_reason(is_closed=is_closed)
         is_remote = not export_reason and bool(table.store) and table.store[0] in remote_managers
@@ -151,8 +160,9 @@ class AssetProposal:
     def is_outgoing(self) -> bool:
         """Whether the proposed policy gives the asset the data class `outgoing`.
 
-        This is true for likely exports, with one exception. An open policy refuses an `outgoing` asset that returns no
-        table, so such an asset gets the class only if a personal column was detected.
+        Likely exports get this class, with one exception under an open policy: an asset whose function returns no table
+        gets it only if a personal column was detected. The reason is that an open policy refuses an `outgoing` asset
+        that returns no table.
         """
         if self.is_closed:
             return bool(self.export_reason)
@@ -278,12 +288,16 @@ def _is_column_listed(column: str, listed_keys: frozenset[bytes]) -> bool:
 
 
 def _to_policy_name(column: str) -> str:
-    """Return the name under which a policy lists a column. A name that contains `*` must be matched by a wildcard."""
+    """Return how to list a column in a policy file.
+
+    This is normally the column's name. A name that contains `*` can't be listed literally, so a wildcard that matches
+    it is returned instead.
+    """
     return WILDCARD + "_".join(split_into_words(column)[-WORDS_MAX:]) if WILDCARD in column else column
 
 
 def _find_unlisted_personal_names(proposals: Iterable[AssetProposal]) -> list[str]:
-    """Return the names of the personal-looking columns that the built-in wildcard names don't cover."""
+    """Return the personal-looking column names that no default wildcard, such as `*email`, already matches."""
     columns = (column for proposal in proposals for column in proposal.personal)
     return sorted(
         {_to_policy_name(column) for column in columns if not _is_column_listed(column, _WILDCARD_KEYS)}
@@ -316,7 +330,10 @@ def _format_personal_classes(proposals: Iterable[AssetProposal], *, is_closed: b
 
 
 def _trace_to_exports(proposals: Sequence[AssetProposal]) -> list[AssetProposal]:
-    """Return the proposals with personal columns traced through the asset graph to the exports that they may reach."""
+    """Trace personal columns through the asset graph to the exports that they may reach.
+
+    Returns copies of the assets' policy proposals, with `exposed_columns` and `downstream_exports` filled in.
+    """
     by_asset = {proposal.table.asset: proposal for proposal in proposals}
     exposed_columns, downstream_exports = dict[str, tuple[str, ...]](), defaultdict[str, list[str]](list)
     listed_keys = _compute_listed_keys(proposals)
@@ -377,11 +394,15 @@ def _format_header(scope: str, origin: str, purpose: str, *, is_closed: bool) ->
 def generate_policy_files(
     tables: Sequence[ProjectAsset], external: Collection[str], *, is_closed: bool = False
 ) -> tuple[dict[str, str], list[AssetProposal]]:
-    """Generate the initial policy files, and return their text by file name with the proposals that need review.
+    """Generate the initial policy files for an organization's projects.
 
     Args:
         tables: the assets that the projects write. If there are none, the rules apply to all assets.
-        external: the assets that the projects only read. They have no records, so no entry may match them.
+        external: the assets that the projects only read. They have no materialization records, so no policy entry may
+            match them.
+
+    Returns:
+        The text of each file, keyed by file name, and a list of proposals for the assets that the user should review.
     """
     remote_managers = find_remote_io_managers([table.store for table in tables])
     proposals = _trace_to_exports(
@@ -473,10 +494,12 @@ def _format_entries(
 
 
 def propose_policy_additions(policy: Policy, tables: Sequence[ProjectAsset]) -> tuple[str, str]:
-    """Return the text of the entries that a policy lacks for a project's assets, and of any Cedar rule they need.
+    """Propose the additions that an existing policy needs in order to cover a project's assets.
 
-    An asset that may be an export or have personal columns needs its own entry, or an entry that classifies its
-    columns. A wildcard entry is enough for other assets.
+    Returns the text of the missing `[[assets]]` entries, and the text of any Cedar rule that those entries need.
+
+    A wildcard entry is enough for most assets. Possible exports and assets with personal columns need more: either
+    their own entry, or an entry that classifies their columns.
     """
     is_closed = bool(policy.closed)
     _, notable = generate_policy_files(tables, (), is_closed=is_closed)
@@ -535,10 +558,13 @@ def _format_basic_entry(path: str, data_class: str = "internal") -> str:
 
 
 def _list_folder_paths(written: Collection[str], external: Collection[str]) -> Iterator[str]:
-    """Yield a pattern for each top-level key prefix and each export folder, without matching an external asset.
+    """Yield the patterns for a generated policy's folder entries, where a folder is an asset key prefix.
 
-    No `internal` pattern is nested within another folder's pattern, so changing a folder to `outgoing` covers all of
-    its assets.
+    There is one pattern for each folder that looks like it contains exports, and one for each top-level folder. No
+    pattern matches an `external` asset, which is one that the project only reads.
+
+    Internal folders get no patterns for their internal subfolders. If the user changes a folder's data class to
+    `outgoing`, the change therefore covers all assets in that folder.
     """
     with_external = {folder for name in external for folder in _list_folders(name)}
     external_parents = {"".join(_list_folders(name)[-1:]) for name in external}
@@ -586,10 +612,12 @@ def _sanitize_comment(text: str) -> str:
 
 
 def write_missing_policy_files(folder: Path, files: dict[str, str]) -> list[Path]:
-    """Write the policy files that `folder` lacks, and return their paths. An existing policy keeps its own rules.
+    """Write the generated policy files that are missing from `folder`, and return their paths.
+
+    If the folder already has a policy file, only a missing taxonomy is written, so the policy's rules don't change.
 
     Raises:
-        `ConfigError`: if the folder has a rules file but no policy file, or if a file cannot be written.
+        `ConfigError`: if the folder has a Cedar rules file but no policy file, or if a file cannot be written.
     """
     has_policy = (folder / POLICY_FILE).exists()
     if (folder / RULES_FILE).exists() and not has_policy:

@@ -32,9 +32,11 @@ class InvitationCode(msgspec.Struct, frozen=True, array_like=True, omit_defaults
     """The decoded contents of an invitation code.
 
     Attributes:
-        host_key: the transport key of the inviter's node.
-        via_key: the relay's transport key, if `addresses` belong to a relay.
-        fingerprint: a prefix of the coalition's fingerprint or, for a new coalition, of the inviter's key ID.
+        host_key: the public key with which the inviter's node authenticates network connections.
+        via_key: the corresponding key of a relay, if the invitee must connect through one. `addresses` then belong to
+            that relay.
+        fingerprint: the first bytes of the coalition's fingerprint. If the coalition doesn't exist yet, they are the
+            first bytes of the inviter's key ID.
         founder: the organization that the code is for, if the inviter specified the founding members.
     """
 
@@ -48,7 +50,7 @@ class InvitationCode(msgspec.Struct, frozen=True, array_like=True, omit_defaults
 
 
 def derive_transport_seed(secret: bytes) -> bytes:
-    """Derive the seed of the invitee's transport key from the invitation code's secret."""
+    """Derive the seed of the key that an invitee connects with, from the secret in its invitation code."""
     return sha256(b"comity invitation seed\0" + secret)
 
 

@@ -65,10 +65,12 @@ def _build_signing_payload(card: str, context: bytes) -> bytes:
 
 
 class InviteeRequest(msgspec.Struct, frozen=True):
-    """A request from an invitee, which repeats everything that the invitee has sent so far.
+    """A request from an invitee to the inviter's node. Each request repeats everything that was sent before.
 
-    `signature` is the invitee organization's signature on the draft epoch. `edition` is the newest protocol edition
-    that the invitee can evaluate. Comity 0.4.0 and earlier don't send it.
+    Attributes:
+        signature: the invited organization's signature on the draft epoch that admits it.
+        edition: the newest version of Comity's evaluation logic that the invitee supports. Comity 0.4.0 and earlier
+            don't send this field.
     """
 
     newcomer: SignedCard
@@ -79,17 +81,21 @@ class InviteeRequest(msgspec.Struct, frozen=True):
 
 
 class InvitationOffer(msgspec.Struct, frozen=True):
-    """The coalition file that is offered to an invitee, with the inviter's signature on the draft zeroed out."""
+    """The coalition file that an inviter sends for the invitee to sign.
+
+    In the file's draft epoch, the inviter's own signature is replaced with zeros.
+    """
 
     inviter: SignedCard
     file: str
 
 
 class Founders(msgspec.Struct, frozen=True):
-    """The founding members that the inviter specified.
+    """The founding members that an inviter specified for a new coalition.
 
-    `members` is empty until all of them have connected. `awaited` lists the founders that the inviter is still waiting
-    for.
+    Attributes:
+        members: the founding members. This is empty until every founder has connected to the inviter.
+        awaited: the founders that the inviter is still waiting for.
     """
 
     members: Annotated[tuple[Member, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
@@ -110,7 +116,11 @@ class InviterResponse(msgspec.Struct, frozen=True):
 
 
 class Invitation(msgspec.Struct, frozen=True):
-    """The state that the inviter's node stores for an invitation. `via` is the relay, a peer in `coalition`."""
+    """The state that the inviter's node stores for an invitation.
+
+    If the invitee connects through a relay, `via` identifies the relay, and `coalition` is the coalition that the relay
+    belongs to.
+    """
 
     until: int
     coalition: str

@@ -69,7 +69,11 @@ class _InviteeTransport(Transport, InviteeServer, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class InvitingCoalition:
-    """The node's service and transport for one coalition. `addresses` returns every node's addresses, keyed by name."""
+    """The parts of a node that it needs in order to serve invitations through one coalition.
+
+    These are the coalition's service and network transport, and a callback, `addresses`, that returns every node's
+    addresses by node name.
+    """
 
     service: CoalitionService
     transport: _InviteeTransport
@@ -149,7 +153,10 @@ class InvitationServer:
         )
 
     async def _ensure_capacity(self, via: str | None) -> bool:
-        """Remove the oldest finished invitations on the route `via` until one more fits, and return whether it fits."""
+        """Make room for one more invitation by removing the oldest finished ones, and return whether there is room.
+
+        Direct connections and each relay have separate limits. `via` is the relay, or `None` for a direct invitation.
+        """
         same_route = [key for key, (other, _) in self._open_invitations.items() if other == via]
         limit = DIRECT_INVITATIONS_MAX if via is None else RELAYED_INVITATIONS_MAX
         for key in tuple(same_route):
@@ -177,7 +184,10 @@ class InvitationServer:
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Respond to the invitee until the code expires, or for longer if the invitee has signed and is waiting."""
+        """Respond to an invitee's requests until the invitation code expires.
+
+        The invitation stays open for longer if the invitee has signed the draft epoch and is waiting to be admitted.
+        """
         inviting_coalition = self.coalitions.get(invitation.coalition)
         via, inviting_coalition = (
             invitation.via if inviting_coalition else None,

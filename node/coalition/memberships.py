@@ -75,7 +75,11 @@ def find_unreadable_coalitions(home: NodeDirectory) -> dict[NodeDirectory, Confi
 
 
 def find_coalition_problems(home: NodeDirectory) -> dict[NodeDirectory, tuple[str, str]]:
-    """Return the name and problem of each coalition whose file is unreadable or for which the node saved a problem."""
+    """Return the name and an error message for each coalition in a node directory that has a problem.
+
+    A coalition has a problem if its `coalition.toml` is unreadable, or if the node has saved an error in its
+    `reach.json`.
+    """
     coverages = {
         directory: read_coverage_file(directory) for directory in home.list_coalitions_including_damaged()
     }
@@ -116,10 +120,12 @@ def list_active_memberships(home: NodeDirectory) -> list[JoinedCoalition]:
 
 
 def resolve_coalition(home: NodeDirectory, named: str = "") -> tuple[NodeDirectory, str]:
-    """Return the node directory scoped to the selected coalition, and the hex ID that selects it in API requests.
+    """Resolve a coalition's name, as passed to `--coalition`, to the coalition's files and ID.
 
-    If the choice is ambiguous or nothing matches, the error is deferred until one of the coalition's files is needed.
-    This lets a command join the coalition that `COMITY_COALITION` specifies.
+    Returns the node directory scoped to that coalition, and the hex ID that selects the coalition in API requests.
+
+    An ambiguous or unknown name raises no error until one of the coalition's files is needed. This way,
+    `COMITY_COALITION` can specify a coalition that the command is only about to join.
 
     Raises:
         `ConfigError`: for the same reasons as `list_memberships`.
@@ -158,7 +164,10 @@ def locate_coalition_directory(home: NodeDirectory, coalition: bytes) -> NodeDir
 
 
 def _can_store_coalition(first: NodeDirectory, coalition: bytes) -> bool:
-    """Check whether a node directory's location for its first coalition is unused or already belongs to `coalition`."""
+    """Check whether a coalition can be stored in the place that a node directory has for its first coalition.
+
+    That place must be unused, or already contain the same coalition.
+    """
     try:
         return read_coalition_file(first.coalition).coalition == coalition
     except ConfigError:

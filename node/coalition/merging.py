@@ -89,11 +89,12 @@ def _merge_epochs(copies: Sequence[CoalitionFileCopy]) -> dict[int, SignedRecord
 
 
 def _merge_non_epoch_records(copies: Sequence[CoalitionFileCopy]) -> list[SignedRecord]:
-    """Return the non-epoch records from all copies, without duplicates.
+    """Merge the records, other than epochs, from several copies of a coalition file, removing duplicates.
 
-    If two records have the same name and number, the one with the smaller ID is kept. This happens when a member signs
-    two copies and so certifies its node in both. The two certificates are equivalent, but neither would be valid if
-    both were present. Unnamed records, such as commits, can't conflict in this way.
+    A member that signs two copies creates two certificates for its node, with the same name and sequence number. They
+    are equivalent, but neither would be valid if the file contained both. Of any records that share a name and number,
+    only the one with the smallest ID is therefore kept. Records that have no name, such as votes on an epoch, can't
+    conflict in this way.
     """
     named_records: dict[tuple[str, str, str, int], SignedRecord] = {}
     unnamed_records: dict[bytes, SignedRecord] = {}

@@ -1,8 +1,10 @@
-"""Warns about unknown names, misspelled patterns, and entries that never apply in policies, taxonomies, and drafts.
+"""Warns about likely mistakes in policies, taxonomies, and draft epochs.
 
-These are not errors, because a later epoch may add the member and an asset definition may add the column. The member
-that drafts an epoch gets each warning with its file, line, and key, and with a suggested correction. Members that sign
-the draft get the same warnings.
+The mistakes are unknown names, misspelled patterns, and entries that never apply. They are not errors, because an
+unknown member may join in a later epoch, and an unknown column may come from an asset's definition.
+
+The member that drafts an epoch gets each warning with its file, line, and key, and with a suggested correction. Members
+that sign the draft get the same warnings.
 """
 
 from __future__ import annotations
@@ -245,7 +247,7 @@ def _check_member_names(
 def _check_approval_classes(
     document: TomlDocument, policy: Policy, classes: Sequence[str]
 ) -> Iterator[FileWarning]:
-    """Yield a warning for each release that requires approval from an authority class that does not exist."""
+    """Yield a warning for each unknown authority class in the `approvals` of a policy's `[[releases]]` entries."""
     for index, release in enumerate(policy.releases):
         for name in release.approvals:
             if name not in classes:

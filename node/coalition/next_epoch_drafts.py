@@ -203,9 +203,10 @@ def get_ballot_key(epoch: Epoch, member: str) -> PublicKey | None:
 def _choose_next_ballot_key(
     entry: MemberEntry, before: Epoch, chosen_keys: Mapping[str, PublicKey]
 ) -> PublicKey:
-    """Return a member's ballot key for the next epoch: its chosen key, its current key, or its first node's key.
+    """Choose the key with which a member will vote in ballots (votes on a new epoch) during the next epoch.
 
-    Only the member itself can choose a different key, because it must sign that change.
+    In order of preference, this is a key that the member has chosen, the member's current ballot key, or the key of its
+    first node. Only the member itself can choose a different key, because it must sign that change.
     """
     key = chosen_keys.get(entry.id, get_ballot_key(before, entry.id))
     if key is not None:
@@ -250,16 +251,17 @@ def draft_key_change(
     signer: Signer | None,
     voter: PublicKey | None = None,
 ) -> CoalitionFile:
-    """Draft an epoch that adds or removes the signing organization's keys, and add that organization's signatures.
+    """Draft an epoch that adds or removes an organization's keys, and sign the draft as that organization.
 
     Args:
-        identity: signs for the organization with a key that it still has.
-        signer: one of the new keys. It must also sign if the key of `identity` is being removed.
-        voter: the key with which the organization's node votes in ballots.
+        identity: the organization's signing identity, which uses one of its current keys.
+        signer: a signer for one of the new keys. If the key of `identity` is being removed, this new key must also sign
+            the draft.
+        voter: the key that the organization's node will use in ballots (votes on a new epoch).
 
     Raises:
-        `ConfigError`: if nothing would change, no keys or too many would remain, a key to remove is unknown, or a new
-            key must sign but is unavailable.
+        `ConfigError`: if nothing would change, if no keys or too many keys would remain, if a key to remove is unknown,
+            or if a new key must sign but is unavailable.
     """
     before = file.get_member_keys(identity.member)
     unknown = [compute_key_id(key).hex()[:16] for key in drop if key not in before]
@@ -293,10 +295,10 @@ def draft_key_change(
 
 
 def update_card_key(current_file: CoalitionFile, newer_file: CoalitionFile, card: Card) -> Card:
-    """Return the node's card with its organization key updated to the one listed in a newer coalition file.
+    """Return a node's card with its organization key replaced by the one in a newer coalition file.
 
-    The organization signed the newer epoch with one of its previous keys. If the key on the card never belonged to the
-    organization, the card is returned unchanged, and a later check rejects it.
+    The replacement can be trusted because the organization signed the newer epoch with one of its previous keys. If the
+    card's key never belonged to the organization, the card is returned unchanged, and a later check rejects the card.
     """
     before, after = current_file.get_member_keys(card.member), newer_file.get_member_keys(card.member)
     if card.organization_key in after or card.organization_key not in before or not after:

@@ -41,9 +41,13 @@ def merge_addresses(
 def select_addresses_to_store(listed: tuple[str, ...], published: tuple[str, ...] | None) -> tuple[str, ...]:
     """Choose which of a node's addresses to store in the coalition file.
 
-    Draft epochs use the stored addresses to determine which nodes can reach each other. The addresses that the file
-    already lists are kept, unless the node has withdrawn its published addresses. If the listed addresses are all
-    loopback addresses and the published ones are not, the published addresses are added in front.
+    `listed` are the addresses that the file already has, and `published` are those that the node has announced. The
+    listed addresses are kept, with two exceptions:
+
+    - If the node has withdrawn its published addresses, no addresses are stored.
+    - If only the published addresses include a non-loopback address, they are added in front of the listed ones.
+
+    When an epoch is drafted, the stored addresses determine which nodes are considered able to reach each other.
     """
     if published is None:
         return listed

@@ -91,9 +91,9 @@ def compare_with_dbt(
         member: the organization that owns the project. If it is `None`, the member domains in patterns are ignored.
 
     Returns:
-        A warning for each difference, and the remaining patterns that match nothing in the project, which are probably
-            for assets that are created without dbt. Each warning includes `model` (dbt's unique ID) and `model_column`
-            (which may be empty).
+        Two lists. The first has a warning for each difference, which includes `model` (dbt's unique ID) and
+            `model_column` (possibly empty). The second has the policy patterns that match nothing in the project but
+            got no warning. Those patterns are probably for assets that are created without dbt.
 
     Raises:
         `ConfigError`: if the policy can't be read, or the project's `meta.comity` declares anything other than a data
@@ -164,7 +164,11 @@ def _format_model_label(table: DbtTable, column: str) -> str:
 def _find_class_differences(
     index: int, rule: AssetRule, table: DbtTable, declared: Mapping[str, str], asset: str
 ) -> Iterator[_PolicyDbtDifference]:
-    """Yield the classes that differ between dbt and a policy entry, and the columns that the entry doesn't list."""
+    """Yield the differences in classification between a dbt table and its policy entry.
+
+    A difference is either a class that dbt and the policy disagree on, or a dbt column that is missing from the entry's
+    `columns` list.
+    """
     entry = f"a new entry for {asset} above this one" if rule.pattern.endswith("*") else "this entry"
     if "" in declared and not is_class_within(rule.data_class, declared[""]):
         message = (
@@ -192,9 +196,9 @@ def _find_class_differences(
 def _find_columns_missing_from_contracts(
     index: int, rule: AssetRule, tables: Sequence[DbtTable]
 ) -> Iterator[_PolicyDbtDifference]:
-    """Yield a difference for each column that a policy entry lists but none of its matching dbt tables has.
+    """Report each column that a policy entry lists although none of the entry's dbt tables has that column.
 
-    The check runs only if all of the matching tables have dbt contracts.
+    The check runs only if every dbt table that matches the entry has a dbt contract.
     """
     if all(table.contract for table in tables):
         known = {escape_column_name(column) for table in tables for column in table.columns}
@@ -219,12 +223,15 @@ def _group_obligations_by_entry(policy: Policy) -> dict[int, list[Obligation]]:
 def _find_group_size_problems(
     index: int, rule: AssetRule, tables: Iterable[DbtTable], obligations: Sequence[Obligation]
 ) -> Iterator[_PolicyDbtDifference]:
-    """Yield a difference for each dbt table in which a minimum group size rule may count the wrong thing.
+    """Report the dbt tables in which a policy's minimum group size rule may count the wrong thing.
 
-    A table is reported if it has a column that looks like a count (judging by its name and dbt type) and that no rule
-    compares with a minimum. A table is also reported if a rule counts its rows although one of its columns seems to
-    identify people, but only if the entry classifies no columns. `comity policy lint` already warns about the columns
-    that the policy lists, so those are skipped.
+    Two cases are reported:
+
+    - A column looks like a count, judging by its name and dbt type, but no rule compares it with a minimum.
+    - A rule counts rows instead of people, although a column seems to identify people. This case is checked only if the
+      table's policy entry classifies no columns.
+
+    Columns that the policy lists are skipped, because `comity policy lint` already warns about them.
     """
     known = get_min_count_columns(obligations) | {listed.name for listed in rule.columns}
     for table in tables:
@@ -281,10 +288,10 @@ def _find_type_changes(
 def _find_unmatched_patterns(
     entries: PolicyEntryIndex, tables: Sequence[DbtTable]
 ) -> Iterator[tuple[str, _PolicyDbtDifference | None]]:
-    """Yield each policy pattern that matches no dbt table, together with a difference to report or `None`.
+    """Yield each policy pattern that matches no dbt table, paired with a problem to report or with `None`.
 
-    A difference is reported only if the pattern is clearly meant for dbt, because it refers to a schema that contains
-    models or nearly matches a table's name.
+    A problem is reported only if the pattern is clearly meant for dbt. That is the case if the pattern refers to a
+    schema that contains dbt models, or if it nearly matches a table's name.
     """
     schemas = {_get_schema_path(t.asset) for t in tables if not t.id.startswith("source.")} - {""}
     names = [*schemas, *(table.asset for table in tables if not entries.has_exact_entry(table.asset))]

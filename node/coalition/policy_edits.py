@@ -62,9 +62,9 @@ class PolicyEditor:
         self._set_entry_value(self._ensure_exact_entry(asset), "data_class", quote_toml_string(data_class))
 
     def add_column_decisions(self, asset: str, columns_by_key: Mapping[str, Sequence[str]]) -> None:
-        """Add columns to settings such as `keep` and `withhold` in the entry for just this asset.
+        """Add columns to settings such as `keep` and `withhold` in an asset's own policy entry.
 
-        The entry always has a `keep` allowlist afterward, even if the list is empty.
+        The entry is created if necessary. Afterward, it always has a `keep` allowlist, even if the list is empty.
         """
         position = self._ensure_exact_entry(asset)
         allowlist = self.find_entry(asset).get("keep", [])

@@ -44,8 +44,9 @@ _TYPO_SIMILARITY_MIN: Final = 0.8
 class AssetForecast:
     """A prediction of what a draft policy would permit for an asset that already has a version.
 
-    `columns` contains the columns of that version and of its inputs, and `permitted` is what a permit would allow under
-    the draft.
+    Attributes:
+        columns: the columns of the existing version, plus the columns of that version's inputs.
+        permitted: the part of the output that a permit would allow under the draft policy.
     """
 
     asset: str
@@ -58,11 +59,11 @@ class AssetForecast:
 def require_known_classes(
     source: PolicySource, others: Sequence[Policy], active_policies: Iterable[Policy]
 ) -> None:
-    """Check that every data class and column class in a policy file is one that the policies use.
+    """Check for unused or misspelled data classes and column classes in a policy file.
 
     Raises:
-        `ConfigError`: if the file has a class that nothing else refers to, or that looks like a misspelling of another
-            class.
+        `ConfigError`: if the file assigns a class that no rule or other setting refers to, or a class that looks like a
+            misspelling of another.
     """
     policies, document = (source.policy, *others), source.lines.document
     texts = (source.lines.source_rules, *(policy.rules for policy in others))
@@ -206,9 +207,11 @@ def _require_column_not_dropped(
     assets: Sequence[AssetForecast],
     get_dropped_classes: Callable[[int], set[str]],
 ) -> None:
-    """Reject masking, pseudonymizing, or generalizing a column that an inherited class would drop anyway.
+    """Reject a `mask`, `pseudonymize`, or `generalize` setting for a column that would be dropped anyway.
 
-    If no matching asset has a version yet, the inputs are unknown, so any policy entry is assumed to be upstream.
+    This happens when the column inherits a class from an upstream asset, and the rules drop that class. An asset's
+    inputs are known only once it has a version. If none of the entry's assets has a version yet, the assets of any
+    policy entry are assumed to be upstream.
     """
     entries = source.policy.list_entries()
     entry = entries[setting.position]

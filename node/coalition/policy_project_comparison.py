@@ -174,7 +174,10 @@ class ProjectComparison:
 
     @cached_property
     def _unclassified_assets(self) -> dict[str, str]:
-        """The assets that may be exports but match no entry or only an `internal` wildcard, each with the reason."""
+        """The possible exports that the policy doesn't classify, each mapped to why it may be an export.
+
+        An asset is unclassified if it matches no policy entry, or only a wildcard entry with the data class `internal`.
+        """
         reasons: dict[str, str] = {}
         for name, table in self._tables.items() if self._policy.closed else ():
             entry = self._entries[name]
@@ -191,7 +194,10 @@ class ProjectComparison:
         return reasons
 
     def _trace_personal_columns(self, asset: str) -> set[str]:
-        """Return an asset's personal columns, assuming that it has its inputs' columns if its own are unknown."""
+        """Return an asset's personal columns.
+
+        If the asset's columns are unknown, it is assumed to have the columns of its inputs.
+        """
         # Use an explicit stack, because a chain of assets can be longer than Python's recursion limit.
         stack, entered = [asset], set[str]()
         while stack:

@@ -1,7 +1,7 @@
-"""Compares two policies to find the column drops, masks, and rules that each asset loses or gains.
+"""Compares two policies to find the protections that each asset loses or gains, for `comity policy publish`.
 
-`comity policy publish` uses this comparison. A policy's effects on an asset are derived from its rules, without running
-a step.
+Protections include dropped columns, masks, and other rules. They are derived from a policy's rules, without running a
+step.
 """
 
 from __future__ import annotations
@@ -77,7 +77,10 @@ def _iter_name_patterns(parsed_rule: ParsedRule) -> Iterator[Glob]:
 
 
 def build_example_asset_ids(pattern: str, member: str = f"{_WILDCARD_PLACEHOLDER}.invalid") -> list[str]:
-    """Build example asset IDs that match `pattern` but no more specific pattern."""
+    """Build placeholder asset IDs that stand for a typical asset that matches `pattern`.
+
+    Each wildcard is replaced with a made-up name, so that the IDs don't also match a more specific pattern.
+    """
     name = AssetName.from_id(pattern)
     paths = dict.fromkeys(
         name.path.replace("**", below).replace("*", _WILDCARD_PLACEHOLDER) for below in ("*", "*/*")
@@ -86,7 +89,10 @@ def build_example_asset_ids(pattern: str, member: str = f"{_WILDCARD_PLACEHOLDER
 
 
 def get_column_classes(entry: AssetRule, name: str) -> set[str]:
-    """Return the classes that a policy entry assigns to a column, or to all columns that a wildcard matches."""
+    """Return the classes that a policy entry assigns to a column.
+
+    If the column name is a wildcard, the result is the classes that apply to every column that the wildcard matches.
+    """
     if listed := {column.column_class for column in entry.columns if column.name == name}:
         return listed - {PLAIN}
     key = compute_policy_column_key(name)
@@ -241,7 +247,11 @@ class AssetProtections:
             yield from _describe_plain_checks(plain)
 
     def describe_lost_protections(self, other: AssetProtections) -> Iterator[str]:
-        """Yield an imperative phrase, such as "drop email", for each protection that is weaker in `other`."""
+        """Describe each protection that an asset has now but that is missing or weaker under another policy.
+
+        `other` contains the asset's protections under that policy. Each description is an imperative phrase, such as
+        "drop email".
+        """
         names = dict.fromkeys(
             column.name for column in (*self.entry.list_column_classes(), *other.entry.list_column_classes())
         )
@@ -299,9 +309,10 @@ def _describe_obligation(obligation: Obligation) -> str:
 
 
 def _describe_plain_checks(columns: Sequence[str]) -> Iterator[str]:
-    """Describe the PII checks that listing `columns` as `plain` turns off.
+    """Describe the PII checks that are turned off when a policy lists the given columns as `plain`.
 
-    The values of a flag column, such as `has_email`, are scanned regardless.
+    For a boolean flag column, such as `has_email`, only the checks of its name and source are turned off. Its values
+    are still scanned.
     """
     if flags := [name for name in columns if is_contact_flag_name(unescape_column_name(name))]:
         yield (
@@ -431,9 +442,10 @@ class PolicyComparison:
         }
 
     def list_inherited_protections(self, inherited: set[str], asset: str) -> list[str]:
-        """List the protections that an asset gains when more of its columns inherit the `inherited` classes.
+        """List the protections that an asset gains when more of its columns inherit classes from upstream.
 
-        Columns that the asset's entry lists in `columns` don't inherit classes.
+        `inherited` contains those classes. The result is empty if the asset's policy entry has an explicit `columns`
+        list, because the columns in that list don't inherit classes.
         """
         entry = self.after.find_entry(asset) if inherited else None
         if entry is None or entry.columns:
@@ -492,10 +504,10 @@ def _is_sealed(policy: Policy, entry: AssetRule | None) -> bool:
 def _has_no_wider_releases(
     new: Policy, new_entry: AssetRule | None, old: Policy, old_entry: AssetRule
 ) -> bool:
-    """Check that the new policy's releases of an asset to partners are no more permissive than the old ones.
+    """Check that a new policy doesn't make it easier than the old one to release an asset to partners.
 
-    Each release must either have existed before, or require everything that the earlier releases to the same member
-    required.
+    Each release in the new policy must either be unchanged, or be at least as strict as all of the old releases to the
+    same member.
     """
     before = _get_releases(old, old_entry)
     for member, approvals, each_version in _get_releases(new, new_entry) - before:

@@ -25,13 +25,14 @@ def _can_shadow(entry: AssetRule) -> bool:
 
 
 def find_shadowed_exports(source: PolicySource, assets: Collection[str] = ()) -> Iterator[FileWarning]:
-    """Yield a warning for each export entry whose assets are matched first by an earlier, non-export entry.
+    """Yield a warning for each export entry in a policy that is shadowed by an earlier, non-export entry.
 
-    Earlier entries that are marked as deliberate exceptions don't cause a warning.
+    The first matching entry wins, so the shadowed assets are not protected as exports. An earlier entry with the data
+    class `internal/exception` is deliberate, and causes no warning.
 
     Args:
-        assets: the IDs of known assets. The warning lists the shadowed assets as well as the wildcard that shadows
-            them.
+        assets: the IDs of known assets. The warning lists those that are shadowed, in addition to the earlier entry's
+            pattern.
     """
     policy, earlier = source.policy, list[str]()
     for position, entry in enumerate(policy.assets):

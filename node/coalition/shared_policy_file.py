@@ -1,8 +1,10 @@
-"""Creates or updates a member's copy of a shared policy file from the column lists in the active policy.
+"""Creates or updates a member's local copy of a shared `policy.toml`, so that it matches the active policy.
 
-Members exchange compiled policies, not source files. A new member therefore has no file, and each member's file becomes
-outdated when a partner lists columns. Only the rules that an invitation generates and the settings that
-`comity policy review` writes can be regenerated.
+Members exchange compiled policies, not source files. A new member therefore has no policy file, and a member's file
+becomes outdated when a partner changes a column list, such as `keep`.
+
+Only two parts of a file can be regenerated: the initial rules that `comity coalition invite` generates, and the
+settings that `comity policy review` writes.
 """
 
 from __future__ import annotations
@@ -29,12 +31,13 @@ def is_safe_folder_name(coalition: str) -> bool:
 
 
 def regenerate_policy_files(path: Path, coalition_file: CoalitionFile) -> dict[Path, str]:
-    """Return the file contents, keyed by path, that make a missing or outdated policy file match the active policy.
+    """Regenerate a missing or outdated policy file from the active policy, and return the new texts by path.
 
-    The result is empty if the file already matches the active policy, or if it has local edits.
+    The result is empty if the file already matches the active policy, or if the file has local edits.
 
     Raises:
-        `ConfigError`: if the active policy differs in more than its column lists.
+        `ConfigError`: if the file can't be regenerated, because it would take more than updating column lists such as
+            `keep` to match the active policy.
     """
     active_policies = get_epoch_policies(coalition_file, coalition_file.epochs[-1])
     if path.exists():

@@ -1,10 +1,12 @@
 """Prevents signing two drafts of the same epoch, and withdraws a signature for `coalition sign --undo`.
 
-A file in the node directory tracks which successor of each epoch the organization has signed from that directory. If
-all members signed two successors of one epoch, the coalition would split into two with the same name. Every existing
-member must sign a successor, so a single member that signs only the first draft rules out the second. The member that
-created a draft may create another one, because the other members have signed at most one of its drafts
-(docs/spec/epochs.md section 5).
+If all members signed two different drafts of the next epoch, the coalition would split into two coalitions with the
+same name. A draft needs every existing member's signature, so the split is prevented as long as one member signs only
+one of the drafts. To enforce this, a file in the node directory tracks which draft of each epoch was signed from that
+directory.
+
+There is one exception: a member may replace a draft that it created itself. This is safe because each of the other
+members signs at most one of the two drafts (docs/spec/epochs.md section 5).
 """
 
 from __future__ import annotations
@@ -43,9 +45,8 @@ class SignedDraftEntry(msgspec.Struct, frozen=True):
     Attributes:
         draft: the draft's ID.
         drafter: the member that the draft specifies as its author.
-        here: whether a command created the draft in this node directory. The draft itself can't prove this, because a
-            draft from a file may specify this member as its author although someone else created it. Such a draft still
-            counts as signed.
+        here: whether a command created the draft in this node directory. `drafter` doesn't prove this, because anyone
+            can create a draft that specifies this member as its author. The draft counts as signed either way.
         files: the files that the signature was written to.
         sent: whether the signature was submitted to the node, which forwards it to other members.
     """
@@ -67,21 +68,23 @@ def record_signed_draft(
 ) -> bool:
     """Save to disk which draft epoch is about to be signed, and refuse a second draft of the same epoch.
 
-    Call this function before the signature is written or sent anywhere. Nothing is saved if there is no draft, or if
-    the draft is the coalition's first epoch, which has no predecessor. If the epoch is chosen by ballot, members may
-    sign several drafts.
+    Call this function before the signature is written or sent anywhere. Nothing is saved or refused in these cases:
+
+    - There is no draft.
+    - The draft is the coalition's first epoch.
+    - The nodes will choose the epoch in a ballot, in which case members may sign several drafts.
 
     Args:
-        drafted_now: whether the current command created the draft. If so, the draft may replace one that was created
-            earlier in this node directory. A draft from a file may not, regardless of its author.
+        drafted_now: whether the current command created the draft. Only such a draft may replace one that was created
+            earlier in this node directory. A draft that was read from a file never may, regardless of its author.
         file: the file that the signature will be written to.
 
     Returns:
         Whether the draft replaces one that was created earlier in this node directory.
 
     Raises:
-        `ConfigError`: if a different draft of the same epoch was already signed here, another member has proposed a
-            draft and therefore can't sign this one, or the entry can't be saved.
+        `ConfigError`: if a different draft of the same epoch was already signed from this node directory, if another
+            member has already proposed its own draft, or if the tracking file can't be written.
     """
     previous_epoch = decode_epoch(draft).previous if draft is not None else None
     if draft is None or previous_epoch is None or requires_ballot(draft):

@@ -1,4 +1,4 @@
-"""Warns if a single typo in an output's name makes it miss a stricter policy entry."""
+"""Warns if an output escapes a stricter policy entry only because of a single typo in the output's name."""
 
 from __future__ import annotations
 
@@ -73,9 +73,10 @@ def _build_deletion_variants(name: str) -> set[str]:
 
 
 def _is_mistyped(name: str, other: str) -> bool:
-    """Check whether two names that share a one-letter-deleted variant differ by a typo.
+    """Check whether two similar names differ by a typo rather than on purpose.
 
-    Differences in numbers or in short suffixes such as `_a` are treated as intentional.
+    The caller has already found that the names become equal if at most one letter is deleted from each. Differences in
+    numbers or in short suffixes such as `_a` are treated as intentional.
     """
     typed, intended = _normalize_name(name), _normalize_name(other)
     if typed == intended:

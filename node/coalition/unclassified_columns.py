@@ -53,10 +53,13 @@ def index_classified_columns(rules: Iterable[AssetRule]) -> dict[bytes, str]:
 def find_unclassified_columns(
     classified: Mapping[bytes, str], asset: str, columns: Sequence[str], contacts: Mapping[str, str]
 ) -> Iterator[ClassificationGap]:
-    """Yield a notice about the unclassified `columns` that look personal, or whose name another entry classifies.
+    """Yield a notice about those of an asset's unclassified columns that probably need a class.
+
+    A column is reported if its name looks personal, or if the policy classifies a column with the same name elsewhere.
 
     Args:
-        contacts: additional unclassified columns, each mapped to the kind of values that a step has seen in it.
+        contacts: additional unclassified columns to report because of their values. Each is mapped to the kind of
+            contact data, such as email addresses, that a step has seen in it.
     """
     detected = detect_personal_columns(asset, columns)
     reasons = {
@@ -84,7 +87,11 @@ def build_propagation_gap_notice(asset: str, source: str) -> ClassificationGap:
 
 
 def find_policy_classification_gaps(policy: Policy) -> Iterator[ClassificationGap]:
-    """Yield a notice for each policy entry that reclassifies a column as `plain`, and for a missing catch-all entry."""
+    """Yield a notice for each place where a policy stops column classes from propagating downstream.
+
+    This happens where an entry reclassifies a column as `plain` (not protected). It also happens if the policy has no
+    catch-all entry, so that some assets may match no entry.
+    """
     classified = index_classified_columns(policy.list_entries())
     for rule in policy.assets:
         lowered = [

@@ -28,9 +28,10 @@ _KINDS_WITH_RULES: Final = list_kinds_with_trait("has_rules")
 
 @dataclass(frozen=True, slots=True)
 class RequestWithRecords:
-    """A peer request whose attached records must be verified and stored before the request is answered.
+    """A request from another node that can be answered only after its attached records are verified and stored.
 
-    Afterward, `response` is sent. If `response` is `None`, the request is processed again.
+    Once the records are stored, the node replies with `response`. If `response` is `None`, the node handles the
+    original request again to compute a reply.
     """
 
     records: tuple[bytes, ...]
@@ -52,17 +53,22 @@ def split_into_frames(records: Iterable[bytes]) -> Iterator[tuple[bytes, ...]]:
 
 
 def are_slow_to_admit(records: Iterable[SignedRecord]) -> bool:
-    """Check whether any of the records contain rules, which take so long to verify that other calls shouldn't wait."""
+    """Check whether any of the records contain policy rules, which are slow to verify.
+
+    Callers use this to avoid making the node's other calls wait for that verification.
+    """
     return any(record.header.kind in _KINDS_WITH_RULES for record in records)
 
 
 def decode_next_batch(
     records: Sequence[bytes], position: int, known_ids: Container[object]
 ) -> tuple[list[SignedRecord], int]:
-    """Decode the next batch of records that are not in `known_ids`, and return it with the next position.
+    """Decode the next batch from a list of encoded records, and return it with the index at which to continue.
 
-    A record that contains rules ends the batch. Known records are common, because every member sends all governance
-    records, so a node receives each one several times.
+    A record that contains policy rules ends the batch, because it is slow to verify.
+
+    Records whose IDs are in `known_ids` are skipped. Such duplicates are common, because a node receives the same
+    governance records, such as credentials and policies, from every member.
 
     Raises:
         `DecodeError`: if an item is not a valid record.

@@ -1,4 +1,7 @@
-"""Issues attestation challenges to other members, and stores theirs for use in the evidence of this node's steps.
+"""Issues attestation challenges to other members, and stores the challenges that this node receives.
+
+A challenge is a member's random nonce. A step includes it in its attestation evidence to prove that the evidence wasn't
+prepared in advance.
 
 Spec: docs/spec/evidence.md section 4.
 """

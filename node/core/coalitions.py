@@ -1,10 +1,11 @@
-"""Tracks a node's cores and coalition memberships, and blocks signing after the node's disk has been reverted.
+"""Tracks the coalitions that a node belongs to, and blocks signing if its disk was reverted to an earlier state.
 
-A node has one core for each coalition. `BaseCore` is the part of a core that the other cores can see.
+For each coalition, the node has one *core*, the object that votes and manages that coalition's records. `BaseCore` is
+the part of a core that the other cores can see. All cores run in one thread. Each core has its own store, so a peer's
+request can never reach the records of another coalition.
 
-Each core has its own store, so a peer's request can never reach the records of another coalition. All cores run in one
-thread. A version that is recorded in several coalitions has the same slot in each: writer, asset, partition, and
-generation.
+An asset version can be recorded in several coalitions. Its records are matched by their *slot*, which consists of the
+writer, asset, partition, and version number.
 """
 
 from __future__ import annotations
@@ -55,10 +56,10 @@ def build_disk_reverted_error(renewal_command: str) -> RequestRefusedError:
 
 
 class BaseCore(ABC):
-    """The base class for a node's core, which manages the records of one coalition.
+    """The base class for a *core*, the part of a node that manages the records of one coalition.
 
-    The components of a core, and the node's other cores, use only this interface. `CoalitionCore` adds the state
-    machines and documents the constructor's arguments.
+    A core's own components, and the node's other cores, use only this interface. The subclass `CoalitionCore` adds the
+    state machines for voting, and documents the constructor's arguments.
     """
 
     def __init__(
@@ -178,7 +179,10 @@ def get_certificate_expiry(core: BaseCore) -> int | None:
 
 
 class CoreRegistry(Generic[C]):
-    """The cores of a node, one per coalition, starting with the core of the node's first coalition."""
+    """A node's collection of cores, the objects that each serve one coalition.
+
+    The core of the node's first coalition comes first.
+    """
 
     def __init__(self, first: C) -> None:
         self._cores = [first]
@@ -200,7 +204,10 @@ class CoreRegistry(Generic[C]):
 
     @property
     def first(self) -> C:
-        """The first coalition's core, whose store also holds data that belongs to no coalition, such as held runs."""
+        """The core (per-coalition state) of the node's first coalition.
+
+        Its store also contains data that belongs to no coalition, such as the runs that the launch gate has paused.
+        """
         return self._cores[0]
 
     @property
@@ -229,7 +236,10 @@ class CoreRegistry(Generic[C]):
         return [other for other in self._cores if other.coalition != core.coalition]
 
     def list_cores_with_replacement(self, core: C) -> list[C]:
-        """List all cores, substituting `core` (which may be a copy) for the core of the same coalition."""
+        """List the core (per-coalition state) of every coalition, using the given `core` for its own coalition.
+
+        This lets a caller that works on a copy of a core see that copy instead of the original.
+        """
         return [core if other.coalition == core.coalition else other for other in self._cores]
 
     def list_active_cores(self) -> list[C]:
@@ -287,7 +297,11 @@ class CoreRegistry(Generic[C]):
     def find_versions_in_slot(
         self, slot: VersionSlot
     ) -> list[tuple[C, VerifiedRecord[MaterializationRecord]]]:
-        """Return the materialization records of one asset version across all coalitions, each paired with its core."""
+        """Find the materialization records of one asset version in all of the node's coalitions.
+
+        `slot` identifies the version by writer, asset, partition, and version number. Each record is paired with the
+        core (per-coalition state) that contains it.
+        """
         candidates = (
             (core, core.record_set.get(i, MaterializationRecord))
             for core in self._cores
@@ -298,9 +312,10 @@ class CoreRegistry(Generic[C]):
     def find_counterpart_records(
         self, core: C, version: VerifiedRecord[MaterializationRecord]
     ) -> list[tuple[C, VerifiedRecord[MaterializationRecord]]]:
-        """Return the records of one of this organization's versions in the other coalitions that it is a member of.
+        """Given a version that this organization wrote, find the version's records in other coalitions.
 
-        Each record is paired with the core of its coalition.
+        Only the coalitions that the organization still belongs to are searched. Each record is paired with the core
+        (per-coalition state) that contains it.
         """
         slot = (
             get_version_slot(version)
@@ -316,9 +331,9 @@ class CoreRegistry(Generic[C]):
 
 
 def _iter_stored_commits(store: Store, epoch: bytes) -> Iterator[SignedRecord]:
-    """Yield all stored ballot commits for an epoch.
+    """Yield all stored `commit` records for an epoch, which are the members' final votes to adopt it.
 
-    The query is paginated, because a member may have signed more commits than one query returns.
+    The query is paginated, because a member may have signed more of these records than one query returns.
     """
     page = store.find_by_subject(epoch, "commit")
     while page:

@@ -1,4 +1,4 @@
-"""Stores and reads the file lists from which each asset's code digest is computed.
+"""Stores and reads the lists of source files from which each asset's code digest is computed.
 
 The lists are never sent outside the node.
 """
@@ -26,7 +26,10 @@ Previews submit many versions, so the versions that have a review or authorship 
 
 
 def index_file_lists(sources: SourceManifest) -> dict[str, FileListsByDigest]:
-    """Return each asset's source file lists, keyed by list digest, from a request whose digests were checked."""
+    """Return the lists of source files that make up each asset's code, keyed by asset and then by list digest.
+
+    The lists come from a request's source manifest, whose digests the caller must already have validated.
+    """
 
     @cache
     def compute_list_digest(position: int) -> str:
@@ -41,9 +44,11 @@ def index_file_lists(sources: SourceManifest) -> dict[str, FileListsByDigest]:
 
 
 def store_file_lists(core: BaseCore, sources: SourceManifest, assets: Mapping[str, str]) -> None:
-    """Store the file lists of any source code versions that the node has not seen before.
+    """Store the lists of source files for each version of an asset's code that the node has not seen before.
 
-    `assets` maps each asset name in the request that should be stored to the asset's full ID.
+    Args:
+        sources: the source manifest from a request, which contains the lists.
+        assets: the assets whose lists to store. Each name, as spelled in the manifest, maps to the asset's full ID.
     """
     store, digests = core.store, sources.compute_digests(assets)
     new = [

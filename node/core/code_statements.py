@@ -1,10 +1,13 @@
-"""Finds signed statements about code (reviews and authorship) in the store, and sends them to other members.
+"""Finds signed code reviews and declarations of authorship in the store, and sends them to other members.
 
-The records contain only digests. The file lists come from this node's own steps and reviewers, and are never sent
-outside the node.
+These records are called *code statements*. They identify code only by its digest. The lists of source files behind the
+digests come from this node's own steps and reviewers, and are never sent outside the node.
 
-Statements are not in the governance log, so peers don't pull them. The node sends them when they are signed, when a
-member connects, and when it defers a vote request that lacks a review.
+Code statements are not among the records that other nodes pull regularly, so the node sends them at these times:
+
+- When a statement is signed.
+- When a member connects.
+- When the node votes to defer a step for lack of a review.
 
 Spec: docs/spec/reviews.md.
 """
@@ -35,10 +38,10 @@ def index_code_statement(core: BaseCore, record: AnyRecord) -> None:
 
 
 def _build_statement_index_key(assets: str) -> bytes:
-    """Build the store key under which the code statements for an asset pattern are indexed.
+    """Build the key under which the store indexes the code reviews and authorship records for an asset pattern.
 
-    The key is longer than any subject in a record header, so that an audit report doesn't mistake it for tampering
-    with the store.
+    The same index also contains the IDs that record headers refer to (their *subjects*). This key is deliberately
+    longer than any subject, so that an audit report doesn't mistake it for tampering with the store.
     """
     return b"code" + sha256(f"statements about code {assets}".encode())
 
@@ -80,9 +83,10 @@ def send_code_statements(core: BaseCore, records: Iterable[AnyRecord], members: 
 def send_missing_code_statements(
     core: BaseCore, vote: SignedRecord, attached: Iterable[SignedRecord]
 ) -> None:
-    """Send the requester the code reviews that it did not attach, if this node's vote says that a review is needed.
+    """If this node's vote on an intent requires a code review, send the requester the reviews that it may lack.
 
-    Authorship statements about the same code are sent too.
+    These are the reviews of the intent's code that were not attached to the vote request. Declarations of authorship
+    for the same code are sent too.
     """
     if CODE_REVIEW.encode() in (vote.body_bytes or b""):
         attached_ids = {record.id for record in attached}

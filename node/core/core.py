@@ -1,9 +1,11 @@
-"""Defines `CoalitionCore`, which runs the voter and requester, stores records and epochs, and resumes intents.
+"""Defines `CoalitionCore`, the part of a node that votes, requests votes, and stores records for one coalition.
 
-The core runs in one thread and handles one call at a time.
+This object, called the *core*, also stores epochs and resumes undecided intents. It runs in one thread and handles one
+call at a time.
 
-No call waits for the network. Messages to peers are added to the outbox, which the service empties after every call.
-The records that the state machines produce are stored before their messages are added to the outbox.
+No call waits for the network. Instead, the core queues its messages to other nodes in an *outbox*, and
+`CoalitionService` sends them after every call. Any records that a call produces are stored before the related messages
+are queued.
 """
 
 from __future__ import annotations
@@ -139,9 +141,10 @@ class RecentChallenges:
 
 @dataclass(frozen=True, slots=True)
 class CoreCallbacks:
-    """The functions that a core calls for anything that needs the node directory or an access check.
+    """The callbacks through which a `CoalitionCore` reads the node directory and runs access checks.
 
-    Those parts of the node import the core, so the core cannot import them. `comity.node.startup` passes them in.
+    The modules that implement these functions import the core, so the core cannot import them. `comity.node.startup`
+    passes the functions in instead.
 
     Attributes:
         read_audit_mode: returns the assets that are in audit mode. The setting can change at any time.
@@ -162,11 +165,11 @@ class CoalitionCore(BaseCore):
     """The part of a node that serves one coalition by voting, requesting votes, and storing records.
 
     Args:
-        store: the node's store. Its governance records are loaded immediately.
-        engines: the evaluation engines that this node can use, keyed by ID.
+        store: the node's store. Its governance records, such as policies and credentials, are loaded immediately.
+        engines: the versions of Comity's evaluation logic that this node supports, keyed by engine ID.
         epochs: the initial chain of epochs, from the coalition file and the store.
-        catches_up: whether the node votes only after it has caught up on other members' records. This is the case for a
-            node that runs a service.
+        catches_up: whether the node must fetch the other members' latest records before it votes. This is true when the
+            node runs as a network service.
     """
 
     def __init__(
@@ -314,7 +317,10 @@ class CoalitionCore(BaseCore):
 
     @property
     def has_work(self) -> bool:
-        """Whether a call to another of this node's cores has left work here for `drain_outbox` to process."""
+        """Whether this coalition has queued messages or versions to recheck, which `drain_outbox` would process.
+
+        A call that was made for another of the node's coalitions can leave such work behind.
+        """
         return bool(self.outbox or self.versions_to_recheck)
 
     def drain_outbox(self) -> list[Outgoing]:
@@ -332,11 +338,13 @@ class CoalitionCore(BaseCore):
         return outgoing
 
     def _publish_pending_records(self) -> None:
-        """Publish the records that the node has become obliged to sign since the last call.
+        """Sign and publish the records that have become due since the last call.
 
-        - Proofs of newly found contradictions.
-        - Acknowledgments of revocations. The revocations were written to disk by the call that admitted them. If a
-          peer's records are admitted in batches, a single acknowledgment after the last batch covers all of them.
+        There are three kinds:
+
+        - Proofs that a member has signed two contradictory records.
+        - Acknowledgments of revocations that the node has received and already written to disk. If a peer's records are
+          stored in batches, one acknowledgment after the last batch covers all batches.
         - Records about invalidated versions, a few at a time.
         """
         signing_identity, now = self.identity.signing_identity, self.clock.now()
@@ -411,7 +419,10 @@ class CoalitionCore(BaseCore):
         return response
 
     def receive_vote_response(self, member: str, vote_request: bytes, payload: bytes) -> None:
-        """Pass a peer's vote to the requester state machine, treating any other response as an abstention."""
+        """Handle a member's response to a vote request, treating anything other than a vote as an abstention.
+
+        The result is passed to the state machine that collects the votes on this node's intents.
+        """
         try:
             response = decode_response(payload)
             vote = decode_record(response.vote) if isinstance(response, VoteFrame) else None
@@ -459,7 +470,7 @@ class CoalitionCore(BaseCore):
         return governance.rule_explanations if governance is not None else {}
 
     def notify_requester_of_new_records(self) -> None:
-        """Have the requester state machine recheck deferred intents, if records have arrived since the last call."""
+        """Recheck this node's deferred intents, if any records have arrived since the last call."""
         if self._has_unannounced_records:
             self._has_unannounced_records = False
             self.dispatch_requester_event(UpdatesArrived())
@@ -479,7 +490,8 @@ class CoalitionCore(BaseCore):
         Deferred intents are rechecked when the epoch starts.
 
         Args:
-            commits: commits from the ballot that chose the epoch, in addition to those that the node already has.
+            commits: the members' final votes for this epoch, if it was chosen by ballot. They are combined with the
+                votes that the node already has.
 
         Raises:
             `VerificationError`, `DecodeError`: if the record is not the next epoch.
@@ -521,11 +533,11 @@ class CoalitionCore(BaseCore):
         notify: bool = True,
         durable: bool = False,
     ) -> AdmissionResult:
-        """Verify and store records, update the latest version of each affected partition, and recheck deferred intents.
+        """Verify and store records, update the affected partitions' latest versions, and recheck deferred intents.
 
         Args:
-            durable: whether the records must be on disk when this method returns. Adverse records, such as revocations,
-                always are.
+            durable: whether the records must be on disk when this method returns. Revocations and other records that
+                count against an earlier record are always written to disk immediately.
             notify: whether to recheck deferred intents immediately. Otherwise, `notify_requester_of_new_records` does
                 so later.
         """
@@ -570,10 +582,11 @@ class CoalitionCore(BaseCore):
         ]
 
     def _index_records(self, records: Iterable[AnyRecord]) -> None:
-        """Index records in the store, so that a later process can look them up.
+        """Index records in the store, so that the node can still look them up after a restart.
 
-        Materialization records are indexed by their slot and their cross-coalition inputs, and intents by their launch
-        ticket.
+        - A materialization record is indexed by the combination of its writer, asset, partition, and version number. It
+          is also indexed by each of its inputs from other coalitions.
+        - An intent is indexed by its launch ticket.
         """
         for record in records:
             index_code_statement(self, record)
@@ -610,7 +623,10 @@ class CoalitionCore(BaseCore):
     # Intents
 
     def submit_intent(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **options: Any) -> None:
-        """Start requesting votes on one of this node's intents. `options` are passed to `IntentFiled`."""
+        """Start requesting votes on one of this node's intents.
+
+        Any keyword arguments become fields of the `IntentFiled` event that starts the voting.
+        """
         if len(intent.body_bytes or b"") > LARGE_INTENT_BYTES:
             # Reading thousands of inputs from the store takes seconds, and members vote on a request for only half a
             # minute. The inputs are therefore read before the vote request gets its timestamp.
@@ -620,10 +636,10 @@ class CoalitionCore(BaseCore):
             self.outbox.append(VouchersNeeded())
 
     def _store_requester_records(self, records: Iterable[SignedRecord]) -> bool:
-        """Store the requester state machine's records, and return whether all of them may be used.
+        """Store the records produced while collecting votes on an intent, and return whether all are usable.
 
         This node's own records go into its logs, and other members' votes are stored outside the logs. A vote request
-        may not be used if the store already has a different one for the same intent and time `t`.
+        is unusable if the store already has a different request with the same intent and timestamp.
         """
         usable = True
         own: list[SignedRecord] = []
@@ -691,10 +707,10 @@ class CoalitionCore(BaseCore):
         return dict(sorted(counts.items()))
 
     def resume_intents(self) -> int:
-        """Resume the intents that earlier processes of this node left undecided, and return how many there are.
+        """Resume the intents that were still undecided when this node last stopped, and return how many there are.
 
-        This also sets `waiting_at_startup` to the intents that are waiting for something at this point. That set
-        doesn't change afterward.
+        This method also takes a snapshot of the intents that are waiting, for example because they were deferred. The
+        snapshot is stored in `waiting_at_startup` and is never updated.
         """
         waiting_rows = self.store.list_intents(status=WAITING_STATUSES, limit=UNDECIDED_INTENTS_MAX)
         self.waiting_at_startup = frozenset(row.intent for row in waiting_rows)
@@ -724,7 +740,10 @@ class CoalitionCore(BaseCore):
         self.dispatch_requester_event(UpdatesArrived(members))
 
     def dispatch_requester_event(self, event: Event) -> None:
-        """Pass an event to the requester state machine and apply its effects, adding any messages to the outbox."""
+        """Pass an event to the state machine that collects votes on this node's intents, and act on its output.
+
+        Any resulting messages to other nodes are queued in the outbox, to be sent after the call.
+        """
         # If the disk was reverted, only resumed intents are accepted. They are merely kept in memory, so that they can
         # report why they are waiting.
         if self.is_disk_reverted and not (isinstance(event, IntentFiled) and event.request_count):
@@ -761,9 +780,10 @@ class CoalitionCore(BaseCore):
 def _sign_contradiction_proofs(
     record_set: RecordSet, signing_identity: SigningIdentity, now: int
 ) -> list[SignedRecord]:
-    """Sign and log a proof for each pair of contradictory records that was found since the last call.
+    """Sign a proof of misbehavior for each newly found case of a member signing two contradictory records.
 
-    Contradictions by this node's own organization are logged without a proof.
+    Each case is also written to the application log. If the member is this node's own organization, the case is logged,
+    but no proof is signed.
     """
     proofs: list[SignedRecord] = []
     for contradiction in prove_contradictions(record_set, signing_identity, now):

@@ -62,9 +62,10 @@ def list_valid_node_certificates(core: CoalitionCore, node: str) -> list[NodeCer
 def list_log_fork_proofs(
     core: CoalitionCore,
 ) -> list[tuple[VerifiedRecord[MisbehaviorProof], SignedCheckpoint]]:
-    """List the valid proofs that a log in this coalition has two conflicting histories.
+    """List the valid proofs that a node's log in this coalition has two conflicting histories.
 
-    Each proof is paired with the first of its checkpoints.
+    A proof consists of two conflicting checkpoints. Each proof is returned together with the first of those
+    checkpoints.
     """
     proofs = core.record_set.list_by_type(MisbehaviorProof)
     certificates = list_node_certificates(core) if proofs else []
@@ -90,7 +91,10 @@ def list_cosigned_notes(core: CoalitionCore) -> tuple[bytes, ...]:
 
 
 def handle_cosign_request(core: CoalitionCore, frame: CosignFrame, peer: str) -> CosignatureFrame:
-    """Cosign a peer's checkpoint if it extends the previous one, and report which of its checkpoints this node has.
+    """Act as a witness for another node by cosigning the new checkpoint of that node's log.
+
+    The checkpoint is cosigned only if it extends the previous one. The response also lists the other node's checkpoints
+    that this node has stored.
 
     Raises:
         `DecodeError`: if the request is malformed.
@@ -119,9 +123,10 @@ def handle_cosign_request(core: CoalitionCore, frame: CosignFrame, peer: str) ->
 def _find_last_cosigned_checkpoint(
     core: CoalitionCore, new: SignedCheckpoint, certificates: Sequence[NodeCertificate]
 ) -> SignedCheckpoint | None:
-    """Return the latest checkpoint that this node has cosigned for the same log as `new`, or `None`.
+    """Given a new checkpoint, return the latest checkpoint that this node has cosigned for the same log, or `None`.
 
-    All nodes of the log's member are searched, because a member can give its key to a second node.
+    The search covers the checkpoints from every node of the member that owns the log, because a member can copy a
+    node's key to a second node.
     """
     nodes = {
         other.node
@@ -166,10 +171,9 @@ def _cosign_checkpoint(
 
 
 def _publish_log_fork_proofs(core: CoalitionCore, misbehaviours: Iterable[MisbehaviorProof | None]) -> None:
-    """Publish proofs that a log has two conflicting histories, at most one per signing key.
+    """Publish proofs that a node's log has two conflicting histories, at most one for each key that signs a log.
 
-    Only proofs that readers will accept are published. Proofs about the logs of other coalitions are not published in
-    this coalition.
+    A proof is skipped if it fails verification, or if the log belongs to another coalition.
     """
     proofs = list(filter(None, misbehaviours))
     proved = {signed.certificate.key for _, signed in (list_log_fork_proofs(core) if proofs else ())}

@@ -1,7 +1,7 @@
-"""Finds a step's intents across all of a node's coalitions, and their inputs from other coalitions.
+"""Finds a step's intents in all of a node's coalitions, and the inputs that come from another coalition.
 
-An intent refers to cross-coalition inputs by an *origin*, an opaque ID that only the writer's node can resolve to
-versions.
+An intent refers to an input from another coalition by its *origin*, an opaque ID. Only the writer's node can resolve an
+origin to asset versions.
 
 Spec: docs/spec/crossing.md sections 2 and 3.
 """
@@ -42,9 +42,10 @@ def list_linked_intents(core: C, intent: bytes) -> list[tuple[C, bytes]]:
 
 
 def get_crossing_slots(core: BaseCore, intent: bytes) -> dict[bytes, list[VersionSlot]]:
-    """Return the version slots of the cross-coalition inputs of one of this node's intents, keyed by origin.
+    """Return the asset versions that one of this node's intents reads from other coalitions.
 
-    An origin is the opaque ID by which the intent refers to such an input.
+    Each version is given as a *slot*: its writer, asset, partition, and version number. The slots are keyed by
+    *origin*, the opaque ID by which the intent refers to the input.
     """
     intent_record = core.record_set.get(intent, Intent)
     if intent_record is None or not any(group.crossings for group in intent_record.body.classes):
@@ -63,9 +64,10 @@ def _get_crossing_origins(core: BaseCore, version: VerifiedRecord[Materializatio
 def iter_cross_coalition_inputs(
     core: BaseCore, version: VerifiedRecord[MaterializationRecord]
 ) -> Iterator[tuple[bytes, VersionSlot]]:
-    """Yield `(origin, slot)` for each input from another coalition to one of this organization's versions.
+    """Yield `(origin, slot)` for each input that a version of this organization read from another coalition.
 
-    The origin is the opaque ID by which the version's intent refers to the input.
+    The origin is the opaque ID by which the version's intent refers to the input. The slot is the input's writer,
+    asset, partition, and version number.
     """
     origins = _get_crossing_origins(core, version)
     if origins:
@@ -74,10 +76,14 @@ def iter_cross_coalition_inputs(
 
 
 def find_lost_origin(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bytes | None:
-    """Return the origin ID of a version's cross-coalition inputs, if a restore or pruning has lost track of them.
+    """Detect whether the node has lost track of the inputs that a version read from other coalitions.
 
-    Only this organization's versions are checked. Returns `None` if nothing was lost, and empty bytes if there are
-    several origins or the intent itself is gone.
+    The version's intent refers to such inputs by an opaque ID, called an *origin*. Restoring a backup or pruning the
+    store can lose the mapping from origins to input versions. Only this organization's versions are checked.
+
+    Returns:
+        `None` if nothing was lost, and otherwise the origin that can no longer be resolved. The result is empty bytes
+            if there are several such origins, or if the intent itself is gone.
     """
     if version.member == core.identity.member and core.record_set.get(version.body.intent) is None:
         return b""
@@ -88,9 +94,10 @@ def find_lost_origin(core: BaseCore, version: VerifiedRecord[MaterializationReco
 
 
 def find_retained_rows_source(core: BaseCore, version: VerifiedRecord[MaterializationRecord]) -> bytes | None:
-    """Return the ID of the previous version of a table if `version` may still contain its rows, or `None`.
+    """Return the ID of a table's previous version, if rows from that version may remain in the new `version`.
 
-    This applies only to this organization's versions, and only if a filter list was applied to their data.
+    The result is `None` if no rows can remain, if another organization wrote `version`, or if no filter list was
+    applied to its data.
     """
     may_keep = version.member == core.identity.member and version.body.content.media_type.endswith(
         OLDER_ROWS_SUFFIX
@@ -104,5 +111,5 @@ def find_retained_rows_source(core: BaseCore, version: VerifiedRecord[Materializ
 
 
 def compute_crossing_key(coalition: bytes, slot: VersionSlot) -> bytes:
-    """Compute the key that represents another coalition's version as an input in the store of `coalition`."""
+    """Compute the key under which one coalition's store indexes an input version from another coalition."""
     return sha256(encode([coalition, sha256(encode(list(slot)))]))
