@@ -66,9 +66,12 @@ log = structlog.get_logger("comity.node")
 class NodeDirectoryContents:
     """Everything that a node loads from its node directory for one coalition. The `repr` omits the secrets.
 
+    The instance for the node's first coalition also describes the others, in `other_coalitions` and `unreadable`. Those
+    two fields are empty in every other instance.
+
     Attributes:
-        other_coalitions: The contents for each of the node's other coalitions. Set only on the first coalition.
-        unreadable: The coalitions whose files cannot be read, each with its error. Set only on the first coalition.
+        other_coalitions: One instance for each of the node's other coalitions.
+        unreadable: The coalitions whose files cannot be read, each with its error.
         allow_expired_certificate: Whether to open the coalition even if the node's certificate for it has expired.
         is_for_command: Whether a command is opening the store of a stopped node, in which case no intents are resumed.
         is_former_coalition: Whether the organization no longer participates in this coalition but still participates in
@@ -188,7 +191,9 @@ def open_cores(
     directory: NodeDirectoryContents,
     failed: Mapping[NodeDirectory, str],
 ) -> tuple[list[tuple[NodeDirectoryContents, CoalitionCore]], dict[NodeDirectory, str]]:
-    """Open every coalition in a node directory, and return the opened cores and the reason for each failure.
+    """Open every coalition in a node directory, and return their cores and the reason for each failure.
+
+    A core is the part of the node that serves one coalition.
 
     Args:
         failed: The coalitions that must not be opened, each with the reason.
@@ -245,9 +250,10 @@ def describe_coalition_error(error: BaseException) -> str:
 
 
 class _NodeDirectoryCore(InstrumentedCore):
-    """A coalition core that keeps the node directory's list of the coalition's covered assets up to date.
+    """A core (the part of a node that serves one coalition) that also maintains a file of covered assets.
 
-    Whenever the core accepts a version that this organization wrote, it adds that version's asset to the list.
+    The file is in the node directory, and lists the assets that the coalition covers. Whenever the core accepts a
+    version that this organization wrote, the version's asset is added to the file.
     """
 
     covered_assets_tracker: CoverageFileUpdater | None = None
@@ -412,7 +418,8 @@ def _build_callbacks(home: NodeDirectory) -> CoreCallbacks:
 def _has_stopped_signing(directory: NodeDirectoryContents, own_log: NodeLog, key: bytes) -> bool:
     """Check whether the node's key must no longer sign, because the disk was reverted to an earlier state.
 
-    If the key is a replacement for a key that had to stop signing, the replacement is recorded as a restore.
+    The operator recovers from such a revert by replacing the key. If `key` is such a replacement, this function also
+    records the revert as a restore.
     """
     # The key renewal command records the restore too, but it may have been interrupted or may have run before a witness
     # responded.

@@ -49,9 +49,10 @@ def load_member_records(signing: SigningContext, kind: str, member: str) -> list
 
 
 def find_counterpart_records(signing: SigningContext, record: SignedRecord) -> list[SignedRecord]:
-    """Find the credentials or node certificates that correspond to `record` in the node's other coalitions.
+    """Find the counterparts of `record`, a credential or node certificate, in the node's other coalitions.
 
-    A corresponding record has the same holder, key, and first environment, and has neither expired nor been revoked.
+    A counterpart has the same holder and the same key as `record`, and lists the same environment first. Expired and
+    revoked counterparts are left out.
     """
     if not signing.home.has_multiple_coalitions:
         return []
@@ -76,14 +77,14 @@ def find_counterpart_records(signing: SigningContext, record: SignedRecord) -> l
 
 
 def find_linked_renewals(signing: SigningContext, record: SignedRecord) -> list[SignedRecord]:
-    """Find the unexpired, unrevoked credentials that `comity renew` has linked to the credential `record`.
+    """Find the credentials that are linked to the credential `record` through `comity renew`.
 
-    Linked credentials have the same key and terms, and the renewal lists the earlier credential in its header's
-    `subject`. The `previous` field alone is not a link, because a program may reissue a credential and then revoke one
-    of the two.
+    Two credentials are linked if they have the same key and terms, and the newer one lists the older one in its
+    header's `subject` field. A reference in the `previous` field alone is not a link, because a program may reissue a
+    credential and then revoke one of the two.
 
-    For an automation credential, later renewals are excluded, because an automated job switches to its new credential
-    by having the old one revoked.
+    Expired and revoked credentials are left out. If `record` belongs to an automated job, the credentials that renew
+    `record` are left out too, because a job switches to its new credential by having the old one revoked.
     """
     if record.header.kind != "credential":
         return []
@@ -129,8 +130,8 @@ def _is_unexpired(record: SignedRecord) -> bool:
 def load_credentials_for_run(signing: SigningContext, files_or_ids: str) -> list[SignedRecord]:
     """Load a credential for each coalition that may vote on a run.
 
-    The result contains the specified credentials and, for each other coalition, the newest credential with the same
-    holder and key as the first one specified.
+    The credentials in `files_or_ids` are always loaded. For a coalition that none of them belongs to, this function
+    looks for credentials with the same holder and key as the first entry of `files_or_ids`, and picks the newest.
 
     Args:
         files_or_ids: a credential file or ID, or a comma-separated list of them.
@@ -147,10 +148,12 @@ def load_credentials_for_run(signing: SigningContext, files_or_ids: str) -> list
 
 
 def switch_credential(holder: SigningIdentity, credential: SignedRecord) -> SigningIdentity:
-    """Return a signing identity that uses the same key as `holder`, under its credential in another coalition.
+    """Return a copy of the signing identity `holder` that acts under `credential`, in another coalition.
+
+    The copy signs with the same key as `holder`.
 
     Raises:
-        ConfigError: if the credential was issued for a different key.
+        ConfigError: if `credential` was issued for a different key.
     """
     body = decode_credential_body(credential)
     if body.key != holder.signer.public_key:

@@ -1,7 +1,8 @@
-"""Signs credentials and revocations for `comity credential issue` and `revoke`, and awaits acknowledgments.
+"""Signs credentials and revocations for `comity credential issue` and `comity credential revoke`.
 
-Names are qualified with the member's domain. A delegated credential is signed by the delegator, and can't allow more
-than the delegator's own credential. Every other credential is signed by the organization.
+It also waits for members to acknowledge a revocation. Names in a credential are qualified with the member's domain. A
+delegated credential is signed by the delegator, and can't allow more than the delegator's own credential. Every other
+credential is signed by the organization.
 """
 
 from __future__ import annotations
@@ -86,7 +87,7 @@ class CredentialOptions:
 
 
 def generate_sequence_number() -> int:
-    """Generate a sequence number for a named record from the clock, so that it exceeds all earlier numbers."""
+    """Generate a record's sequence number from the clock, so that it exceeds those of earlier records."""
     return time.time_ns() // 1_000
 
 
@@ -186,7 +187,8 @@ def build_credential_patterns(
 ) -> list[str]:
     """Build a credential's asset patterns from the patterns that its holder may read and may write.
 
-    Read access to an asset is expressed as a pattern for the member's extracts of that asset.
+    Write patterns are used as they are. Each read pattern is converted to a pattern for extracts, the restricted copies
+    of tables that an agent queries.
 
     Raises:
         ConfigError: if a write pattern already covers all extracts, so that `read_patterns` would restrict nothing.

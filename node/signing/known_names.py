@@ -59,7 +59,9 @@ class KnownNames:
     def list_asset_warnings(
         self, patterns: Iterable[str], where: str = "any active policy", *, near_only: bool = False
     ) -> list[str]:
-        """Return a warning for each fully qualified asset pattern that has an unknown member or that no policy covers.
+        """Warn about asset patterns that specify an unknown member, or that no policy covers.
+
+        The patterns must be fully qualified. The warnings are returned as a list.
 
         Args:
             near_only: if true, warn about an uncovered asset only when a policy lists an asset with a similar name.
@@ -125,10 +127,10 @@ def load_known_names(signing: SigningContext) -> KnownNames | None:
 
 
 def list_requested_purpose_warnings(signing: SigningContext, purpose: str) -> list[str]:
-    """Return a warning if no active policy or credential mentions the purpose given for a request.
+    """Return a warning if a request specifies a purpose that no active policy or credential mentions.
 
-    If the policies and credentials mention no purposes at all, rules don't depend on the purpose, so there is no
-    warning.
+    There is no warning if the policies and credentials mention no purposes at all, because the rules then don't depend
+    on the purpose.
     """
     known = load_known_names(signing)
     names = set(known.purposes) if known is not None else set[str]()

@@ -47,7 +47,10 @@ def sign_transition(
     days: int,
     to: bytes | None = None,
 ) -> SignedRecord:
-    """Sign an owner's transition, which releases an asset or allows a trust downgrade or a cross-coalition transfer.
+    """Sign a transition, in which an owner relaxes its control over outputs derived from its data.
+
+    A transition waives the owner's right to consent, allows a lower trust tier, or allows a transfer to another
+    coalition.
 
     Raises:
         ConfigError: if `asset` is not a valid pattern.
@@ -102,7 +105,8 @@ def lint_owner_rules(signing: SigningContext, rules: Path | None) -> list[str]:
     """Check an owner's rules against the active taxonomy, policies, and members, and return the warnings.
 
     Raises:
-        ConfigError: if the rules can't be read or require a newer edition, or the node doesn't belong to a coalition.
+        ConfigError: if the rules can't be read, if they need a newer policy engine than the coalition uses, or if the
+            node doesn't belong to a coalition.
     """
     if rules is None:
         return []

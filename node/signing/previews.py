@@ -64,7 +64,9 @@ class PassedPreview:
 
 
 def require_preview_passed(signing: SigningContext, realm: str) -> PassedPreview:
-    """Check that the latest code in a preview ran successfully, and return its versions and measurements.
+    """Check that a preview's latest code ran successfully, and return what the runs produced.
+
+    The result contains the asset versions that the code wrote, and the hashes of the code and its installed packages.
 
     Raises:
         ConfigError: if nothing was materialized, something is missing, or a version was invalidated. The message lists

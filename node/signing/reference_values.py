@@ -1,4 +1,7 @@
-"""Signs the records for `comity reference publish` and `endorse`: approved code and machines, and vendor files."""
+"""Signs the records for `comity reference publish` and `comity reference endorse`.
+
+`publish` lists approved code and machines. `endorse` distributes a hardware vendor's file, such as a certificate.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +31,8 @@ from comity.protocol.serialization.identifiers import Digest
 def list_publisher_warnings(signing: SigningContext, member: str, kind: str | None = None) -> list[str]:
     """Return the warnings to show to a member who publishes reference values.
 
-    If the coalition doesn't list the member as a publisher, the warning says so. Otherwise, the warnings describe what
-    the platform measurements of the hardware type `kind` don't cover.
+    If the coalition doesn't list the member as a publisher, the only warning says so. Otherwise, the warnings describe
+    what the hardware's measurements of a machine don't cover. `kind` specifies the type of hardware.
 
     Raises:
         ConfigError: if the node doesn't belong to a coalition.

@@ -30,10 +30,13 @@ EMPTY_CODE_DIGEST: Final = sha256(b"").hex()
 class StepOptions:
     """The command-line options that describe a step. An asset may include a partition, as in `orders@2026-01-01`.
 
+    `reversible` and `isolates` describe the store that the outputs are written to. If either is `None`, an output that
+    comes from the `--step` file keeps the value in that file. An output that comes from an option is assumed to be in a
+    versioned store, for which both are true.
+
     Attributes:
-        reversible, isolates: the capabilities of the outputs' store (see `OutputSpec`). If `None`, outputs from the
-            step file keep their own values, and outputs from an option are assumed to be in a versioned store, which
-            has both capabilities.
+        reversible: whether a write can be undone.
+        isolates: whether the store can hide a result from the asset's readers (see `OutputSpec`).
     """
 
     assets: tuple[str, ...] = ()

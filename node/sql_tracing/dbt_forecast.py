@@ -84,7 +84,11 @@ def _quote_identifier(name: str) -> str:
 
 
 def compute_transitive_sources(queries: Sequence[Mapping[str, frozenset[str]]]) -> dict[str, list[str]]:
-    """Map each column to the differently named columns that it derives from, across queries that read each other."""
+    """Map each column to all the columns that it derives from, following a chain of queries.
+
+    Each entry of `queries` maps one query's result columns to their direct source columns. The queries may read each
+    other's results. A column's own name is left out of its sources.
+    """
     sources: dict[str, list[str]] = {}
     for name in {name for query in queries for name in query}:
         reached = {(name, -1)}

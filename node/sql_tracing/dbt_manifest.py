@@ -137,11 +137,11 @@ class DbtColumns:
     """The classes and lineage of one table's columns, according to the dbt project.
 
     Attributes:
-        classes: the class that each column's `meta` assigns to it.
-        sources: for each column, the lowercase names of the differently named columns that it is derived from, or
-            `ALL_COLUMNS`.
+        classes: the class of each column, as assigned in the column's `meta`.
+        sources: for each column, the lowercase names of the columns that it is derived from, other than its own name.
+            `ALL_COLUMNS` means that it may be derived from any column.
         complete: whether the sources of all columns could be determined.
-        is_checked: whether the sources are traced again before dbt builds the table, which is possible only for SQL.
+        is_checked: whether Comity traces the lineage again before dbt builds the table. Only SQL can be traced.
     """
 
     classes: Mapping[str, str]
@@ -240,9 +240,9 @@ def may_retain_older_rows(manifest: Mapping[str, Any], unique_id: str) -> bool:
 
 
 def get_dbt_subject_column(manifest: Mapping[str, Any], unique_id: str) -> object:
-    """Return the data subject column that a dbt model's `meta.comity` declares, or `None` if there is none.
+    """Return the column that a dbt model's `meta.comity` declares as identifying people, or `None`.
 
-    Comity refuses to run a model that declares this column.
+    This is the `subject` setting. Comity refuses to run a dbt model that has this setting.
     """
     raw: Any = manifest["nodes"].get(unique_id) or {}
     meta: Any = raw.get("config", {}).get("meta") or raw.get("meta") or {}

@@ -1,8 +1,8 @@
 """Rewrites the stars, UNPIVOTs, unions, aliases, and lambdas in a query before sqlglot traces its columns.
 
-After the rewrite, the lineage that sqlglot finds either matches the database's behavior or ends at an unknown column.
-The rewritten query is only traced, never run. `make_unknown_column()` is inserted wherever a value may come from
-anywhere in the query.
+The rewrite keeps sqlglot from reporting lineage that differs from the database's behavior. Wherever a value may come
+from anywhere in the query, a placeholder from `make_unknown_column()` is inserted, so that the trace ends at an unknown
+column. The rewritten query is only traced, never run.
 """
 
 from __future__ import annotations
@@ -53,7 +53,11 @@ def _add_sources(item: Any, extra_sources: Iterable[Any]) -> None:
 
 
 def simplify_query(tree: Any, dialect: str) -> Any:
-    """Lowercase a query's identifiers, drop the clauses that contribute no values, and name every result column."""
+    """Simplify a query for lineage tracing.
+
+    This lowercases identifiers and gives every result column a name. It also drops clauses such as WHERE and ORDER BY,
+    whose values don't end up in the result.
+    """
     for name in tree.find_all(exp.Identifier):
         name.meta[PLACEHOLDER_PREFIX] = name.name
         name.set("this", name.name.lower())
@@ -157,13 +161,16 @@ def _replace_unpivot(tree: Any, pivot: Any) -> Any:
 
 
 def rewrite_before_qualifying(tree: Any, dialect: str, columns: Container[str]) -> None:
-    """Mark the expressions that sqlglot would resolve differently from the database, before it qualifies columns.
+    """Rewrite a query so that sqlglot doesn't trace an expression differently from how the database reads it.
+
+    This runs before sqlglot qualifies each column with its table. It adds a reference to the column that such an
+    expression really reads, or a placeholder if that column is unknown.
 
     Args:
         columns: the column names of all tables in the query.
 
     Raises:
-        AmbiguousLineageError: if one of these expressions affects more than a single result column.
+        AmbiguousLineageError: if such an expression affects more than one result column.
     """
     if tree.find(exp.Pivot, exp.Describe, exp.Summarize) or not isinstance(tree, exp.Query):
         raise AmbiguousLineageError
@@ -322,7 +329,11 @@ def _resolve_lateral_aliases(select: Any, unique_aliases: Container[str]) -> Non
 
 
 def _mark_shadowed_columns(select: Any, dialect: str) -> None:
-    """Add extra sources to each column of a subquery whose name could refer to another of its columns."""
+    """Widen the lineage of a subquery's columns wherever a column name may be ambiguous.
+
+    A column with a duplicate name is marked as having unknown sources. An expression such as `unnest` may expand to
+    columns of any name, so its source columns are also added to the columns that follow it.
+    """
     repeated = {
         strip_duplicate_suffix(name)
         for name, count in Counter[str](select.named_selects).items()

@@ -1,8 +1,11 @@
-"""Traces the fields of a whole-row struct in DuckDB, as in `unnest(arg_max(c, updated_at))`.
+"""Traces column lineage through DuckDB structs that contain a whole row, as in `unnest(arg_max(c, updated_at))`.
 
-sqlglot sees such a struct as one value, so every field would inherit the classes of every column. This module replaces
-each access to a field with an access to the original column. The rewritten query is only traced, never run. Wherever a
-name could mean something else, the query is left unchanged and keeps its conservative lineage.
+sqlglot sees such a struct as one value, so every field would inherit the classes of every column in the row. This
+module replaces each access to a field with an access to the original column. The rewritten query is only traced, never
+run.
+
+If a name in the query is ambiguous, the access is not rewritten, so each field still counts as derived from the whole
+row.
 """
 
 from __future__ import annotations
@@ -19,7 +22,10 @@ _ROW_AGGREGATES: Final = (exp.ArgMax, exp.ArgMin, exp.First, exp.Last, exp.AnyVa
 
 
 def expand_row_structs(tree: Any, table_columns: Container[str]) -> bool:
-    """Rewrite the accesses to whole-row structs in a simplified query, and return whether there were any."""
+    """Replace reads from structs that contain a whole table row with reads of the table's own columns.
+
+    The query must already have been through `simplify_query`. Return whether anything was replaced.
+    """
     calls = list(tree.find_all(*_ROW_AGGREGATES))
     if not calls or _has_unclear_names(tree):
         return False
@@ -83,7 +89,10 @@ def _find_field(value: Any) -> str:
 
 
 def _list_sources(select: Any) -> list[Any]:
-    """Return the tables and subqueries that a SELECT reads, or none if it could see names from elsewhere."""
+    """Return the tables and subqueries in a SELECT's FROM and JOIN clauses.
+
+    Return an empty list if a name in the SELECT could refer to anything else, such as a column of an outer query.
+    """
     joins, first = select.args.get("joins") or (), select.args.get("from_")
     if not first or select.find_ancestor(exp.Alias):
         return []
@@ -115,9 +124,10 @@ def _find_row_alias(call: Any, tree: Any, table_columns: Container[str]) -> str:
 
 
 def _find_source(reader: Any, writer: Any, struct: str) -> Any:
-    """Find the table or subquery through which the SELECT `reader` reads from the SELECT `writer`.
+    """Find the FROM or JOIN item through which one SELECT (`reader`) reads another SELECT (`writer`).
 
-    Return `None` if there is none, or if the name `struct` could mean anything other than that column of `writer`.
+    `struct` is the name of a result column of `writer`. Return `None` if that name could mean anything else inside
+    `reader`, or if `reader` doesn't read `writer`.
     """
     sources, names = _list_sources(reader), writer.named_selects
     if (
@@ -137,19 +147,24 @@ def _find_source(reader: Any, writer: Any, struct: str) -> Any:
 
 
 def _is_correlated(writer: Any, reader: Any) -> bool:
-    """Check whether the SELECT `writer` may refer to tables that are joined before it.
+    """Check whether a subquery (`writer`) may refer to tables that come before it in an enclosing join.
 
-    If it may, a copy of `writer` placed elsewhere in the query could mean something different.
+    Such a subquery can't be copied to another place in the query, because its meaning could change.
     """
     is_joined = writer.find_ancestor(exp.Join) or reader.find_ancestor(exp.Join)
     return bool(is_joined) and not all(isinstance(source, exp.Table) for source in _list_sources(writer))
 
 
 def _rewrite_reader(reader: Any, writer: Any, struct: str, row_alias: str) -> bool:
-    """Rewrite the accesses to a whole-row struct in the SELECT `reader` so that they read the original columns.
+    """Replace a SELECT's reads of struct fields with reads of the table columns that the fields came from.
 
-    `struct` is the column in which the SELECT `writer` returns a whole row of the table `row_alias`. Return whether
-    anything was changed.
+    Return whether anything was changed.
+
+    Args:
+        reader: the SELECT to rewrite.
+        writer: the SELECT that produces the struct, which contains a whole row of a table.
+        struct: the name of the struct column in the result of `writer`.
+        row_alias: the alias of the table that the row comes from.
     """
     source = _find_source(reader, writer, struct)
     if source is None:
@@ -186,9 +201,15 @@ def _rewrite_reader(reader: Any, writer: Any, struct: str, row_alias: str) -> bo
 
 
 def _join_row(reader: Any, source: Any, names: Container[str], item: Any, row: Any) -> bool:
-    """Replace the select item `struct.*` with all columns of the subquery `row`, and return whether it was replaced.
+    """Replace a select item such as `my_struct.*` with the columns of the table row that the struct contains.
 
-    The item is replaced only if every other item in `reader` is a plain column of `source`.
+    The replacement is made only if every other select item is a plain column of `source`. Return whether it was made.
+
+    Args:
+        reader: the SELECT to rewrite.
+        source: the table or subquery from which `reader` gets the struct.
+        item: the select item to replace.
+        row: a subquery that selects all columns of the original table. It is joined to `reader`.
     """
     others = [other.unalias() for other in reader.selects if other is not item]
     star = item.this if item.is_star else exp.Star()

@@ -21,10 +21,11 @@ def trace_column_sources(
 
     This function never raises. If the query can't be parsed, the source of every column is `ALL_COLUMNS`.
 
-    Without `column_lookup` and `result`, the lineage is only a prediction, with lowercase names. A prediction omits the
-    columns that `*` passes through without naming them, and can miss a source.
+    If neither `column_lookup` nor `result` is passed, the lineage is only a prediction. A prediction uses lowercase
+    names and can miss a source. It also omits the columns that are selected only through `*`.
 
     Args:
+        column_lookup: a function that returns a table's column names.
         result: the names that the database gives to the query's result columns. The returned lineage uses these names,
             in this order.
     """

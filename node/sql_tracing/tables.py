@@ -21,8 +21,8 @@ class QueryTables:
 
     Attributes:
         columns: for each table, a mapping from the column names that the query uses to the real column names.
-        unknown: the tables whose columns are unknown. Each has a placeholder column that represents all its other
-            columns.
+        unknown: the tables whose schema is unknown. In `columns`, each of these tables has a placeholder that stands
+            for any columns that aren't listed.
     """
 
     def __init__(self, tree: Any, dialect: str, column_lookup: ColumnLookup | None) -> None:
@@ -107,11 +107,11 @@ class QueryTables:
         return column not in columns
 
     def infer_unknown_table_columns(self, tree: Any) -> bool:
-        """Infer the columns of tables with an unknown schema from the columns that the query reads from them.
+        """Infer the columns of each table whose schema is unknown, from the column names that the query uses.
 
         Returns:
-            False if a union pairs unknown columns by position. The paired columns are then assumed to have the same
-                names.
+            Whether the inference is certain. It is uncertain if a union combines the `*` of such a table by position,
+                because the combined columns then have to be assumed to have the same names.
         """
         all_scopes, is_certain = list(scopes.traverse_scope(tree)), True
         by_query = {id(scope.expression): scope for scope in all_scopes}
@@ -136,7 +136,11 @@ class QueryTables:
         return is_certain
 
     def _add_inferred_column(self, sources: list[Any], name: str, by_query: dict[int, Any]) -> None:
-        """Add the column `name` to the first unknown table that `sources` read from, unless a source already has it."""
+        """Assume that the column `name` belongs to the first table in `sources` whose schema is unknown.
+
+        `sources` are the tables and subqueries that the column could come from. Subqueries are searched through their
+        `*`. Nothing is added if one of `sources` already has the column.
+        """
         if any(self._has_column(source, name, by_query) for source in sources):
             return
         for source in sources:

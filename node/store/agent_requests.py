@@ -48,13 +48,14 @@ class AgentRequest(msgspec.Struct, omit_defaults=True):
     """One tool call made by an agent, and its outcome.
 
     Attributes:
-        id: the ID of the request, which is also the run ID in its intents.
-        chain: the agent and its delegators, if the request counts toward their limits.
-        tickets: the launch tickets, in the same format as in `StepRequest`. They are stored if an intent was submitted
-            under them.
+        id: the ID of the request, which is also the run ID in the request's intents.
+        chain: the agent and everyone who delegated authority to it. It is empty unless the request counts toward their
+            usage limits.
+        tickets: the launch tickets, in the same format as in `StepRequest`. They are stored only if an intent was
+            submitted under them.
         versions: the materialization records of the tables that the request reads, by asset.
-        opens: whether the first entry of `intents` was submitted for this request, so that its permit may serve later
-            queries.
+        opens: whether the first entry of `intents` was submitted for this request, instead of being reused from an
+            earlier request. If so, later queries may reuse that intent's permit.
         detail: the reason for a failure, intended for the organization's staff. It may mention file names.
     """
 
@@ -134,7 +135,11 @@ class AgentRequestStore:
         return next(iter(self._select("statement = ?", digest, limit=1)), None)
 
     def count(self, subject: str, since: int) -> int:
-        """Count the requests since the time `since` that count toward a subject's limits, including its delegates'."""
+        """Count the requests charged to a credential holder (`subject`) since the time `since`.
+
+        The count is used to enforce the holder's usage limits, and includes requests by agents that the holder
+        delegated to.
+        """
         query = "SELECT count(*) FROM requests WHERE at >= ? AND instr(counted_for, ?)"
         return sum(count for (count,) in self._execute(query, since, f" {subject} "))
 

@@ -46,9 +46,9 @@ class VersionRow(TableRow, frozen=True):
 
 
 class InputRow(TableRow, frozen=True):
-    """An index row for a version that an intent or a materialization reads.
+    """An index row that links an intent or a materialization record to one version that it reads.
 
-    `promoted` is true if the reading record is itself a committed version.
+    `promoted` is true if the row belongs to the materialization record of a committed version.
     """
 
     table = "inputs"

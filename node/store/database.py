@@ -4,16 +4,19 @@ The file uses a write-ahead log (WAL). The queries themselves are in `node/store
 
 *Durability.* The write connection uses `synchronous=NORMAL`, so a commit is written to the WAL and survives a process
 crash. A durable transaction uses `synchronous=FULL`, so SQLite syncs the WAL, including all earlier commits, before the
-commit returns. The level can't change inside a transaction, so it is set before the transaction begins. A test checks
-the syncs by counting system calls. `sync` makes earlier commits durable if other nodes may rely on them.
+commit returns. `synchronous` can't change inside a transaction, so it is set before the transaction begins. A test
+checks the syncs by counting system calls. `Database.sync` makes earlier commits durable if other nodes may rely on
+them.
 
 *Threads.* One connection writes. A second connection reads, and never waits for the first one's disk writes. Each
 connection has its own lock.
 
-*Exclusive access.* A lock file next to the store ensures that only one process uses it. A store that was not closed
-before the machine went down may be missing its newest records, and a copied file is a different store. In both cases,
-the store gets a new incarnation, which is a random ID that tells peers to discard their read positions. A copy also
-records the time at which it was detected.
+*Exclusive access.* A lock file next to the store ensures that only one process uses the store.
+
+*Crashes and copies.* Each peer remembers how far it has read this store's records. That position is unreliable in two
+cases: if the machine went down while the store was open, which may lose the newest records, and if the file was copied.
+The store then gets a new random ID, called its incarnation, which tells peers to start over. For a copy, the store also
+records when the copy was detected.
 """
 
 from __future__ import annotations
@@ -53,21 +56,23 @@ _COPIED_KEY: Final = "copied"
 class Database:
     """A store's SQLite file, opened for exclusive use by this process.
 
+    A store that was copied from another file may lack records that were later added to the original. The node therefore
+    numbers new records above any number that the original may have used (see `node/intents/drafting/drafts.py`). It
+    also doesn't resume intents that may have been finished in the original (see `node/core/past_intents.py`).
+
     Args:
         clock: a function that returns the current Unix time in seconds.
-        on_upgrade_progress: a callback that receives the percentage completed while `upgrade_schema` migrates an older store.
+        on_upgrade_progress: a callback that receives the percentage completed while `upgrade_schema` migrates an older
+            store.
 
     Attributes:
-        incarnation: 16 random bytes that identify this instance of the store. Positions in the feed, which is the
-            sequence of records that peers read from this node, are valid only for this incarnation.
-        copied_at: the Unix time at which this store was detected to be a copy, or 0 if it is not a copy. A copy may be
-            missing later records of the original, so new numbers start above any that the original may have used (see
-            `node/intents/drafting/drafts.py`), and intents that the original may have finished are not resumed (see
-            `node/core/past_intents.py`).
+        incarnation: 16 random bytes that identify this instance of the store. Peers remember how far they have read
+            this node's records, and those positions are valid only while this value stays the same.
+        copied_at: the Unix time at which this store was detected to be a copy, or 0 if it is not a copy.
 
     Raises:
-        StoreError: if another process has the file open, other users can read it, a newer version of Comity wrote it,
-            it is not a store, or the disk failed.
+        StoreError: if the disk failed or the file is unusable. The file is unusable if another process has it open,
+            other users can read it, a newer version of Comity wrote it, or it is not a store.
     """
 
     def __init__(
@@ -221,10 +226,10 @@ class Database:
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
 
     def sync(self) -> None:
-        """Sync all commits to disk, if a non-durable commit has added a record that other nodes may rely on.
+        """Sync all commits to disk, if other nodes may rely on a record that hasn't been synced yet.
 
-        That applies to the node's log, which contains everything that the node signs, and to the feed of records that
-        peers read, because peers remember their positions in it.
+        Other nodes rely on two sequences of records. One is the node's log, which contains everything that the node
+        signs. The other is the feed, which peers read in order while remembering their positions.
         """
         if self._needs_sync:
             with self.open_batch(durable=True):
@@ -309,7 +314,11 @@ class Database:
     def _increment_counter(
         self, counter: str, scope: bytes, statement: str, *, first: int, **values: Any
     ) -> int:
-        """Return the next value of a gapless counter: the table's highest value plus one, or `first` if it has none."""
+        """Return the next value of a counter that has no gaps.
+
+        On first use, the SQL `statement` looks up the highest stored value. If nothing is stored yet, the counter
+        starts at `first`.
+        """
         last = self._last_counter_values.get((counter, scope))
         if last is None:
             (highest,) = self._execute(statement, **values).fetchone()

@@ -1,6 +1,7 @@
-"""Builds the names under which a store saves each asset's head (latest version).
+"""Builds the lookup names under which a store saves each asset's latest version, called its head.
 
-Each environment has its own name for an asset's head, and all previews share one additional name.
+An asset has a separate head in each environment, and therefore one name per environment. One additional name tracks the
+asset's latest version across all previews.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ def build_head_name(asset: str, realm: str) -> str:
 
 
 def list_head_names(asset: str, realm: str) -> tuple[str, ...]:
-    """List the names under which a new version may be stored as the asset's head (latest version).
+    """List the lookup names under which the store may save a new version as the asset's latest version.
 
-    Every version uses its own environment's name. A preview version also uses the name that all previews share, whose
-    head shows which generation numbers are already taken.
+    Each environment has its own name for the asset. A version in a preview is also saved under a second name that all
+    previews share, which shows the version numbers that previews have already used.
     """
     return (
         (asset,)

@@ -146,8 +146,8 @@ class HistoryReader:
 
     Attributes:
         cache: the most recently read records, by ID. The caller should clear it periodically.
-        has_index_mismatch: whether `node/store/scan.py` has found rows that differ from their signed headers, and has
-            reindexed them.
+        has_index_mismatch: whether an audit scan (`node/store/scan.py`) found records whose index entries differ from
+            their signed headers. The scan reindexes such records.
     """
 
     def __init__(self, connection: sqlite3.Connection, coalition: bytes) -> None:
@@ -173,7 +173,7 @@ class HistoryReader:
         return list({record.id: record for record in records if subject in record.header.subject}.values())
 
     def list_governance_records(self, *kinds: str) -> list[StoredRecord]:
-        """Return the records of the given kinds from the governance log."""
+        """Return the records of the given kinds from the governance log (the records that every member needs)."""
         placeholders = ", ".join("?" * len(kinds))
         where = f"coalition = ? AND arrival IS NOT NULL AND +kind IN ({placeholders})"
         return [
@@ -210,9 +210,9 @@ class HistoryReader:
     def iter_log_gaps(
         self, execution_indexes: range
     ) -> Iterator[tuple[int, StoredRecord | None, StoredRecord | None]]:
-        """Yield each gap in the numbering of the node's own records.
+        """Yield each gap in the sequence numbers of the records that this node wrote.
 
-        Each result contains the number of missing records, the record before the gap, and the record after it.
+        Each result contains the number of missing records, the record before the gap, and the record after the gap.
         """
         where = "records WHERE coalition = ? AND log = ? AND own_index = ? AND own_index IS NOT NULL"
         for log, numbers in (("execution", execution_indexes), ("governance", range(INT_MAX))):
@@ -226,7 +226,7 @@ class HistoryReader:
                 yield gap_bounds[1] - gap_bounds[0] - 1, before, after
 
     def read_latest_versions(self) -> dict[str, bytes]:
-        """Return a mapping from each asset to the ID of the latest version of one of its partitions."""
+        """Map each asset to the ID of its latest version. For a partitioned asset, an arbitrary partition is used."""
         statement = "SELECT CAST(asset AS TEXT), actuation FROM heads WHERE coalition = ?"
         return dict(self._execute(statement, (self.coalition,)))
 

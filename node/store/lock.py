@@ -48,10 +48,12 @@ class StoreLock:
 def read_boot_id(file: Path = _BOOT_ID) -> str:
     """Return the machine's current boot ID, or a new random ID if the operating system doesn't provide one.
 
-    With a random ID, a store that was not closed cleanly gets a new incarnation ID, which makes peers reread its record
-    feed from the beginning. Keeping the old incarnation could make peers miss records: after a power failure, the
-    newest records may be lost, and other records would reuse their positions. A store that was closed cleanly keeps its
-    incarnation either way.
+    The store uses the boot ID to detect that the machine restarted while the store was open. A power failure may have
+    lost the newest records, and other records would reuse their positions, so peers could miss records. The store
+    therefore changes its own ID (its incarnation), which makes peers reread its records from the beginning.
+
+    A random boot ID always looks like a restart, which is the safe assumption. A store that was closed cleanly keeps
+    its incarnation, whatever the boot ID is.
     """
     try:
         # A container engine may mask the file with an empty one, which would look the same after every boot.

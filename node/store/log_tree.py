@@ -1,4 +1,4 @@
-"""Computes the Merkle tree over a range of a store's log leaves, caching the roots of large subtrees on first use."""
+"""Computes Merkle roots over ranges of entries in a node's log, caching the roots of large subtrees."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ subtrees take less than 2 bytes per record.
 
 
 class LogTree:
-    """The Merkle tree of the log whose first leaf is at position `first` in the store."""
+    """The Merkle tree over one of the node's append-only logs.
+
+    The store numbers the entries of all logs in a single sequence. `first` is the position at which this log starts.
+    """
 
     def __init__(self, store: Store, first: int) -> None:
         self._store, self._first = store, first

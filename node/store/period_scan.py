@@ -1,6 +1,7 @@
-"""Scans a store for a short audit report, which covers only one period's records and the control records.
+"""Scans a store for a short audit report, which covers one period instead of the node's whole log.
 
-All other leaves of the node's log are represented by their subtree roots.
+The report contains the period's records, plus the records from any time that affect control of the node or coalition,
+such as epochs and audit mode changes. The rest of the log is represented only by Merkle hashes.
 """
 
 from __future__ import annotations
@@ -51,7 +52,8 @@ _LOGGED_KINDS: Final = frozenset(list_kinds_with_trait("logged"))
 class PeriodScan(StoreScan):
     """A scan that uses the store's indexes to read only the records needed for one period's audit report.
 
-    A record that is hidden by a tampered index still has its leaf in the log, so it is reported as a finding.
+    Tampering with an index can't hide a record unnoticed. The record still has an entry in the node's Merkle log, so
+    the report flags the discrepancy.
     """
 
     _SOURCE = "chosen CROSS JOIN records USING (row)"
@@ -94,10 +96,10 @@ class PeriodScan(StoreScan):
             )
 
     def _locate_selected_leaves(self, end: int) -> None:
-        """Find the position in the log of each record that the scan has selected.
+        """Find the position in the node's log of each record that the scan has selected.
 
-        Leaves have no index by ID, so search from the start of the period onward, and then the older leaves, until
-        every record is found.
+        Log entries (leaves) aren't indexed by record ID, so they have to be searched. The search covers the entries
+        from the start of the report's period onward, and then the older entries. It stops once every record is found.
         """
         begin = max(0, min(end, self._execute(_BEFORE_PERIOD, (self._period[0] - LATE_S,)).fetchone()[0]))
         for first in (*range(begin, end, _SEARCH_BATCH_SIZE), *range(0, begin, _SEARCH_BATCH_SIZE)):
@@ -109,9 +111,10 @@ class PeriodScan(StoreScan):
                     return
 
     def _select_checkpoints(self, checkpoints: list[tuple[bytes, int, int]]) -> list[bytes]:
-        """Return the checkpoint notes that the report needs.
+        """Return the signed log checkpoints that the audit report needs.
 
-        Of the checkpoints after the period, only the first witnessed one and the last one are needed.
+        Checkpoints that were signed after the report's period are dropped, except for two: the first that a witness
+        cosigned, and the most recent.
         """
         late = [
             checkpoint for checkpoint in checkpoints if (checkpoint[1] or 0) >= self._period[1] + 2 * LATE_S

@@ -1,10 +1,10 @@
-"""Defines `Store`, through which a node reads and writes records, heads, intents, runs, and other local data.
+"""Defines `Store`, through which a node reads and writes its records and local state, such as intents and runs.
 
-All methods are synchronous. Every write survives a process crash. With `durable`, a write also survives a power loss at
-the cost of an fsync, so durable calls should be made from a worker thread.
+All methods are synchronous. Every write survives a process crash. With the `durable` option, a write also survives a
+power loss at the cost of an fsync, so durable calls should be made from a worker thread.
 
-The order of query results depends only on which records are stored. Only the feed (the governance records that peers
-read) and `RecordRow.row_number` reveal the order in which records arrived.
+Query results are ordered independently of when the records arrived, with two exceptions: `RecordRow.row_number`, and
+the feed of records that peers read from this node.
 
 Tests and simulations use an in-memory store with the same methods, and one test suite covers both implementations.
 """
@@ -98,9 +98,11 @@ class Store(Database):
 
         A record that is already stored is left unchanged, except that a missing body is filled in from the new copy.
 
-        Pass `own` if this node is the author. Each record then gets the next index in this node's governance or
-        execution log for the coalition. Indexes start at 0 and have no gaps. The record also becomes a leaf of the
-        node's Merkle log, as do the records that `is_logged` accepts.
+        Set `own` if this node wrote the records. Each record then gets the next index in one of the node's two
+        sequences for the coalition, `governance` or `execution`. Indexes start at 0 and have no gaps.
+
+        A record is also appended to the node's Merkle log if `own` is set or if `is_logged` returns true for the
+        record.
         """
         with self.open_batch(durable=durable):
             return tuple([record.id for record in records if self._put_record(record, own=own)[1]])
@@ -180,12 +182,14 @@ class Store(Database):
         after: bytes = b"",
         limit: int = QUERY_ROWS_MAX,
     ) -> list[SignedRecord]:
-        """Return the records whose header lists `subject`, ordered by ID and starting after the ID `after`.
+        """Return the records that are about `subject`, an ID that they list in their header's `subject` field.
+
+        The results are ordered by record ID, and start after the ID `after`.
 
         Args:
             member: return only this member's records, so that many records from other members can't crowd them out of
                 the result.
-            execution: return only records from the execution log. This excludes adverse records, such as revocations,
+            execution: return only records about the execution of steps. This excludes revocations and other objections,
                 which any member can publish in large numbers.
         """
         equal, conditions = {"kind": kind, "member": member}, ["arrival IS NULL"] if execution else []
@@ -200,10 +204,10 @@ class Store(Database):
     def list_rows_by_subject(
         self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX
     ) -> list[RecordRow]:
-        """List the records indexed under `subject` in insertion order, after the row number `after` (0 for all).
+        """List the records that are about the ID `subject`, in the order in which they were stored.
 
-        These are the same records that `find_by_subject` returns. Because they are in insertion order, fetching a few
-        out of very many costs only a few reads.
+        The list starts after the row number `after`, so pass 0 to start at the beginning. `find_by_subject` returns the
+        same records in ID order. Insertion order makes it cheap to fetch a few records out of very many.
         """
         return self._fetch_record_rows(
             sql_statements.ROWS_BY_SUBJECT, subject=subject, after=after, limit=limit
@@ -246,8 +250,9 @@ class Store(Database):
         ]
 
     def count(self, kind: str, *, since: int, before: tuple[int, bytes], limit: int) -> int:
-        """Count the records of one kind from the time `since` up to, but not including, the `(at, id)` pair `before`.
+        """Count the records of one kind in a time range.
 
+        The range starts at the time `since`. It ends just before `before`, which is a `(timestamp, record ID)` pair.
         Counting stops at `limit`, because counting 10,000 records takes several milliseconds.
         """
         at, last = before
@@ -261,7 +266,10 @@ class Store(Database):
         return next((row[0] for row in self._fetch_rows(sql_statements.RECORD_ROW, id=record)), 0)
 
     def list_row_numbers(self, kind: str, since: int, after: int) -> list[int]:
-        """List, in ascending order, the row numbers above `after` of one kind of record from the time `since` on."""
+        """List the row numbers of the records of one kind, in ascending order.
+
+        A record is included only if its row number is above `after` and its timestamp is `since` or later.
+        """
         return sorted(
             row[0]
             for row in self._fetch_rows(sql_statements.ROW_NUMBERS, kind=kind, since=since, after=after)
@@ -303,7 +311,7 @@ class Store(Database):
     def list_own_record_ids(
         self, coalition: bytes, log: Log, first: int = 0, limit: int = QUERY_ROWS_MAX
     ) -> list[bytes]:
-        """List the IDs of this node's own records in one of its logs, starting at the index `first`."""
+        """List the IDs of the records that this node wrote to the given log, starting at the index `first`."""
         rows = self._fetch_rows(
             sql_statements.OWN_LOG, coalition=coalition, log=log, first=first, limit=limit
         )
@@ -342,13 +350,13 @@ class Store(Database):
         limit: int = QUERY_ROWS_MAX,
         by_arrival: bool = False,
     ) -> list[bytes]:
-        """Return the IDs of all members' intents for an asset or a run, sorted by timestamp and ID, both descending.
+        """Return the IDs of all members' intents for an asset or a run, newest first.
 
-        An intent for several partitions matches any `partition` between its first and its last. A `limit` of -1 means
-        no limit.
+        Intents with the same timestamp are sorted by descending ID. If `by_arrival` is set, they are sorted by arrival
+        instead, latest first, and the `before` cursor can't be used for paging.
 
-        With `by_arrival`, intents that have the same timestamp are ordered by arrival instead, latest first. `before`
-        can't be used to page through that order.
+        An intent that writes several partitions matches the `partition` filter if the value lies between the intent's
+        first and last partition key. A `limit` of -1 means no limit.
         """
         equal, conditions = {"asset": asset, "run": run, "member": member}, list[str]()
         if partition is not None:
@@ -458,9 +466,10 @@ class Store(Database):
         record: SignedRecord,
         other_partitions: Sequence[str] = (),
     ) -> SignedRecord:
-        """Durably store the start record of an attempt under a permit unless one exists, and return the stored one.
+        """Durably store a start record, which says that an attempt at a permitted step has begun.
 
-        Work may begin only if the returned record is `record` itself.
+        If that attempt already has a start record, return the existing record instead. The caller may begin work only
+        if the returned record is the one that it passed in.
 
         Args:
             other_partitions: additional partitions that the start record covers. The record is stored for all
@@ -581,32 +590,42 @@ class Store(Database):
         self._save_row("runs", row)
 
     def get_run(self, run: str) -> RunRow | None:
-        """Return a run's own row, excluding the rows for its intents, or `None` if there is none."""
+        """Return the row that stores the state of a run, or `None` if there is none.
+
+        The rows that link the run to its intents are not returned.
+        """
         return next((row for row in self.list_run_rows(run) if not row.intent), None)
 
     def list_run_rows(self, run: str) -> list[RunRow]:
-        """List all rows for a run: first the run's own row, and then the rows for its intents, ordered by intent ID."""
+        """List the row that stores a run's state, followed by the rows that link the run to its intents.
+
+        The linking rows are ordered by intent ID.
+        """
         return [
             RunRow(*row) for row in self._fetch_rows(sql_statements.RUN_ROWS, run=run, limit=QUERY_ROWS_MAX)
         ]
 
     def list_runs(self, *, same: bytes | None = None, limit: int = QUERY_ROWS_MAX) -> list[RunRow]:
-        """List the runs' own rows, excluding the rows for their intents, most recently updated first."""
+        """List one row per run, with the run's state, most recently updated first.
+
+        The rows that link runs to their intents are not included.
+        """
         return [
             RunRow(*row)
             for row in self._fetch_matching_rows(sql_statements.RUNS, {"same": same}, limit=limit)
         ]
 
     def delete_run(self, run: str) -> None:
-        """Delete a run's own row. The rows for its intents are retained."""
+        """Delete the row that stores a run's state, but retain the rows that link the run to its intents."""
         with self.open_batch():
             self._execute(sql_statements.DELETE_RUN, run=run)
 
     def advance_head(self, head: Head) -> Head:
-        """Store `head` as a partition's latest version if its generation is higher, and return the resulting head.
+        """Record `head` as a partition's latest version, if it is newer than the stored latest version.
 
-        If the generations are equal, the existing head is retained. In that case, the caller has seen two
-        materialization records for the same generation of the partition.
+        Return whichever version is the latest afterward. Versions are compared by their version number (`generation`).
+        If the numbers are equal, the stored version is retained, and the caller has seen two materialization records
+        with the same number.
         """
         with self.open_batch():
             self._execute(sql_statements.ADVANCE_HEAD, **get_column_values(head))
@@ -672,18 +691,28 @@ class Store(Database):
             self._truncate_wal()
 
     def save_observation(self, row: ObservationRow) -> None:
-        """Save the current state of an audit mode observation, keyed by its asset and reason."""
+        """Save how often one reason would have restricted or blocked an asset in audit mode.
+
+        The row replaces any earlier row for the same asset and reason.
+        """
         self._save_row("observations", row)
 
     def list_observations(self, asset: str | None = None) -> list[ObservationRow]:
-        """List up to `OBSERVATIONS_MAX` audit mode observations, most recently updated first."""
+        """List the reasons for which assets in audit mode would have been restricted or blocked.
+
+        The most recently updated rows come first, and at most `OBSERVATIONS_MAX` are returned.
+        """
         rows = self._fetch_matching_rows(
             sql_statements.OBSERVATIONS, {"asset": asset}, limit=OBSERVATIONS_MAX
         )
         return [ObservationRow(*row) for row in rows]
 
     def delete_old_observations(self, before: int) -> None:
-        """Delete the audit mode observations last updated before `before`, and the oldest beyond `OBSERVATIONS_MAX`."""
+        """Delete old rows from the table of what audit mode would have restricted or blocked.
+
+        Rows that were last updated before the time `before` are deleted. Of the rest, only the newest
+        `OBSERVATIONS_MAX` are retained.
+        """
         with self.open_batch():
             self._execute(sql_statements.DELETE_OLD_OBSERVATIONS, before=before, most=OBSERVATIONS_MAX)
 
@@ -691,9 +720,10 @@ class Store(Database):
 def find_subject_records_per_member(
     store: Store, subject: bytes, members: Iterable[str], kind: str | None = None
 ) -> list[SignedRecord]:
-    """Return the execution log's records about a subject, applying the query limit per member if there are too many.
+    """Return the execution records (those about running steps) whose header lists the ID `subject`.
 
-    This prevents a member that writes many records about a subject from hiding other members' records.
+    If the query reaches its row limit, it is repeated separately for each member. This prevents a member that writes
+    many such records from crowding out the records of other members.
     """
     records = store.find_by_subject(subject, kind, execution=True)
     if len(records) < QUERY_ROWS_MAX:

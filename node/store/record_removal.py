@@ -104,17 +104,23 @@ class StorePruner:
         return [row[0] for row in self._fetch_rows("SELECT DISTINCT actuation FROM heads")]
 
     def find_latest_rows(self) -> frozenset[int]:
-        """Return the row numbers that must be retained, because new records are numbered after them."""
+        """Return the row numbers of the newest records, which pruning must not delete.
+
+        The store continues its numbering from these records when it adds new ones.
+        """
         rows = [row[0] for statement in _NEWEST for row in self._fetch_rows(statement)]
         return frozenset(row for row in rows if row is not None)
 
     def count_leaves_for_rows(self, rows: Sequence[int]) -> tuple[int, int]:
-        """Return how many log leaves belong to the records in `rows`, and the position just after the last of them."""
+        """Count the entries in the node's log that belong to the records with the row numbers `rows`.
+
+        Return the count, and the log position just after the last of those entries.
+        """
         count, end = self._fetch_rows(_LEAVES, (str(list(rows)),))[0]
         return count, end
 
     def count_missing_records(self, position: int) -> int:
-        """Count the log leaves from `position` onward whose records are no longer in the store."""
+        """Count the entries in the node's log, from `position` onward, whose records are no longer stored."""
         statement = (
             "SELECT count(*) FROM leaves LEFT JOIN records USING (id) WHERE position >= ? AND row IS NULL"
         )

@@ -146,10 +146,12 @@ class IntentRow:
 
 @dataclass(frozen=True, slots=True)
 class RunRow:
-    """The local state of an orchestrator run, or of its link to one intent. It is not shared with other nodes.
+    """The local state of an orchestrator run. It is not shared with other nodes.
+
+    A run has one main row, plus one row for each intent that it is linked to.
 
     Attributes:
-        intent: the ID of the intent record, or empty in the run's own row.
+        intent: the ID of the linked intent, or empty in the main row.
         same: a key that is equal for runs that are waiting for the same decision. The node decides what goes into the
             key.
         state: the node's working state, which is opaque to the store.
@@ -192,10 +194,12 @@ class WithheldRow:
 
 @dataclass(frozen=True, slots=True)
 class ObservationRow:
-    """How often one reason would have restricted or blocked an asset in audit mode. It never leaves this node.
+    """A tally of how often audit mode found that an asset would be restricted or blocked for one reason.
+
+    The row is never sent to other nodes.
 
     Attributes:
-        reason: a key for the reason. The node decides which reasons are considered equal.
+        reason: a key that identifies the reason. The node decides which reasons share a key.
         state: the node's working state, which is opaque to the store.
         updated: the Unix time of the last update, in whole seconds.
     """
@@ -212,7 +216,11 @@ def get_coalition_id(record: SignedRecord) -> bytes:
 
 
 def get_record_log(record: SignedRecord) -> Log:
-    """Return which log a record belongs in. Adverse records, such as revocations, always go in the governance log."""
+    """Return the name of the log that a record belongs in, which is `governance` or `execution`.
+
+    The governance log contains the records that every member needs. A record that counts against another record, such
+    as a revocation, always goes there.
+    """
     return record.kind.select_log(record.header.outcome)
 
 
@@ -232,17 +240,19 @@ def compute_start_key(coalition: bytes, permit: bytes, asset: str, partition: st
 
 
 def compute_slot_subject(coalition: bytes, member: str, asset: str, partition: str, generation: int) -> bytes:
-    """Compute the subject key that indexes the committed versions of one writer, asset, partition, and generation.
+    """Compute the index key for finding committed versions by writer, asset, partition, and version number.
 
-    The key is longer than any subject in a record header, so it can't collide with one.
+    The key goes in the same index as the IDs from the `subject` field of record headers. It is longer than those IDs,
+    so it can't collide with them.
     """
     return b"slot" + sha256(pack([coalition, member, asset, partition, generation]))
 
 
 def compute_launch_subject(coalition: bytes, member: str, ticket: bytes) -> bytes:
-    """Compute the subject key that indexes the first intent of each run under a launch ticket.
+    """Compute the index key for finding the runs that used a launch ticket, through each run's first intent.
 
-    The key is longer than any subject in a record header, so it can't collide with one.
+    The key goes in the same index as the IDs from the `subject` field of record headers. It is longer than those IDs,
+    so it can't collide with them.
     """
     return b"launch" + sha256(pack([coalition, member, ticket]))
 
@@ -262,9 +272,10 @@ def encode_signatures(record: SignedRecord) -> bytes:
 def build_feed_page(
     arrivals: Iterable[tuple[int, SignedRecord]], after: int, end: int, bytes_max: int
 ) -> FeedPage:
-    """Build a feed page from as many records as fit in `bytes_max` bytes, and at least one if any is available.
+    """Build one page of the feed, which is the sequence of records that peers read from this node.
 
-    This function consumes at most one more record from `arrivals` than it returns.
+    The page takes as many records from the iterable `arrivals` as fit in `bytes_max` bytes, and at least one if any is
+    available. At most one record is consumed from `arrivals` without being included.
     """
     records: list[SignedRecord] = []
     position, size = after, 0

@@ -1,7 +1,8 @@
-"""Scans a whole store for `comity audit`, finding rows that differ from their signed headers and reading the logs.
+"""Scans a whole store for `comity audit`, to read the node's logs and detect edited rows.
 
-The scan runs outside the node process. Anyone with access to the file can edit it, so no column is trusted.
-Intermediate results are stored in temporary tables instead of in memory.
+Anyone with access to the file can edit it, so no column is trusted, and each row is compared with its record's signed
+header. The scan runs outside the node process. Intermediate results are stored in temporary tables instead of in
+memory.
 """
 
 from __future__ import annotations
@@ -61,19 +62,20 @@ ELSE (SELECT 1 FROM records WHERE id = places.id) END FROM places WHERE place >=
 
 
 class StoreScan:
-    """A point-in-time view of a store's logs, for an audit report.
+    """A point-in-time view of a node's append-only logs, for an audit report on one period.
 
-    A *leaf index* (the `place` column) numbers the leaves of all logs consecutively, starting at 0. An *origin* is the
-    name of a log.
+    A *leaf* is an entry in a log. A *leaf index* (the `place` column) numbers the leaves of all logs consecutively,
+    starting at 0.
 
     Attributes:
-        logs: the number of leaves in each log, by origin, oldest first. It is empty if no node of this release has used
-            the store.
-        checkpoints: by origin, the checkpoints that establish the dates of the period.
-        cosignatures: by origin, each witness's key and latest signed note.
+        logs: the number of leaves in each log, keyed by log name, oldest log first. It is empty if only older Comity
+            releases have used the store.
+        checkpoints: for each log, the checkpoints that show when the period's records were logged.
+        cosignatures: for each log, each witness's key and the latest checkpoint that the witness cosigned.
         is_rolled_back: whether the node has detected that its disk was reverted to an earlier state.
         period_leaf_bounds: the first and last leaf index whose record has a timestamp in the period.
-        own_index_range: the indexes of the node's own execution records that the scan covers.
+        own_index_range: the range of sequence numbers that the scan covers among the node's own records about running
+            steps.
     """
 
     _SOURCE = "records"
@@ -99,7 +101,11 @@ class StoreScan:
         run("CREATE INDEX places_id ON places (id)")
 
     def _fill_temp_tables(self, log_starts: list[int]) -> list[int]:
-        """Fill the scan's temporary tables, and return each log's first leaf index followed by the total leaf count."""
+        """Fill the scan's temporary tables, and return the boundaries between the node's logs.
+
+        The entries of all logs are numbered consecutively. The result lists the number of each log's first entry, and
+        ends with the total number of entries across all logs.
+        """
         self._execute(_COPY_SUBJECT_INDEX)
         if log_starts:
             self._execute(_NUMBER_LEAVES, (log_starts[0],))
@@ -115,8 +121,12 @@ class StoreScan:
     ) -> Iterator[tuple[bytes, HeaderSummary, int | None, bool]]:
         """Compare each stored row with its signed header, and yield the records whose headers are intact.
 
-        Each result contains the record's ID, its header, the index of its first leaf in the log, and whether it is
-        numbered as one of the node's own records.
+        Each result is a tuple of:
+
+        - the record's ID,
+        - its header,
+        - the index of its first entry in the node's log, or `None` if it isn't logged, and
+        - whether the store has numbered it as a record that this node wrote.
 
         Args:
             add_finding: a callback that receives a message for each difference between a row and its signed header.
@@ -183,10 +193,10 @@ class StoreScan:
     def iter_leaves(
         self, first: int, end: int, header_range: range, progress: Callable[[str, int, int], object]
     ) -> Iterator[tuple[bytes, Any]]:
-        """Yield a `(record ID, header)` pair for each log leaf from index `first` up to, but not including, `end`.
+        """Yield a `(record ID, header)` pair for each log entry from index `first` up to, but not including, `end`.
 
-        The header is `None` if the record is no longer stored. For leaves outside `header_range`, the header is not
-        read, and a placeholder shows only that the record exists.
+        The header is `None` if the record is no longer stored. Headers are read only for the indexes in `header_range`.
+        Every other stored record gets a placeholder instead of its header.
         """
         for begin in range(first, end, _PAGE_SIZE):
             progress("writing the log", begin, end)

@@ -155,7 +155,8 @@ CURSOR: Final = "SELECT incarnation, position FROM cursors WHERE peer = :peer AN
 def add_conditions(query: str, filters: Mapping[str, object], *conditions: str) -> str:
     """Insert extra conditions into a query's `{}` placeholder.
 
-    In addition to `conditions`, each column in `filters` must equal its parameter, unless its value is `None`.
+    `conditions` are SQL expressions. `filters` maps column names to values, and adds the condition `name = :name` for
+    each value that isn't `None`.
     """
     equal = [f"{name} = :{name}" for name, value in filters.items() if value is not None]
     return query.format("".join(f" AND {condition}" for condition in (*equal, *conditions)))

@@ -35,9 +35,10 @@ class TableRow(msgspec.Struct, frozen=True, gc=False):
 
 
 class VerifiedProgressRow(TableRow, frozen=True):
-    """The number of governance records that this node has verified, and their digest.
+    """A watermark that lets the node skip reverifying its stored governance records at startup.
 
-    See `node/core/verified_feed.py`.
+    Governance records are those that every member needs, such as credentials. The row has the number of records
+    verified so far, and a digest of them. See `node/core/verified_feed.py`.
     """
 
     table = "verified_marks"
@@ -49,7 +50,8 @@ class VerifiedProgressRow(TableRow, frozen=True):
 class RecordLossRow(TableRow, frozen=True):
     """The time from which the store may be missing the node's own records.
 
-    The row applies only while the store has the random ID `incarnation`. See `node/core/lost_records.py`.
+    `incarnation` is the random ID that the store had when the row was written. The row is ignored once that ID changes.
+    See `node/core/lost_records.py`.
     """
 
     table = "losses"
@@ -59,9 +61,12 @@ class RecordLossRow(TableRow, frozen=True):
 
 
 class RecoveryProgressRow(TableRow, frozen=True):
-    """The progress of recovering lost records from one peer: the oldest record that the peer has sent back so far.
+    """The progress of recovering this node's lost records from one peer.
 
-    The row applies only while the store has the random ID `incarnation`. `at` is 0 once the peer has sent everything.
+    `record` and `at` are the ID and timestamp of the oldest record that the peer has sent back so far. `at` is 0 once
+    the peer has sent everything.
+
+    `incarnation` is the random ID that the store had when the row was written. The row is ignored once that ID changes.
     """
 
     table = "regained"
@@ -73,9 +78,11 @@ class RecoveryProgressRow(TableRow, frozen=True):
 
 
 class BallotRecoveryRow(TableRow, frozen=True):
-    """A marker that this node has relearned its own ballot votes since its store was detected to be a copy.
+    """A marker that this node has recovered its own votes on the coalition's next epoch.
 
-    `copied` is the value of `Database.copied_at` for which the votes were recovered. See `node/core/next_epoch.py`.
+    A store that is a copy, such as a restored backup, may be missing those votes. `copied` is the time at which the
+    copy was detected (`Database.copied_at`), so the marker doesn't apply to a later copy. See
+    `node/core/next_epoch.py`.
     """
 
     table = "ballots_recalled"
@@ -84,9 +91,10 @@ class BallotRecoveryRow(TableRow, frozen=True):
 
 
 class RestoredCredentialRow(TableRow, frozen=True):
-    """The state of a credential, as carried over from the node's other coalitions after a restore.
+    """A credential's state, inferred from the node's other coalitions after a restore from a backup.
 
-    See `node/core/restored_credentials.py`.
+    The backup may lack a revocation or suspension that another coalition still knows about. See
+    `node/core/restored_credentials.py`.
     """
 
     table = "carried_over"
@@ -111,11 +119,12 @@ class LineageOutboxRow(TableRow, frozen=True):
 
 
 class StepFailureRow(TableRow, frozen=True):
-    """A failed step in the OpenLineage outbox.
+    """A step failure that is queued to be sent as an OpenLineage event.
 
     Attributes:
         records_before: the size of the node's own log when the step failed.
-        starts, codes: the IDs of the step's start records and the cause codes, each encoded as a MessagePack list.
+        starts: the IDs of the records that marked the start of the step, as a MessagePack list.
+        codes: the cause codes of the failure, as a MessagePack list.
     """
 
     table = "lineage_failures"
@@ -164,13 +173,14 @@ class SubtreeRootRow(TableRow, frozen=True):
 
 
 class LogRow(TableRow, frozen=True):
-    """One of this node's logs, which contains the leaves from position `first` up to the start of the next log.
+    """One of this node's append-only logs.
 
-    See `node/core/own_log.py`.
+    The store numbers the entries of all logs in a single sequence. This log runs from position `first` up to the start
+    of the next log. See `node/core/own_log.py`.
 
     Attributes:
         key: the ID of the key that signs the log's checkpoints.
-        ahead: a checkpoint note that the node has signed but that the store's leaves don't reproduce, if one is known.
+        ahead: a checkpoint that the node once signed but that doesn't match the stored entries, if one is known.
     """
 
     table = "logs"
@@ -226,9 +236,10 @@ class CosignedCheckpointRow(TableRow, frozen=True):
 
 
 class AssetSourceRow(TableRow, frozen=True):
-    """An asset's source code, as reported by a step or a reviewer.
+    """The digest of the code that produces an asset, as reported by a step or a reviewer.
 
-    `lists` contains the digests of the code's file lists, as JSON.
+    The code is described by file lists, each of which maps paths to file digests. `lists` contains the digests of those
+    lists, as JSON.
     """
 
     table = "sources"

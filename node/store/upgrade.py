@@ -93,10 +93,11 @@ def upgrade_schema(
 
 
 def _split_heads_by_environment(connection: sqlite3.Connection) -> None:
-    """Give each environment its own heads (latest versions).
+    """Migrate a store so that each environment tracks its own latest version of each asset.
 
-    In older schemas, a preview's version overwrote the production head. The production head is restored to the version
-    that the first preview replaced. A head whose record is not in the store is left unchanged.
+    Older schemas had a single pointer to the latest version, so a version written in a preview overwrote the pointer
+    for production. The migration points production back at its last version before the previews. A pointer is left
+    unchanged if the record that it points to is not in the store.
     """
     rows = connection.execute('SELECT asset, coalition, "partition", actuation FROM heads').fetchall()
     for name, coalition, partition, newest in rows:
@@ -120,7 +121,7 @@ def _walk_back_to_production(
 ) -> Iterator[tuple[int, bytes, str]]:
     """Yield a version and its predecessors, stopping after the first production version that is reached.
 
-    Each result is a `(generation, ID, environment)` tuple.
+    Each result is a `(version number, record ID, environment)` tuple.
     """
     realm = ""
     while newest is not None and realm != PRODUCTION:
@@ -183,9 +184,10 @@ def _move_state_out_of_cursors(connection: sqlite3.Connection) -> None:
 def _convert_legacy_cursor_row(
     connection: sqlite3.Connection, name: str, coalition: bytes, value: bytes, position: int
 ) -> list[state_rows.TableRow]:
-    """Convert a row in which an older schema stored other state in the `cursors` table into dedicated table rows.
+    """Convert one legacy row of the `cursors` table into rows for the tables that replace it.
 
-    `value` is the content of the row's `incarnation` column.
+    Older schemas also used the `cursors` table for unrelated state, and stored that state in the `incarnation` column.
+    `value` is the content of that column.
     """
     match name.split(" ", 4):
         case ["verified"]:

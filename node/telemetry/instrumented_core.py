@@ -1,7 +1,8 @@
-"""Adds logging and metrics for a core's decisions, votes, admitted or rejected records, and epochs.
+"""Adds logging and metrics to a core, which is the part of a node that serves one coalition.
 
-The core's behavior is unchanged. Its state machines are pure and do no logging, so their inputs and outputs are
-observed here instead, on the same thread and between the same commits.
+The instrumentation covers decisions, votes, epochs, and the records that the core accepts or rejects. It doesn't change
+the core's behavior. The core's state machines are pure and do no logging, so this module observes their inputs and
+outputs instead. It runs on the same thread as they do, and between the same database commits.
 """
 
 from __future__ import annotations
@@ -173,9 +174,10 @@ class InstrumentedCore(CoalitionCore):
 
 
 def _get_decision_outcome(body: Permit | Refusal) -> str:
-    """Return a decision's outcome: `refuse` for a refusal, or the most restrictive outcome among a permit's claims.
+    """Return a single outcome that summarizes a decision.
 
-    The outcome is `execute` only if the permit allows everything that it covers in full.
+    A refusal gives `refuse`. A permit has an outcome for each output that it covers, and the most restrictive one is
+    returned. The result is therefore `execute` only if all of those outputs may be written in full.
     """
     if not isinstance(body, Permit):
         return "refuse"
@@ -185,8 +187,8 @@ def _get_decision_outcome(body: Permit | Refusal) -> str:
 def sniff_vote_outcome(vote: SignedRecord) -> str:
     """Return the most restrictive outcome in a vote by searching its encoded bytes, without decoding it.
 
-    Decoding would add a twentieth to the cost of evaluating the request. No string in a vote can produce a false
-    match, because the byte before an outcome's name can't start a UTF-8 character.
+    Decoding the vote would add about 5% to the cost of evaluating the request. Text inside the vote can't cause a false
+    match, because the search pattern includes a MessagePack prefix byte that can't start a UTF-8 character.
     """
     body = vote.body_bytes or b""
     return next((outcome for marker, outcome in _OUTCOME_MARKERS if marker in body), str(OutcomeKind.EXECUTE))

@@ -67,7 +67,10 @@ def detect_request_kind(request: bytes) -> str:
 
 
 def instrument_handler(handler: RequestHandler, metrics: Metrics, kind: str = "") -> RequestHandler:
-    """Wrap a request handler so that it counts its requests, under `kind` or else under the detected kind."""
+    """Wrap a handler for peer requests so that the requests are counted in the metrics.
+
+    Each request is labeled with `kind`. If `kind` is empty, the label is detected from the request's payload.
+    """
 
     async def handle(peer: PeerName, payload: bytes) -> bytes:
         result = "failed"

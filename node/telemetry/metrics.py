@@ -52,7 +52,7 @@ class LabeledCounter:
 
 
 class LabeledGauge:
-    """A Prometheus gauge with one label, whose values are all set at once. Values that aren't set again are removed."""
+    """A Prometheus gauge with one label. Each call to `set` replaces all of the gauge's time series at once."""
 
     def __init__(self, registry: CollectorRegistry, name: str, help_text: str, label: str) -> None:
         self._gauge = Gauge(name, help_text, (label,), registry=registry)

@@ -133,7 +133,10 @@ class MetricsExporter:
             return self._text
 
     def _set_gauges(self, snapshots: list[_CoalitionSnapshot], queue: int) -> None:
-        """Set the gauges from all coalitions' snapshots, summing the counts and using the worst value for the rest."""
+        """Set the gauges by combining the snapshots of all coalitions.
+
+        Counts are summed across coalitions. Any other gauge gets the value of the coalition that is in the worst state.
+        """
         metrics, core = self._metrics, self._service.core
         metrics.queue.set(queue)
         metrics.store_bytes.set(sum(map(_measure_store_size, self._stores())))
@@ -255,7 +258,7 @@ def _snapshot_coalition(
 
 
 def _count_intents_by_need(undecided: list[TrackedIntent]) -> Counter[str]:
-    """Count the intents that are waiting for each need, such as an approval.
+    """Count the undecided intents by the kind of requirement that they are waiting for, such as an approval.
 
     An intent that needs two approvals is counted only once for `approval`.
     """

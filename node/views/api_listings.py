@@ -132,7 +132,10 @@ def _matches_filter_at_decision_time(
     row_filter: ResolvedFilter,
     decision: Decision | None = None,
 ) -> bool:
-    """Check whether an intent matches the data class and person filters, using the classes at decision time."""
+    """Check whether an intent matches a list's filters by data class and by person.
+
+    The intent's data classes are taken from the policies that were active when the intent was decided.
+    """
     past_governance = get_intent_governance(core, intent, decision) if row_filter.wanted.data_class else None
     return _matches_class_and_person_filters(core, intent, row_filter, past_governance)
 
@@ -190,7 +193,10 @@ def list_waiting_requests(core: CoalitionCore, selection: ListFilter) -> ListPag
 
 
 def _iter_row_data_classes(core: CoalitionCore, row: Any) -> Iterator[str]:
-    """Yield the data classes that the active policies assign to the assets of a waiting row that has no intent."""
+    """Yield the data classes of the assets in a waiting-list entry, according to the active policies.
+
+    This is used for entries that have no intent.
+    """
     rules = (bundle.find_asset_rule(output["asset"]) for bundle in core.policies for output in row["assets"])
     return (rule.data_class for rule in rules if rule is not None)
 
@@ -280,7 +286,10 @@ def list_transitions(core: CoalitionCore, selection: ListFilter) -> ListPage:
 
 
 def _iter_pattern_data_classes(core: CoalitionCore, pattern: str, since: int) -> Iterator[str]:
-    """Yield the data classes of the assets that match a pattern, under both current policies and those at `since`."""
+    """Yield the data classes of the assets that match a pattern.
+
+    Both the current policies and the policies that were active at the time `since` are consulted.
+    """
     governances = (core.record_set.get_governance(), get_governance_at_time(core, since))
     for bundle in (
         bundle for governance in governances if governance is not None for bundle in governance.policies

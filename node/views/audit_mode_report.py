@@ -171,7 +171,7 @@ def _collect_latest_reasons(core: CoalitionCore, rows: Iterable[ObservationRow])
 
 
 def _is_ungoverned(core: CoalitionCore, asset: str, latest_reasons: LatestReasons) -> bool:
-    """Check whether no policy covers an asset, and none covered any input of its latest run."""
+    """Check whether both an asset and all inputs of its latest run are outside every policy."""
     governance = core.record_set.get_governance()
     is_governed = governance is not None and governance.is_governed(asset)
     return not is_governed and all(observation.outcome == UNGOVERNED for observation in latest_reasons[asset])
@@ -237,7 +237,10 @@ def _build_report_entry(
 def _suggest_next_action(
     core: CoalitionCore, asset: str, observation: AuditModeOutcome, latest_reasons: LatestReasons
 ) -> tuple[str, str]:
-    """Return advice on what to do next about an observed reason, and the command to run, if there is one."""
+    """Suggest what to do next about one result that audit mode reported for an asset.
+
+    Return the advice and a command to run. The command is empty if there is none.
+    """
     if get_default_environment(core) == LOCAL_REALM:
         # A local node gets its rules from the project's files. Without those files, every asset is in audit mode.
         advice = "write rules for the project, then run it again to see what would be withheld in production"
@@ -305,10 +308,13 @@ def _suggest_enforcement(
 def _find_first_asset_to_enforce(
     core: CoalitionCore, asset: str, observation: AuditModeOutcome, latest_reasons: LatestReasons
 ) -> tuple[str, str]:
-    """Find the furthest upstream asset that is still in audit mode, and explain why it must be enforced first.
+    """Find the asset to switch from audit mode to enforcement first, so that `asset` can follow.
 
-    If all inputs are already enforced, the result is `asset` itself. A step is enforced as a whole, so its inputs come
-    first even for an asset that isn't derived from any of them, such as a dbt seed.
+    Return the furthest upstream asset that is still in audit mode, with an explanation. If all inputs are already
+    enforced, the result is `asset` itself.
+
+    A step is enforced as a whole, so all of the step's inputs count as upstream. This applies even to an asset that
+    isn't derived from any of them, such as a dbt seed.
     """
     audit_scope, visited, explanation = core.read_audit_mode(), {asset}, ""
     while upstream := [

@@ -1,7 +1,7 @@
-"""Compares the code in a checkout or an intent with pending requests, and reports if a review would be valid.
+"""Implements the node's side of `comity code`, for someone who is inspecting code or about to sign a review.
 
-This is the node's side of `comity code`, for someone who is inspecting the code or is about to sign a review. These
-functions run on the worker thread.
+The code comes from a checkout or from an intent. This module compares it with the code of the steps that are waiting
+for a review, and reports whether a review would be valid. These functions run on the worker thread.
 """
 
 from __future__ import annotations
@@ -56,9 +56,10 @@ _PendingReview: TypeAlias = tuple[VerifiedRecord[Intent], bytes, CodedReason]
 def _resolve_asset_ids(
     core: CoalitionCore, request: CodeRequest, list_assets: _AssetLister
 ) -> dict[str, str]:
-    """Map each asset name in a request's sources to its full asset ID.
+    """Map each asset name in a `comity code` request to the asset's full ID.
 
-    A name that was selected with a pattern may be missing its prefix, and is then matched against the known assets.
+    If the user selected assets with a wildcard pattern, a name may lack its leading path segments. Such a name is
+    completed by finding a known asset that ends with the name and matches the pattern.
     """
     ids: dict[str, str] = {}
     for name in request.sources.assets:
@@ -131,10 +132,10 @@ def _inspect_asset_code(
     pending_reviews: dict[bytes, dict[str, list[_PendingReview]]],
     list_assets: _AssetLister,
 ) -> AssetCodeDetails:
-    """Return the review status of one asset's code, compared with the pending requests for that asset.
+    """Return the review status of one asset's code, and whether pending requests have the same code.
 
-    `pending_reviews` is a cache, shared between calls, of the outputs that are waiting for a review, by intent and
-    asset.
+    `pending_reviews` is a cache that is shared between calls. It lists the outputs that are waiting for a review, keyed
+    by intent ID and then by asset.
     """
     core, asset = code.core, code.asset
     intent_ids = core.store.find_intent_ids(core.coalition, asset=asset, limit=REQUESTS_MAX)
@@ -197,9 +198,10 @@ def _check_review_against_requests(
     waiting: list[_PendingReview],
     same_code: list[tuple[CodeReviewState, CodedReason]],
 ) -> tuple[str, str]:
-    """Check whether a review signed under `chain` would satisfy the pending requests that have the same code.
+    """Check whether a code review would unblock the pending requests that have the same code.
 
-    Return a problem and a note, either of which may be empty.
+    `chain` is the reviewer's credential chain. Return two messages, either of which may be empty: why the review
+    wouldn't qualify, and a note about any preview that the reviewer's credential doesn't cover.
     """
     problem = note = ""
     # A review that doesn't apply to a preview is still valid in the environments that its credential covers.

@@ -67,9 +67,9 @@ def find_column_origins(
 
 
 def list_column_copies(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[CopiedColumn]:
-    """List the columns that a step found to be copies of other columns.
+    """List the output columns that a step detected to be copies of other columns.
 
-    Only the step's own node knows about source columns that are in another coalition.
+    If the original column is in another coalition, the copy is listed only on the node that ran the step.
     """
     copies = load_intent_state(core, intent.id).column_copies or [
         ColumnCopy(group.asset, unescape_column_name(note.name), unescape_column_name(source), [])
@@ -84,7 +84,10 @@ def list_column_copies(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> l
 
 
 def _is_listed_by_all_policies(governance: Governance, asset: str, column: str) -> bool:
-    """Check whether every policy explicitly lists a column for an asset, in which case it inherits no classes."""
+    """Check whether every policy's entry for an asset explicitly lists the given column.
+
+    Such a column inherits no classes from upstream columns.
+    """
     rules = (bundle.find_asset_rule(asset) for bundle in governance.policies)
     listed = [{entry.name for entry in rule.columns} if rule else set[str]() for rule in rules]
     return all(column in names for names in listed)
@@ -103,7 +106,7 @@ def _get_direct_labels(governance: Governance, group: PartitionGroup, column: st
 
 
 def _find_source_names(group: PartitionGroup, names: Iterable[str]) -> frozenset[str]:
-    """Return the names that the given columns of an output may have in the output's inputs."""
+    """Return the names that the given output columns may have had in the step's input tables."""
     variants = {variant for name in names for variant in (name, *list_pre_join_names(name))}
     keys = set(map(compute_column_key, variants))
     return frozenset(variants).union(

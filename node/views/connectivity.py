@@ -1,7 +1,8 @@
 """Explains, for `comity node status`, which members can't connect to each other or depend on a relay.
 
-The analysis is based on the members' addresses and on observed connections. A node sees only its own connections, and
-other members may know addresses that it doesn't, so their votes are treated as stronger evidence.
+The analysis is based on the members' addresses and on this node's own connections. It can be too pessimistic, because
+other members may know addresses that this node doesn't. A member that has voted is therefore assumed to be able to
+reach a quorum, even if the addresses suggest otherwise.
 """
 
 from __future__ import annotations
@@ -36,10 +37,11 @@ class ConnectionView:
 
     Attributes:
         seen_members: the other members that have been connected at any time since this node started.
-        published: the members that have an address. Loopback addresses count only if no member has any other address.
-        dialable: the members with an address that has not failed, plus the members that this node reaches in another
-            way.
-        without_relay_support: the members that run a release without relay support.
+        published: the members that have a network address. Loopback addresses are ignored unless all addresses in the
+            coalition are loopback addresses.
+        dialable: the members that are believed to accept direct connections. A member qualifies if its address hasn't
+            been seen to fail, or if this node reaches it directly in another way.
+        without_relay_support: the members that run a Comity version without relay support.
     """
 
     def __init__(self, core: CoalitionCore, connections: Mapping[str, PeerConnection]) -> None:
@@ -79,9 +81,9 @@ class ConnectionView:
         return get_member_id(peer.relay) if peer is not None and peer.connected and peer.relay else ""
 
     def assess_connectivity(self) -> tuple[MemberConnectivity, list[str]]:
-        """Determine which members can connect to each other while those that this node can't reach remain offline.
+        """Determine which members can connect to each other, and describe any problems.
 
-        Return the result together with messages that describe any problems.
+        Members that this node can't reach are assumed to be offline. Return the connectivity and a list of messages.
         """
         mesh = compute_connectivity(
             self._members - self._unreachable, self.dialable, self.without_relay_support
@@ -133,9 +135,10 @@ class ConnectionView:
         return mesh, lines
 
     def explain_missing_quorum(self) -> str:
-        """Explain why too few members can vote even though their nodes may be running, or return an empty string.
+        """Explain why connection problems leave too few members able to vote, or return an empty string.
 
-        A node votes only after it has read the records of a quorum, so it must be able to connect to that many members.
+        A running node can't vote until it has read the records of a quorum of members, which requires connecting to
+        them.
         """
         core, count = self._core, len(self._members)
         epoch = core.record_set.epoch
@@ -193,9 +196,10 @@ class ConnectionView:
         )
 
     def _find_members_still_starting(self) -> tuple[int, list[str]]:
-        """Return the time of the latest request in the `held` status, and the members that declined it as `starting`.
+        """Find the members that declined to vote because their nodes were still starting.
 
-        Only members that had been connected well before the request, and that haven't voted since, are included.
+        Only the latest vote request that is on hold for lack of a quorum is examined. A member is included only if it
+        connected well before that request and hasn't voted since. Return the request's time and the members.
         """
         held = (tracked for tracked in self._core.requester.list_active_intents() if tracked.status == "held")
         newest = max(held, key=lambda tracked: tracked.requested_at, default=None)

@@ -1,8 +1,8 @@
-"""Implements `comity decision show --trace`, which recomputes votes from their records and shows each stage.
+"""Implements `comity decision show --trace`, which recomputes votes and shows each stage of the evaluation.
 
-Evaluation is a pure function of the records that a vote references, and the store retains all of them. The evaluation
-trace is therefore not stored, but computed on request and compared with the signed vote. These functions run on the
-worker thread.
+A vote is a pure function of the records that it references, and the store retains all of those records. The evaluation
+trace therefore doesn't need to be stored. It is recomputed on request and compared with the signed vote. These
+functions run on the worker thread.
 
 For the rationale, and for how long votes can be recomputed, see docs/spec/rationale.md.
 """
@@ -98,13 +98,13 @@ MISSING_LISTED_MAX: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class VotingRound:
-    """The votes on one vote request.
+    """The votes that members cast in response to one vote request.
 
     Attributes:
-        decision: the ID of the permit or refusal that the votes support, or `None` if there is none or a single vote
-            was requested.
-        groups: the vote IDs, grouped by evaluation trace. Votes with the same vote request and the same adverse records
-            share a trace.
+        decision: the ID of the permit or refusal that the votes support. It is `None` if there is no decision, or if
+            the user asked to trace a single vote.
+        groups: the vote IDs, grouped so that the votes in each group have the same evaluation trace. Two votes share a
+            trace if they answer the same request and counted the same objections, such as revocations.
         missing_votes: the IDs of the votes that the decision lists but this node doesn't have.
     """
 
@@ -468,8 +468,9 @@ def _describe_partition_group(
 ) -> EvaluatedAsset:
     """Build the part of an evaluation trace that describes one group of an asset's partitions.
 
-    If adverse records, such as revocations, affected the evaluation, `trace_without_adverse` is the trace without them,
-    and the reported weight is taken from it.
+    If revocations or other objections affected the evaluation, `trace_without_adverse` is the trace of an evaluation
+    that ignores them. The intent's weight (a score that policies can set a minimum for) is then reported from that
+    trace.
     """
     compared: OutcomeWithoutAdverse = {}
     if trace_without_adverse is not None:
@@ -541,7 +542,7 @@ def _describe_applied_policy(
 def _list_applied_transitions(
     context: EvaluationContext, valid_records: Mapping[bytes, AnyRecord], group: PartitionGroup
 ) -> list[AppliedTransition]:
-    """List the transitions in which owners release an output or allow it a lower trust tier."""
+    """List the transitions in which owners waive their consent for an output or allow a lower trust tier."""
     intent, t = context.intent, context.vote_request.body.t
     transitions = find_applicable_transitions(
         group.asset, intent.body.purpose, valid_records, context.governance.epoch, t

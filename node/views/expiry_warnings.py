@@ -106,9 +106,10 @@ def _iter_expiring_dependencies(core: CoalitionCore, intent_id: bytes) -> Iterat
 def _iter_cross_coalition_expiries(
     core: CoalitionCore, intent_id: bytes
 ) -> Iterator[tuple[CoalitionCore, ExpiringItem]]:
-    """Yield the expiring items that an intent's cross-coalition inputs depend on, each with its coalition's core.
+    """Yield the soon-to-expire authorizations that an intent needs for its inputs from other coalitions.
 
-    These are this coalition's recognitions of other coalitions, and the owners' transitions in the other coalitions.
+    There are two kinds: this coalition's recognition of another coalition, and an owner's transition that allows the
+    transfer. Each is paired with the `CoalitionCore` of the coalition that it belongs to.
     """
     intent = core.record_set.get(intent_id, Intent)
     assets = (
@@ -135,10 +136,14 @@ def _iter_cross_coalition_expiries(
 
 
 def _iter_required_records(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Iterator[AnyRecord]:
-    """Yield the records that an intent depends on to keep running.
+    """Yield the records that must stay valid for an intent's step to keep running.
 
-    These are its credential chain, the evidence in its vote request, the members' certificates, and the releases and
-    offers that allow its outputs to be exported.
+    These are:
+
+    - the requester's credential chain,
+    - the supporting records that the vote request lists,
+    - the members' node certificates, and
+    - the release approvals and pooled query offers that allow the step's outputs to be exported.
     """
     record_set, tracked = core.record_set, core.requester.peek(intent.id)
     yield from get_credential_chain(intent.body.credential, record_set)

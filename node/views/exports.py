@@ -45,7 +45,13 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 @dataclass(frozen=True, slots=True)
 class _InputTable:
-    """The latest version of an input asset: its display name, its columns by case-folded name, and its PII columns."""
+    """A summary of an input asset's latest version.
+
+    Attributes:
+        name: the asset's display name.
+        columns: the column names, keyed by their case-folded form.
+        personal: the columns that contain PII.
+    """
 
     name: str
     columns: dict[str, str]
@@ -72,9 +78,10 @@ def list_exports(core: CoalitionCore) -> ExportsResponse:
 
 
 def _is_export_inactive(core: CoalitionCore, governance: Governance, export: ExportState) -> bool:
-    """Check whether an export appears to have been deleted or renamed.
+    """Check whether an export appears to have been deleted from the user's project, or renamed.
 
-    The node can't see the project, so it assumes this only for assets whose table the policy would refuse to store.
+    The node can't see the project, so it has to infer this from the policy. It does so only if the policy would now
+    refuse to store the export's table.
     """
     if list_sharing_coalitions(core, export.asset):
         return False
@@ -91,7 +98,8 @@ def _iter_unclassified_assets(
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each unclassified asset that has personal columns, together with those columns.
 
-    `input_assets` contains the assets that appear as inputs in records.
+    `input_assets` lists the assets that steps are known to have read. It is needed for assets that were reported by
+    Comity 0.5.0 or earlier, which didn't track readers. Such an asset is skipped if it is in the list.
     """
     if not has_closed_policy(core):
         return
@@ -169,7 +177,10 @@ def _get_latest_version(core: CoalitionCore, asset: str) -> VerifiedRecord[Mater
 
 
 def _read_columns_from_version(core: CoalitionCore, asset: str) -> ReturnedColumns:
-    """Read an asset's columns and inputs from its latest record, for when no step has reported them."""
+    """Read an asset's columns and inputs from the materialization record of its latest version.
+
+    This is the fallback for an asset whose columns no step has reported to the node.
+    """
     version = _get_latest_version(core, asset)
     if version is None:
         return ReturnedColumns(asset, [])
@@ -244,7 +255,8 @@ def _iter_unread_personal_assets(
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each governed asset in `assets` that has personal columns, together with those columns.
 
-    The caller passes the assets that no step has read, because someone outside Comity may be using them.
+    `assets` should contain the assets that no step reads. They may be undeclared exports, because someone outside
+    Comity may be using them.
     """
     for asset in assets:
         if not governance.is_governed(asset):
@@ -255,7 +267,11 @@ def _iter_unread_personal_assets(
 
 
 def _collect_input_assets(core: CoalitionCore) -> set[str]:
-    """Return the inputs of the organization's latest versions in all coalitions, and of the reported exports."""
+    """Return the assets that this organization's steps are known to read.
+
+    These are the inputs of the latest version of each of the organization's assets, in all coalitions. The inputs that
+    steps have reported for their exports are included too.
+    """
     input_assets = {asset for _, note in load_all_returned_columns(core).values() for asset in note.inputs}
     for coalition in core.coalitions.list_active_cores():
         versions = (

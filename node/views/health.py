@@ -1,6 +1,7 @@
-"""Computes a node's health: the single list of problems shown by the status, web UI, metrics, webhook, and doctor.
+"""Computes the list of a node's health problems.
 
-These functions run on the worker thread.
+`comity node status`, the web UI, the metrics, the webhook, and `comity doctor` all use this same list. These functions
+run on the worker thread.
 """
 
 from __future__ import annotations

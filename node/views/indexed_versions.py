@@ -1,7 +1,8 @@
-"""Lists the organization's versions that contain decisions about individuals, for `comity why --subject`.
+"""Lists the organization's asset versions that contain decisions about people, for `comity why --subject`.
 
-The list is built from the records instead of from the data subject indexes, so that a lost index is noticed. These
-functions run on the worker thread.
+Each such version should have a data subject index, which lists the people concerned. The versions are found through
+their signed records instead of through the indexes, so that a lost index is noticed. These functions run on the worker
+thread.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ PAGE_INPUTS: Final = 2_000
 
 
 def list_indexed_versions_page(core: CoalitionCore, asset: str, after: int) -> IndexedPage:
-    """Return one page of the versions that have a data subject index, for one asset or for all assets.
+    """Return one page of the versions that have an index of the people that their rows are about.
 
-    The page starts after the store row number `after`.
+    The page covers one asset, or all assets if `asset` is empty. It starts after the store's row number `after`.
     """
     asset_filter, inputs = resolve_asset_id(core, asset) if asset else "", 0
     versions: list[IndexedVersion] = []

@@ -1,4 +1,8 @@
-"""Describes an intent's evidence, the check that limits its trust tier, and whether publishers approve its code."""
+"""Describes the evidence about which code ran for an intent, and where.
+
+The description shows which check limited the step's trust tier, and whether the coalition's publishers approve the
+code.
+"""
 
 from __future__ import annotations
 

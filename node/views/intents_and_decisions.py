@@ -106,7 +106,7 @@ def _list_requested_assets(body: Intent) -> list[RequestedAsset]:
 
 
 def build_intent_details(core: CoalitionCore, intent_id: bytes) -> IntentDetails:
-    """Return an intent's details, including its status, votes, causes, needs, and signed record.
+    """Return an intent's details, including its status, votes, causes, unmet requirements, and signed record.
 
     Raises:
         `RequestRefusedError`: with the code `not_found`, if the node has no intent with this ID.
@@ -181,7 +181,10 @@ def _summarize_voting(
 
 
 def _explain_unwanted_approvals(core: CoalitionCore, details: IntentDetails) -> None:
-    """Annotate each valid approval from the wrong authority class with the class that is required instead."""
+    """Explain in `details` why an otherwise valid approval doesn't help the intent.
+
+    Each approval that comes from the wrong authority class gets a message that says which class is required.
+    """
     required_classes = (
         get_required_approval_classes(details["needs"]) if details["open"] else frozenset[str]()
     )

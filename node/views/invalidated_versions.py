@@ -110,10 +110,10 @@ def list_own_invalidated_versions(core: CoalitionCore) -> list[InvalidatedVersio
 
 
 def _select_latest_reports(core: CoalitionCore, reports: Sequence[AnyRecord]) -> Sequence[AnyRecord]:
-    """Select the latest reports about versions, leaving out those on pooled query results if there are too many.
+    """Select the most recent reports that versions are invalid or out of date.
 
-    A single withdrawal of consent makes every query result out of date, and those reports must not crowd out the report
-    on the underlying table.
+    If there are too many reports, those about pooled query results are left out. A single withdrawal of consent makes
+    every query result out of date, and the resulting reports must not crowd out the report about the underlying table.
     """
     if len(reports) > REPORTS_EXAMINED_MAX:
         assets = iter_heads_by_asset(core.store, f"{core.identity.member}/{SITE_RESPONSES}", core.coalition)
@@ -125,10 +125,12 @@ def _select_latest_reports(core: CoalitionCore, reports: Sequence[AnyRecord]) ->
 def _is_latest_version(
     core: CoalitionCore, record: VerifiedRecord[MaterializationRecord], version: bytes
 ) -> bool:
-    """Check whether a version is the latest of its partition. `record` is any record that has the version's body.
+    """Check whether a version is the latest of its partition.
 
-    For the result of a dry run, a sample, or an isolated run, production is checked too, because those steps read
-    production's newer versions.
+    `record` supplies the asset and partition, and can be any materialization record with the same body as the version.
+
+    A version from a dry run, a sample, or an isolated run is also compared with the latest production version. Steps in
+    those modes read the production version if it is newer.
     """
     body, realm = record.body, record.header.realm
     if is_pooled_query_pattern(body.asset):
@@ -240,7 +242,10 @@ def _build_report_cause(core: CoalitionCore, version: VersionRecord, row: Versio
 
 
 def _describe_input(core: CoalitionCore, version: VersionRecord, id_prefix: str) -> str:
-    """Describe an input of a version for a message, given the ID prefix by which a taint report identifies it."""
+    """Describe, for use in a message, the input that caused a version to be tainted.
+
+    `id_prefix` is the shortened ID of that input, as it appears in the report that marks the version as tainted.
+    """
     input_id = next((i for i in version.body.inputs if id_prefix and shorten_record_id(i) == id_prefix), None)
     source = core.record_set.get(input_id, MaterializationRecord)
     if source is None:

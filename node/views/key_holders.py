@@ -33,9 +33,10 @@ class KeyHolderCollector:
             self._record_key_access(who, "write", "", row.at, [row.id])
 
     def add_key_release(self, row: RecordRow, grant: ShareRelease) -> None:
-        """Add a record of a key release. It counts only for versions that the record's author wrote.
+        """Add a record that says that a node handed out the decryption keys for some versions.
 
-        Only a version's writer can know who received its key.
+        Only a version's writer can know who received its key, so versions that the record's author didn't write are
+        ignored.
         """
         versions = [version for version in grant.versions if self._writers.get(version) == row.member]
         self._record_key_access(grant.to or "", grant.role or "permit", grant.worker, row.at, versions)

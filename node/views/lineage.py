@@ -160,9 +160,10 @@ def build_lineage(core: CoalitionCore, target: bytes, select_page: PageSelector 
 def _find_cross_coalition_sources(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> dict[bytes, dict[bytes, CoalitionCore]]:
-    """Find the source records of each cross-coalition input of one of this organization's versions.
+    """Find the original records of the inputs that a version took from other coalitions.
 
-    The result maps each input's origin to its record IDs, each with the core of the coalition that has the record.
+    The version must be one of this organization's. Its intent refers to each such input by an opaque ID, which is the
+    key of the result. Each value maps the IDs of the original records to the `CoalitionCore` that stores them.
     """
     by_origin: dict[bytes, dict[bytes, CoalitionCore]] = {}
     for origin, slot in iter_cross_coalition_inputs(core, version):
@@ -308,7 +309,10 @@ def _describe_governance_state(state: GovernanceState) -> VersionGovernance:
 def _list_blocking_codes(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> frozenset[str]:
-    """Return the cause codes that explain why a version may not be used, or an empty set if none was reported."""
+    """Return the cause codes that explain why a version may not be used.
+
+    The set is empty if no one has reported a problem with the version and no other version conflicts with it.
+    """
     if not core.record_set.list_adverse_records(
         {version.id}
     ) and not core.record_set.find_conflicting_versions(version):

@@ -151,8 +151,9 @@ def _find_removed_key_problem(core: CoalitionCore, member: str) -> MemberProblem
 def _find_multiple_nodes_problem(core: CoalitionCore, member: str) -> MemberProblem:
     """Report a problem if a member has several nodes that can vote (docs/spec/decision.md section 5.5).
 
-    The suggested fix keeps the node that represents the member in ballots, or else the node that was certified first. A
-    node keeps its name when it gets a new key or is restored.
+    The suggested fix is to keep one node and revoke the others. The node to keep is the one that votes for the member
+    on configuration changes, or else the one that was certified first. Nodes are counted by name, so a node that gets a
+    new key or is restored still counts as the same node.
     """
     record_set = core.record_set
     in_force = [r for r in list_valid_certificates(record_set, core.clock.now()) if r.member == member]

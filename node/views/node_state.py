@@ -1,7 +1,7 @@
-"""Builds the JSON for `comity node status`, the coalition, its credentials, and the governed asset patterns.
+"""Builds four JSON responses: the node's status, the coalition, its credentials, and the governed assets.
 
-These functions run on the worker thread. Lists are limited in length and start with the newest entry.
-`comity.node.client.responses` documents each field.
+The status is what `comity node status` shows. Lists in the responses are limited in length and start with the newest
+entry. `comity.node.client.responses` documents each field. These functions run on the worker thread.
 """
 
 from __future__ import annotations
@@ -289,7 +289,9 @@ def collect_governed_patterns(core: CoalitionCore) -> dict[str, Any] | None:
 
 
 def build_governed_assets_response(core: CoalitionCore) -> GovernedAssetsResponse:
-    """Return the governed asset patterns and those in audit mode, for workers that can't read the node directory.
+    """Return the patterns of the assets that are governed, and of the assets that are in audit mode.
+
+    This is for workers, which can't read the patterns from the node directory.
 
     Raises:
         `RequestRefusedError`: with the code `governance_missing`, if the node hasn't received the current taxonomy or

@@ -1,4 +1,8 @@
-"""Finds the organization's assets with a column or a partner's copy that an active or draft policy would withhold."""
+"""Finds the organization's assets that were written or shared under looser rules than a policy now sets.
+
+The policy can be active or a draft. It may withhold a column that the asset contains, or forbid a copy that a partner
+already has.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +30,11 @@ One outdated partition is enough to report the asset.
 
 
 def find_outdated_assets(core: CoalitionCore, governance: Governance) -> list[OutdatedAsset]:
-    """Find the organization's assets that have a column or a partner's copy that `governance` would withhold.
+    """Find the organization's assets whose stored data the given policies would no longer allow.
 
-    `governance` may contain the active policies or a draft. If an asset has many partitions, an evenly spaced sample is
-    examined.
+    An asset is listed if the policies would withhold one of its columns, or would forbid a copy that a partner already
+    has. `governance` contains the policies, which may be the active ones or a draft. If an asset has many partitions,
+    an evenly spaced sample is examined.
     """
     if (own_member := core.record_set.epoch.members.get(core.identity.member)) is None:
         return []

@@ -37,7 +37,8 @@ BATCH_SIZE: Final = 200
 class EgressPath(NamedTuple):
     """One route by which an asset's data left the organization.
 
-    `to` is the receiving member or agent. It is empty for an export or an external effect.
+    `to` is the receiving member or agent. It is empty for an export, and for a step's side effect outside the pipeline,
+    such as sending a message.
     """
 
     asset: str
@@ -96,9 +97,9 @@ class EgressTracker:
     def _collect_candidates(
         self, core: CoalitionCore, row: RecordRow, assets: dict[bytes, str]
     ) -> Iterator[None]:
-        """Index the ways in which a record may show data leaving the organization.
+        """Add a record to the index, under each route by which it may show data leaving the organization.
 
-        `assets` caches the asset name of each of the organization's own versions.
+        `assets` is a cache that maps the IDs of the organization's own versions to their asset names.
         """
         is_own, paths = row.member == core.identity.member, set[tuple[EgressPath, str]]()
         if row.kind == "observation":
@@ -154,9 +155,10 @@ def _build_copy_egress_path(asset: str, to: str) -> EgressPath:
 
 
 def _iter_own_egress_paths(intent: Intent) -> Iterator[tuple[EgressPath, str]]:
-    """Yield the agent queries and external effects in one of the organization's intents, each with its output asset.
+    """Yield the routes by which one of the organization's intents sends data out, each with its output asset.
 
-    A transfer to another coalition is not included, because partners receive only records until a copy is made.
+    The routes are an agent's query, and a side effect outside the pipeline, such as sending a message. A transfer to
+    another coalition is not included, because partners receive only signed records until the data itself is copied.
     """
     for group in intent.classes:
         if group.media_type == OFFER_EXTRACT_MEDIA_TYPE:
@@ -181,10 +183,11 @@ def _find_own_asset(core: CoalitionCore, version: bytes) -> str:
 
 
 def _find_egress_time(core: CoalitionCore, row: RecordRow, output: str) -> int:
-    """Return the time at which data left according to a record, or 0 if the record doesn't show that it left.
+    """Return the time at which a record shows data leaving the organization, or 0 if it doesn't show that.
 
-    This is the time of the copy or export, the time at which work on `output` started, or the time of a partner's
-    request that may have run.
+    - For a copy or an export, this is the record's timestamp.
+    - For this organization's intent, it is the time at which work on the asset `output` started.
+    - For a partner's intent, it is the intent's timestamp, provided that the step may have run.
     """
     if not output:
         return row.at if row.kind != "intent" or may_have_read_inputs(core, row) else 0

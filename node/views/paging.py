@@ -75,10 +75,11 @@ def list_recent_records(core: CoalitionCore, kinds: Sequence[str], limit: int) -
 
 @dataclass(frozen=True, slots=True)
 class PageCursor:
-    """The position at which a page starts, with separate positions for members whose entries start further back.
+    """The position at which a page starts in a newest-first list, with optional overrides for each member.
 
-    The first page may reach further into the past for one member than for another. `members` records how far, so that
-    the following pages contain each remaining entry exactly once.
+    The first page gives each member an equal share, so it may reach further into the past for one member than for
+    another. `members` stores where each such member's entries resume, so that the following pages contain each
+    remaining entry exactly once.
     """
 
     place: SortKey
@@ -115,7 +116,10 @@ class PageCursor:
 
 
 def _build_second_page_cursor(shown: Iterable[tuple[str, SortKey]]) -> PageCursor:
-    """Build the cursor for the second page from the `(member, sort key)` pairs on the first page, newest first."""
+    """Build the cursor at which the second page of a list starts.
+
+    `shown` has a `(member, sort key)` pair for each entry on the first page, newest first.
+    """
     last = dict(shown)
     return PageCursor(max(last.values()), last).advance_past(max(last.values()))
 
@@ -235,7 +239,10 @@ def paginate_stored_records(
 def _count_remaining_records(
     core: CoalitionCore, kinds: Sequence[str], since: int, start: SortKey, shown: int = 0
 ) -> int:
-    """Count the stored records from the position `start` onward, minus the `shown` records that are on the page."""
+    """Count the stored records that remain after the current page.
+
+    `start` is the position at which the page starts, and `shown` is the number of records on the page.
+    """
     before, limit = (start[0], bytes.fromhex(start[1])), REMAINING_COUNT_MAX + 1
     count = sum(core.store.count(k, since=since, before=before, limit=limit + shown) for k in kinds)
     return min(limit, count - shown)
@@ -271,8 +278,8 @@ def _iter_candidate_records(
 ) -> Iterator[SignedRecord]:
     """Yield the intents or decisions that may match a filter, newest first from the position `start`.
 
-    For a single asset, the store's index finds the intents. Decisions are then found through those intents, unless
-    there are too many intents to read.
+    If the filter specifies a single asset, the asset's intents are looked up in the store's index, and decisions are
+    found through those intents. All stored decisions are scanned instead if the asset has too many intents.
     """
     store, member = core.store, row_filter.wanted.member
     if not row_filter.pattern or "*" in row_filter.pattern:

@@ -1,7 +1,7 @@
 """Implements `comity policy test`, which tries unsigned draft policies on a future step and on past decisions.
 
-The draft replaces the active policies and nothing else changes, so it is evaluated by the same code that votes. Nothing
-is stored or sent. These functions run on the node's worker thread.
+The test runs the same evaluation code as a real vote, with the draft in place of the active policies. Nothing is stored
+or sent. These functions run on the node's worker thread.
 """
 
 from __future__ import annotations
@@ -59,10 +59,12 @@ F = TypeVar("F", bound=CanonicalStruct)
 
 
 def build_draft_governance(core: CoalitionCore, draft: DraftPolicies) -> Governance:
-    """Return the active governance with its policies, and optionally its taxonomy, replaced by those of a draft.
+    """Return a copy of the coalition's active configuration that uses a draft's policies.
+
+    If the draft has a taxonomy, the copy uses that too.
 
     Raises:
-        `RequestRefusedError`: if the draft is malformed, or the node hasn't received the active governance.
+        `RequestRefusedError`: if the draft is malformed, or the node hasn't received the active taxonomy and policies.
     """
     current = require_governance(core)
     bundles: list[CompiledPolicy] = []
@@ -90,10 +92,12 @@ def _decode_draft_body(text: str, body_type: type[F]) -> tuple[bytes, F]:
 
 
 def copy_core_with_draft(core: CoalitionCore, draft: DraftPolicies) -> CoalitionCore:
-    """Return a shallow copy of the core that behaves as if a draft were active. Use it only for dry runs.
+    """Return a shallow copy of a `CoalitionCore` that behaves as if draft policies were active.
+
+    Use the copy only for dry runs.
 
     Raises:
-        `RequestRefusedError`: if the draft is malformed, or the node hasn't received the active governance.
+        `RequestRefusedError`: if the draft is malformed, or the node hasn't received the active taxonomy and policies.
     """
     draft_core = copy(core)
     draft_core.record_set = core.record_set.with_governance(build_draft_governance(core, draft))
@@ -158,7 +162,10 @@ def _read_decision_page(core: CoalitionCore, request: DecisionTrialRequest) -> t
 def _replay_decision(
     core: CoalitionCore, record: SignedRecord, draft_core: CoalitionCore
 ) -> list[ChangedDecision] | UnevaluatedDecision:
-    """Return the outputs of a past decision that a draft would decide differently, or why it can't be reevaluated."""
+    """Reevaluate a past decision under draft policies, and return the outputs whose result would change.
+
+    If the decision can't be reevaluated, return the reason instead.
+    """
     decision, decision_id = core.record_set.get(record.id), record.id.hex()
     if not is_decision(decision):
         return UnevaluatedDecision(
@@ -221,10 +228,11 @@ def _replay_decision(
 
 
 def _adapt_context_to_governance(context: EvaluationContext, governance: Governance) -> EvaluationContext:
-    """Return the evaluation context that the same step would have produced under different policies.
+    """Adapt a past step's evaluation context to different policies, as if the step had run under them.
 
-    If an asset's definition declares no columns, the node requests the columns that the policy lists. An intent doesn't
-    record where its columns came from, so they are assumed to come from the policy if they match the policy's list.
+    Besides replacing the policies, this updates the intent's column lists, because those can come from a policy. The
+    node uses the policy's columns for an asset whose definition declares none. An intent doesn't record where its
+    columns came from, so they are replaced if they match the columns in the old policy.
     """
 
     def adapt_group(group: PartitionGroup) -> PartitionGroup:
@@ -257,7 +265,11 @@ def _pick_representative_vote(core: CoalitionCore, votes: Iterable[bytes]) -> Ve
 def _list_newly_withheld_columns(
     old_outcome: Outcome, old_group: PartitionGroup, new_outcome: Outcome, new_group: PartitionGroup
 ) -> list[str]:
-    """List the columns that `new_outcome` withholds and `old_outcome` doesn't, or that only `old_group` declares."""
+    """List the columns of an output that were allowed under one evaluation but are lost under another.
+
+    A column is lost if `new_outcome` withholds it, or if the output's new column list (`new_group`) no longer includes
+    it. Columns that `old_outcome` already withheld are not listed.
+    """
     unlisted = {name for name in old_group.columns if new_group.columns and name not in new_group.columns}
     withheld = (_find_withheld_columns(new_outcome, new_group) | unlisted) - _find_withheld_columns(
         old_outcome, old_group
@@ -282,13 +294,19 @@ def _find_withheld_columns(outcome: Outcome, group: PartitionGroup) -> set[str]:
 
 
 def _summarize_effect_on_step(outcome: Outcome, group: PartitionGroup) -> tuple[object, ...]:
-    """Return the parts of an outcome that affect the step, so that differently named rules can compare as equal."""
+    """Return the parts of an outcome that affect what the step may write, for comparing two outcomes.
+
+    The causes are left out, so that renaming a rule doesn't count as a change.
+    """
     withheld = list_columns_outside_extent(outcome.extent, group.columns) if outcome.extent.items else []
     return outcome.mode, outcome.extent.items, withheld, outcome.obligations
 
 
 def _list_added_reasons(core: CoalitionCore, outcome: Outcome, other: Outcome) -> list[CodedReason]:
-    """List the causes and obligations that `outcome` has and `other` lacks, worded according to `core`'s policies."""
+    """List the causes and obligations that `outcome` has and the outcome `other` lacks.
+
+    The messages are worded according to the policies of the coalition that `core` serves.
+    """
     return [
         *select_causes_to_display(core, [cause for cause in outcome.causes if cause not in other.causes]),
         *(
