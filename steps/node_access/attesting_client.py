@@ -1,8 +1,8 @@
 """Sends a step's hardware attestation evidence to the node, and signs the step's outputs.
 
-The evidence comes from the device in `COMITY_ATTESTER`. The step's process computes the value that binds the evidence
-to its signing key, and that key never leaves the process. A node therefore can't make the device attest a different
-key. See docs/spec/evidence.md.
+The evidence comes from the device in `COMITY_ATTESTER`, and is bound to the signing key of the step's process. That
+process computes the binding itself and never shares the key, so a node can't make the device attest a different key.
+See docs/spec/evidence.md.
 """
 
 from __future__ import annotations

@@ -1,11 +1,13 @@
 """Reads `governed.json`, the node's list of governed assets, to decide what may run while the node is down.
 
-A running node is consulted about every step. If no node responds, a step runs normally only if the list contains
-neither its assets nor any of their upstream assets. Every other step waits for the node, as do all steps if there is no
-list. Assets in audit mode count as ungoverned, provided that the node has signed their audit mode patterns.
+A running node is consulted about every step. While the node is down:
 
-A worker on another host has no copy of the list, because the policy may change while the node is unreachable. None of a
-worker's steps can therefore run without the node.
+- A step runs normally if none of its assets or their upstream assets are on the list. Assets in audit mode count as
+  unlisted, provided that the node has signed the patterns that put them in audit mode.
+- Every other step waits for the node. If there is no list, all steps wait.
+
+A worker on another host keeps no copy of the list, because the policy may change while the node is unreachable. A
+worker therefore can't run any step without the node.
 """
 
 from __future__ import annotations
@@ -37,11 +39,13 @@ WORKER_WAIT_S: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class GovernedAssets:
-    """The asset patterns that a node's signed policy governs, and the member that runs the node.
+    """The name patterns of the assets that a node's signed policy governs, and the name of the node's member.
 
     Attributes:
-        namespaces: the prefixes of the fully qualified IDs of the member's own assets, usually just the member's name.
-        signed: the audit mode patterns that the node has signed, or `None` in a list written by an older release.
+        namespaces: the prefixes that mark an asset ID as this member's own. Usually, the only prefix is the member's
+            name.
+        signed: the patterns that select the assets in audit mode, as signed by the node. `None` if the data was written
+            by an older version of Comity.
     """
 
     member: str

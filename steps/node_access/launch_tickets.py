@@ -1,8 +1,8 @@
 """Chooses the credential that a run acts under, and reads a person's or agent's launch ticket.
 
 Without a ticket (`COMITY_TICKET`), the node acts under its `automation` credential. A person or agent signs a launch
-ticket with their own key, and the step only forwards it to the node. Run tags and user names never count as evidence
-of who requested a run. A signed ticket does, wherever it is stored.
+ticket with their own key, and the step only forwards the ticket to the node. A signed ticket proves who requested a
+run, regardless of where the ticket is stored. Run tags and user names are never accepted as proof.
 """
 
 from __future__ import annotations

@@ -59,7 +59,8 @@ def find_configured_node(home: Path | str | None = None) -> NodeLocation | None:
 def resolve_project_node(home: Path | str | None, code_dir: Path, *, notebook: bool) -> NodeLocation | None:
     """Return the node for the project in `code_dir`: the configured node, or else a local development node.
 
-    Return `None` if no node is configured and a local node may not be what the user intends.
+    A local node is used only if `should_use_local_node` allows it. If neither kind of node applies, the result is
+    `None`.
 
     Raises:
         `ConfigError`: if `find_configured_node` fails, or the node directory isn't a local path.
@@ -121,7 +122,10 @@ def should_use_local_node(*, notebook: bool = False) -> bool:
 
 
 def _explain_no_local_node() -> str:
-    """Return a sentence about the variable that prevents a requested local node from starting, or an empty string."""
+    """Return a sentence that says which environment variable prevents a local node from starting.
+
+    The result is empty if the user didn't request a local node, or if no variable prevents it from starting.
+    """
     if os.environ.get(LOCAL_VARIABLE) != "1":
         return ""
     set_variables = [name for name in (HOME_VARIABLE, *WORKER_VARIABLES) if name in os.environ]

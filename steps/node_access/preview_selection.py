@@ -1,7 +1,8 @@
 """Determines which preview a run uses, from `COMITY_PREVIEW` or a Dagster+ branch deployment.
 
-The caller controls the environment variables, so they can only reduce rights. A run in a preview uses that preview's
-credential, regardless of what the definitions, a ticket, or the node would otherwise grant.
+Whoever starts a run can set its environment variables, so selecting a preview can only reduce the run's rights. A run
+in a preview always uses that preview's credential, even if the Dagster definitions, a launch ticket, or the node would
+grant more.
 """
 
 from __future__ import annotations
@@ -29,11 +30,13 @@ NAME_CHARS_MAX: Final = 100
 def detect_preview(environment: Mapping[str, str]) -> str:
     """Return the preview environment for a process, such as `preview/pr-12`, or an empty string for production.
 
-    A Dagster+ branch deployment is always a preview, named after its pull request or else its branch.
+    The name comes from `COMITY_PREVIEW`. A Dagster+ branch deployment is always a preview, and by default is named
+    after its pull request or else its branch.
 
     Raises:
-        `ConfigError`: if the variables are set but don't give a valid preview name, in which case the process must not
-            fall back to production. An empty variable usually means that its job couldn't fill it in.
+        `ConfigError`: if the process's environment variables select a preview but give no valid name for it. The
+            process must not fall back to production in that case. This includes an empty `COMITY_PREVIEW`, which
+            usually means that the job failed to fill it in.
     """
     name = environment.get(PREVIEW_VARIABLE, "")
     if not name and not is_branch_deployment(environment):
@@ -47,10 +50,11 @@ def detect_preview(environment: Mapping[str, str]) -> str:
 
 
 def parse_preview(name: str, source: str) -> str:
-    """Convert a name such as `pr-12` to `preview/pr-12`.
+    """Convert a preview name such as `pr-12` to the environment name `preview/pr-12`.
 
     Raises:
-        `ConfigError`: if the name is invalid. The message mentions `source`.
+        `ConfigError`: if the name is invalid. The message tells the user to correct `source`, the setting that the name
+            came from.
     """
     realm = f"{PREVIEW_PREFIX}{name}"
     try:

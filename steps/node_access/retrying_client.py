@@ -33,10 +33,11 @@ RETRY_INTERVAL_S: Final = 0.5
 
 
 class RetryingClient(AttestingClient):
-    """A node client that retries for up to `wait_s` while the node is unreachable.
+    """A node client that retries each request for up to `wait_s` seconds while the node is unreachable.
 
-    It copies its address and token from another client. `notify` receives warnings, and a single message if a worker
-    has to wait for the node before the step's work has begun.
+    The constructor copies the node's address and the token from an existing client. Its `notify` argument is a callback
+    for warnings. That callback also gets one message if a worker has to wait for the node before the step's work has
+    begun.
     """
 
     def __init__(

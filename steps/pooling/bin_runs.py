@@ -21,9 +21,10 @@ quartile.
 
 
 def merge_bins_into_runs(measure: Measure, cells: GroupedRows, min_group_size: int) -> dict[int, Bins]:
-    """Merge each group's histogram bins into runs with enough people, and return the runs by group number.
+    """Merge each group's adjacent histogram bins into wider bins, called runs, that contain enough people.
 
-    The cumulative count below each boundary between runs is rounded down to a multiple of `min_group_size`.
+    Returns the runs by group number. To hide exact counts, the cumulative count up to each boundary between two runs is
+    rounded down to a multiple of `min_group_size`.
     """
     width = len(measure.column.edges) + 1
     bin_ids = cells.cell.astype(np.int64) * width + measure.bins[cells.rows]
@@ -47,10 +48,10 @@ def merge_bins_into_runs(measure: Measure, cells: GroupedRows, min_group_size: i
 
 
 def _find_run_ends(bins: GroupedRows, start: int, width: int, min_group_size: int) -> list[int]:
-    """Split one group's histogram bins into runs of adjacent bins, and return the last bin of each run.
+    """Divide one group's histogram into runs (stretches of adjacent bins), and return each run's last bin.
 
-    Runs grow from both ends toward the median. As a result, at least `min_group_size` people lie beyond each boundary,
-    and no boundary reveals the smallest or largest value.
+    Runs are built from both ends of the histogram toward the median. As a result, at least `min_group_size` people lie
+    beyond each boundary between runs, and no boundary reveals the smallest or largest value.
     """
     sizes: Array = bins.sizes[start : start + width]
     median = int(np.searchsorted(2 * np.cumsum(sizes), sizes.sum()))

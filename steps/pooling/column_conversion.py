@@ -253,8 +253,8 @@ def _suggest_value_mapping(column: Column, others: list[str]) -> str:
 def _suggest_code_mapping(column: Column, cells: Any, typed: Any, mapping: Mapping[str, str]) -> str:
     """Suggest `--value` options that map a site's integer codes to the codes in the table definition.
 
-    The suggestion can include valid codes: if a site uses 1 and 2 where the definition has 0 and 1, its 1 needs a
-    mapping too.
+    The suggestion may also remap a code that is already valid. For example, if the site uses 1 and 2 where the
+    definition has 0 and 1, the site's 1 must become 0.
     """
     pairs = pa.table({"code": typed, "spelling": _strip_zero_fraction(as_text(cells))}).drop_null()
     pairs = pairs.group_by(["code", "spelling"]).aggregate([]).sort_by("code")

@@ -100,13 +100,14 @@ _UNSUPPORTED_FUNCTION_HINTS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Statistic:
-    """An aggregate function call in a pooled query, such as `avg(x)`, and the site aggregate it is computed from.
+    """An aggregate function call in a pooled query, such as `avg(x)`, which is computed from the sites' aggregates.
 
     Attributes:
-        aggregate_index: the index of the underlying aggregate in the plan.
-        share: the quantile level, if `function` is `quantile`.
-        over: for a window total, the indexes of the PARTITION BY keys among the plan's groups. If `function` is
-            `share`, the statistic is a count's proportion of that total.
+        function: the name of the function. The special name `share` means a count divided by its window total.
+        aggregate_index: the index, in the query plan, of the site aggregate that the call is computed from.
+        share: for the `quantile` function, the quantile level, such as 1/2.
+        over: for a window total (`sum(...) OVER (...)`) or a share, the indexes of the PARTITION BY keys among the
+            query's GROUP BY keys.
     """
 
     function: str
@@ -119,9 +120,10 @@ class Statistic:
 class CompiledPooledQuery:
     """A validated pooled query: the plan that the sites run, and the expressions that the requester evaluates.
 
-    The expressions in `outputs`, `having`, and `order` contain no column references. Instead, they use `group` and
-    `statistic` nodes, whose text is an index into `plan.groups` or `statistics`. A histogram has two additional groups,
-    which are the bounds of its intervals.
+    The requester's expressions are the syntax trees in `outputs`, `having`, and `order`. They don't refer to columns.
+    Instead, a `group` element holds an index into `plan.groups` (the GROUP BY keys), and a `statistic` element holds an
+    index into `statistics` (the aggregate calls). A histogram adds two more group keys: the lower and upper bound of
+    each interval.
     """
 
     terms: TableTerms
@@ -490,10 +492,11 @@ class _QueryCompiler:
         return statistic if len(over) == len(self._groups) else replace(statistic, over=over)
 
     def _compile_proportion(self, dividend: SqlNode, divisor: SqlNode) -> SqlNode | None:
-        """Compile a count divided by its own window total into one statistic, or return `None` for any other division.
+        """Compile a proportion, such as `count(*) / sum(count(*)) OVER ()`, into a single statistic.
 
-        The count may be multiplied by a constant. Treating the quotient as one statistic lets the result report its
-        bounds.
+        The divisor must be the window total of the same count, and the count may be multiplied by a constant. Any other
+        division returns `None`. Using a single statistic lets the query's result show lower and upper bounds for the
+        proportion.
         """
         match dividend, divisor:
             case SqlNode("cast", (count,), "DOUBLE" | "FLOAT"), _:

@@ -1,6 +1,7 @@
-"""Computes the range that a site reports in place of an exact count that fails the differencing check.
+"""Computes the range that a site reports when it can't safely release an exact count.
 
-Unlike exact counts, ranges are not added to the set of released aggregates that the check tests against.
+This happens when the count fails the differencing check, which tests whether released aggregates could be combined to
+isolate a few people. Later checks take released exact counts into account, but not released ranges.
 """
 
 from __future__ import annotations
@@ -38,13 +39,18 @@ def compute_count_ranges(
     earlier: Sequence[AggregateLayer],
     context: LedgerContext,
 ) -> dict[int, CountRange]:
-    """Return the range to report for each group in `causes`, whose count can't be released exactly.
+    """Return a range to report for each group whose count can't be released exactly.
 
-    The first choice is the range already released for the same rows. The second is a range adjacent to a similar exact
-    count that the requester knows. The fallback is a range on a fixed grid. A grid alone would reveal a small
-    difference between two counts whenever a grid line falls between them.
+    The first of these options that applies is used:
 
-    `exact` flags the groups of the same aggregate that are released exactly.
+    1. The range that was already released for the same rows.
+    2. A range adjacent to a similar exact count that the requester already knows.
+    3. A range on a fixed grid, such as 10 to 15. This comes last because it reveals a small difference between two
+       counts whenever a grid line falls between them.
+
+    Args:
+        causes: the groups that need a range, each with the reason why its count isn't exact.
+        exact: a mask of the aggregate's groups that are released exactly.
     """
     min_group_size = context.min_group_size
     rows_per_person = np.sort(np.bincount(context.owners)[1:])
@@ -93,11 +99,14 @@ def _find_remainders(
     max_row_difference: int,
     context: LedgerContext,
 ) -> Iterator[tuple[int, int, bool, bool]]:
-    """Yield the groups in `needs_range` whose count is just below a released total minus that total's exact groups.
+    """Yield the groups whose hidden count is just below a remainder that the requester can compute.
 
-    The requester can compute that difference. If the difference is 11, the grid's range "10 to 15" would reveal a group
-    of one. Results have the same format as those of `_find_similar_counts`, and each yielded group is cleared in
-    `needs_range`.
+    A remainder is a released total minus the exact counts that were released for groups within that total. These groups
+    need special ranges: if the remainder is 11, reporting the usual range "10 to 15" would reveal another group of one
+    person.
+
+    Only the groups flagged in the mask `needs_range` are considered, and each yielded group's flag is cleared. The
+    yielded tuples have the same format as in `_find_similar_counts`.
     """
     row_persons = context.owners
     labels = unpack_cell_labels(context.read(new.planes), new.end, len(row_persons))
@@ -137,13 +146,14 @@ def _find_similar_counts(
     max_row_difference: int,
     context: LedgerContext,
 ) -> Iterator[tuple[int, int, bool, bool]]:
-    """For each group flagged in `needs_range`, find the first released exact count that covers almost the same rows.
+    """For each group that needs a range, find the first released exact count that covers almost the same rows.
 
-    "Almost" means that the differing rows belong to fewer people than the minimum group size. Each yielded group is
-    cleared in `needs_range`.
+    "Almost" means that the differing rows belong to fewer people than the minimum group size. The mask `needs_range`
+    selects the groups, and each yielded group's flag is cleared.
 
     Yields:
-        The group's number, the released count, whether the group has additional rows, and whether it lacks some rows.
+        A tuple of the group's number, the released count, and two booleans. The first is true if the group has rows
+            that the released count lacks, and the second is true for the reverse.
     """
     row_persons = context.owners
     labels = unpack_cell_labels(context.read(new.planes), new.end, len(row_persons))

@@ -41,12 +41,14 @@ _TOTAL_PRECEDENCE: Final = 2**62
 
 @dataclass(frozen=True, eq=False, slots=True)
 class AggregateRows:
-    """The grouped rows of an aggregate, to be tested against the released aggregates of one `kind`.
+    """The grouped rows behind an aggregate, as input to the check that aggregates can't isolate a few people.
 
     Attributes:
+        kind: the category of released aggregates to test against, such as all sums of one column.
+        cells: the rows, split into the aggregate's groups or into subgroups of those groups.
         total: the corresponding rows of the whole table, as a single group.
-        parent: if `cells` subdivides the aggregate's groups, the group that each cell belongs to. A group passes only
-            if all of its cells do.
+        parent: if `cells` contains subgroups, the group that each subgroup belongs to. A group passes only if all of
+            its subgroups do.
     """
 
     kind: AggregateKind
@@ -63,12 +65,14 @@ class AggregateRows:
 
 @dataclass(eq=False, slots=True)
 class AggregateCandidate:
-    """An aggregate that is waiting for the differencing check, which it must pass for each of its `row_sets`.
+    """An aggregate that awaits the differencing check, which tests whether it could help to isolate a few people.
 
     Attributes:
+        row_sets: the groupings of rows that the aggregate reveals something about. Each must pass the check.
         exact: a mask of the groups that can still be released exactly.
-        causes: the reason why each rejected group was cleared in `exact`.
-        sum_of: for a sum, the measure's name and the row set that is tested against that measure's other sums.
+        causes: for each rejected group, the reason why it was rejected.
+        sum_of: set only for a sum. It holds the summed column's name, and the grouping of rows that is tested against
+            other sums of that column.
     """
 
     row_sets: list[AggregateRows]
@@ -84,7 +88,8 @@ class AggregateCandidate:
 class DifferencingChecker:
     """The differencing check for one response, which rejects aggregates that could be combined to isolate people.
 
-    If the checker is set to ignore history, it considers neither earlier responses nor the table's total.
+    Normally, the response's aggregates are tested together with the site's earlier responses and the total for the
+    whole table. With `ignore_history`, they are tested only against each other.
     """
 
     def __init__(
@@ -118,10 +123,12 @@ class DifferencingChecker:
         return self._history.encode_entry(self._entry)
 
     def check_candidates(self, candidates: Sequence[AggregateCandidate]) -> None:
-        """Run the differencing check on `candidates`, rejecting unsafe groups and adding the rest to the history entry.
+        """Reject the groups in `candidates` that could help to isolate people, and record the rest as released.
 
-        Group membership is tested first. Except for a table's total, an aggregate is recorded either under every kind
-        that it is tested against or under none.
+        The groups themselves (which rows are in which group) are tested first. Each aggregate is then tested against
+        every other kind of aggregate that it relates to, such as the sums of one column. It is added to the response's
+        history entry under all of those kinds or, if it fails any test, under none. Only a whole-table total is
+        recorded for each kind independently.
         """
         kinds = dict.fromkeys(row_set.kind for candidate in candidates for row_set in candidate.row_sets)
         totals = {
@@ -152,9 +159,10 @@ class DifferencingChecker:
         return ranges
 
     def flag_code_revealing_groups(self, category: Measure, groups: GroupedRows) -> Array:
-        """Flag new groups whose counts could reveal how often a rare category code occurs.
+        """Flag the new groups whose counts could reveal how many people have a rare code in a category column.
 
-        The risk comes from combining those counts with a sum of the codes that was released before Comity 0.6.0.
+        This risk exists only if a Comity version before 0.6.0 released a sum of the column's numeric codes. A requester
+        could combine that sum with the new counts.
         """
         earlier = [] if self._ignore_history else self._history.list_layers(self._entry.ledger)
         if category not in self._solvable_rows:
@@ -205,10 +213,10 @@ class DifferencingChecker:
     def _test_aggregate_kind(
         self, kind: AggregateKind, candidates: Sequence[AggregateCandidate], *, with_total: bool
     ) -> list[AggregateLayer]:
-        """Run the differencing check for one kind of aggregate, largest groups first, and reject the groups that fail.
+        """Test one kind of aggregate, largest groups first, and reject the groups that could help to isolate people.
 
-        Returns a list that contains the history record (layer) for the table's total if the total passed, or else an
-        empty list.
+        The total for the whole table can be tested along with the groups. If that total passes, the result is a list
+        with one record of it, for the site's history of released aggregates. Otherwise, the list is empty.
         """
         layers = self._build_exact_layers(kind, candidates)
         if not layers:
@@ -292,10 +300,11 @@ class DifferencingChecker:
 
 
 def _compute_precedence(cells: GroupedRows, candidates: Sequence[AggregateCandidate]) -> Array:
-    """Return each group's priority in the differencing check, which is its number of people.
+    """Return each group's priority, which determines the order in which groups are tested for safe release.
 
-    For a measure, all groups that are close in size to the smallest get equal priority, so that different sites
-    withhold the same group.
+    The priority is normally the group's number of people. For an aggregate of a numeric column, the groups that are
+    close in size to the smallest group all get the same priority. This tie makes different sites withhold the same
+    group.
     """
     persons = cells.person_counts
     if not any(

@@ -226,10 +226,11 @@ class _Grouping:
 
 
 class _AggregateBuilder:
-    """A builder for the values (cells) in a site's response, one for each aggregate and group of a query plan.
+    """A builder for the cells of a site's response. There is one cell for each aggregate and group in the query.
 
-    A cell starts out withheld. It gets its value only after it passes both this class's threshold checks and the
-    differencing check, which `DifferencingChecker` runs on `candidates`.
+    A cell starts out withheld, and gets its value only after it passes two stages. First, this class applies thresholds
+    such as the minimum group size, and collects the aggregates that pass in `candidates`. Then `DifferencingChecker`
+    verifies that those aggregates can't be combined to isolate people.
     """
 
     def __init__(
@@ -328,11 +329,13 @@ class _AggregateBuilder:
             )
 
     def _build_candidate(self, aggregate: Aggregate, passes: Array) -> AggregateCandidate:
-        """Prepare an aggregate for the differencing check by listing the row sets that must pass the check.
+        """Prepare an aggregate for the differencing check, which tests whether it could help to isolate people.
 
-        The aggregate's groups are tested first, and then the aggregate is tested against others of its own kind. A
-        count of a key's non-null values is tested as a group itself. Sums that would reveal individual values are
-        withheld here.
+        The result lists the sets of rows to test. The query's groups come first, followed by the rows that contribute
+        to the aggregate, which are tested against similar aggregates. For a count of a grouping column's non-null
+        values, only the non-null rows are tested, as if they were a group.
+
+        This method also withholds sums that would reveal individual values.
         """
         contributing_rows, all_rows = self._groups.get_non_null_rows(aggregate.column), self._totals.cells
         group, measure = (
@@ -379,7 +382,10 @@ class _AggregateBuilder:
         return candidate
 
     def _build_squares_candidate(self, measure: Measure, passes: Array) -> AggregateCandidate:
-        """Prepare a sum of squares for the differencing check, with only the tests that it needs beyond its sum's."""
+        """Prepare a sum of squares for the check that released aggregates can't isolate a few people.
+
+        The plain sum of the same column is checked separately, so only the additional tests for squares are listed.
+        """
         contributing_rows, total = (
             groups.get_non_null_rows(measure.column.name) for groups in (self._groups, self._totals)
         )

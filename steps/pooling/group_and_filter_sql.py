@@ -1,12 +1,16 @@
 """Validates a pooled query's GROUP BY and WHERE expressions, and generates the SQL that sites run for them.
 
-It supports bins, date periods, CASE, LIKE, and constants.
+Expressions can use binning (such as `age // 10`), date periods, CASE, LIKE, and constants.
 
 The generated SQL must not fail on any value, because a failure would show the requester that someone has that value.
-For this reason, constants have their key's type, a bin is never larger than the value it is computed from, and dates
-are constructed only for the years 1 to 9999.
+For this reason:
 
-A measure that isn't also a key can only be tested for NULL or compared with the cutoffs in its definition.
+- A constant has the type of the column that it is used with.
+- Binning never produces a number larger than its input.
+- Dates are constructed only for the years 1 to 9999.
+
+The table definition marks columns as keys (to group and filter by) or measures (to sum). A column that is only a
+measure can be used in just two ways: tested for NULL, or compared with a cutoff that the definition lists.
 """
 
 from __future__ import annotations

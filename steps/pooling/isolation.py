@@ -1,9 +1,9 @@
-"""The numerical core of the differencing check: can a weighted sum of aggregates isolate too few people?
+"""The linear algebra that decides whether a weighted sum of released aggregates can isolate a few people.
 
-Each aggregate is a 0/1 vector with a coordinate for each row, and P is the matrix that projects onto the span of those
-vectors. A weighted sum that depends only on a given set of people exists if and only if P, restricted to those people,
-has the eigenvalue 1. Both the trace and Gershgorin circles give upper bounds on that eigenvalue. See
-docs/spec/pooling.md, section 5.
+Each aggregate is a 0/1 vector with one coordinate per table row. Let P be the matrix that projects onto the span of
+those vectors. For a given set of people, take the submatrix of P for their rows. Some weighted sum depends only on
+those people if and only if that submatrix has the eigenvalue 1. This module bounds the largest eigenvalue from above,
+using the trace and Gershgorin circles. See docs/spec/pooling.md, section 5.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ _SCALE_MIN: Final = 0.01
 
 
 class _PersonAtomPairs(NamedTuple):
-    """Parallel arrays that count how many coordinates (rows) each person has in each atom.
+    """Parallel arrays that count how many rows each person has in each atom.
 
-    An atom is a set of rows that no aggregate separates. The arrays are sorted by person, so person 0 (rows without an
-    ID) comes first.
+    An atom is a set of rows that all contribute to exactly the same aggregates. The arrays are sorted by person number.
+    Person 0, which stands for all rows without a person ID, comes first.
     """
 
     person: Array
@@ -42,8 +42,9 @@ class _PersonAtomPairs(NamedTuple):
 class IsolationCheck:
     """A check that no weighted sum of aggregates isolates fewer people than the minimum group size.
 
-    It tracks the people in rare atoms. An atom is a set of rows that no aggregate separates, and it is rare if it has
-    too few people. Person 0 represents all rows without a person ID.
+    Rows that contribute to exactly the same aggregates form a set called an atom. The check tracks only the people in
+    rare atoms, which are atoms with fewer people than the minimum group size. All rows without a person ID are assigned
+    to person number 0.
     """
 
     def __init__(self, atom: Array, person: Array, atoms: int, min_group_size: int) -> None:
@@ -83,10 +84,11 @@ class IsolationCheck:
         return any(bound < EIGENVALUE_MAX for bound in bounds)
 
     def rank_exposed_persons(self, merged: Array, diagonal: Array) -> Array:
-        """Return the people who are at risk of being isolated, with the most exposed first.
+        """Return the people whom a combination of aggregates might isolate, with the most exposed first.
 
-        These are the people in rare atoms (sets of too few people that no aggregate separates). Exposure is the sum of
-        a person's diagonal entries in the projection matrix.
+        Rows that contribute to exactly the same aggregates form a set called an atom. A person is at risk if they are
+        in an atom with fewer people than the minimum group size. Their exposure is the sum of their diagonal entries in
+        the matrix that projects onto the span of the aggregates.
         """
         persons, traces, _ = _compute_person_traces(self._select_rare_pairs(merged), diagonal)
         return persons[np.argsort(-traces, kind="stable")]
@@ -106,12 +108,16 @@ class IsolationCheck:
     def _iter_gershgorin_bounds(
         self, rare: _PersonAtomPairs, diagonal: Array, projection: Callable[[Array], Array], rows: int
     ) -> Iterator[float]:
-        """Yield successive Gershgorin upper bounds on the eigenvalue that shows whether a few people can be isolated.
+        """Yield a series of upper bounds, from Gershgorin circles, on how well aggregates can isolate a few people.
 
-        Circles are computed only for the people with the largest traces, using at most `rows` rows of the projection
-        matrix. Each other person adds at most the largest remaining trace. Scaling the coordinates by positive factors
-        preserves the eigenvalues, so each round tries for a tighter bound by scaling each coordinate by its previous
-        circle.
+        The bounded quantity is the largest eigenvalue of a projection matrix, restricted to the rows of a few people.
+        An eigenvalue of 1 means that those people can be isolated.
+
+        Circles are computed only for the people with the largest traces (sums of diagonal entries), using at most
+        `rows` matrix rows. Each remaining person can add at most the largest remaining trace to a bound.
+
+        Each round tries for a tighter bound by scaling every coordinate by the size of its previous circle. Scaling by
+        positive factors doesn't change the eigenvalues.
         """
         persons, traces, lengths = _compute_person_traces(rare, diagonal)
         order = np.argsort(np.where(persons == 0, -np.inf, -traces), kind="stable")
@@ -130,10 +136,11 @@ class IsolationCheck:
             scale *= np.maximum(circles, _SCALE_MIN)
 
     def _compute_gershgorin_sums(self, person: Array, entries: Array, light: float) -> Array:
-        """Return each matrix row's largest sum of entries over any set of people below the minimum group size.
+        """For each matrix row, return the largest sum of entries that a too-small set of people accounts for.
 
-        The set always includes the person that the row belongs to. Each of the other people contributes at least
-        `light`.
+        Each row and column of the matrix belongs to a person. A set is too small if it has fewer people than the
+        minimum group size, and it always includes the row's own person. Every other person in the set contributes at
+        least `light`, an upper bound for the people who were left out of the matrix.
         """
         starts = find_run_starts(person)
         by_person = np.add.reduceat(entries, starts, axis=1)
@@ -163,7 +170,10 @@ def _compute_person_traces(person_atoms: _PersonAtomPairs, diagonal: Array) -> t
 
 
 def _sum_largest(values: Array, count: int, floor: float = 0.0) -> Array:
-    """Sum the `count` largest values along the last axis, using `floor` for any that are smaller or missing."""
+    """Sum the `count` largest values along the last axis, raising any value below `floor` to `floor`.
+
+    If the axis has fewer than `count` values, each missing value counts as `floor`.
+    """
     if values.shape[-1] > count:
         values = np.partition(values, -count, axis=-1)[..., -count:]
     return np.maximum(values, floor).sum(axis=-1) + floor * (count - values.shape[-1])

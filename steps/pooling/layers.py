@@ -32,20 +32,20 @@ _CHUNK_SIZE: Final = 16_384
 
 
 class AggregateKind(NamedTuple):
-    """A category of aggregates that the differencing check tests together, such as all sums of one measure.
+    """A category of aggregates, such as all sums of one column, that are tested together for safe release.
 
-    `families` contains the labels under which these aggregates are stored. A measure has one label for each name that
-    it has in the response history.
+    `families` contains the labels under which the site's history of released aggregates stores this category. If the
+    history has several names for a column, there is one label for each name.
     """
 
     families: tuple[str, ...]
     unit: Unit
 
     def includes(self, layer: AggregateLayer) -> bool:
-        """Check whether the stored aggregate `layer` is of this kind.
+        """Check whether `layer`, the stored record of a released aggregate, belongs to this category of aggregates.
 
-        A count of people also belongs to the kind for row counts, because it reveals its group. Layers written by
-        Comity 0.4 can list the families of several kinds.
+        A record can belong to several categories. A count of people also belongs to the category of row counts, because
+        it reveals the same group. A record written by Comity 0.4 can list several categories itself.
         """
         if self.unit != "values":
             return layer.families == self.families and self.unit in ("rows", layer.unit)
@@ -156,21 +156,23 @@ class GroupedRows:
 
 
 class AggregateLayer(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
-    """The response history's record of one aggregate: which rows contributed to each group, and what was released.
+    """A site's stored record of one aggregate: which rows contributed to each group, and what was released.
 
-    Groups are called cells. Cell 0 contains all rows that don't contribute to the aggregate.
+    Groups are called cells. Cell 0 contains all rows that don't contribute to the aggregate. A measure is a numeric
+    column that queries can sum.
 
     Attributes:
-        families, unit: the aggregate's `AggregateKind`. The unit `values` counts the rows that contribute to an
-            aggregate of a measure.
-        planes: the key of the stored array that maps each row number to its cell. See `pack_cell_labels`.
-        amounts: for a measure, the key of the stored array that maps each row number to the hash of its value.
-        totals: each cell's number of rows, its count, and a checksum of its rows (the sum of their hashed row numbers).
-        sampled: empty, except in layers written by Comity 0.4.
+        families, unit: the aggregate's category, as in `AggregateKind`. For an aggregate of a measure, the unit is
+            `values`, and a cell's count is its number of contributing rows.
+        planes: the lookup key of a stored array that maps each row number to its cell. See `pack_cell_labels`.
+        amounts: for a measure, the lookup key of a stored array that maps each row number to the hash of its value.
+        totals: three numbers for each cell: its number of rows, its count of rows or people, and a checksum (the sum of
+            its hashed row numbers).
+        sampled: a legacy field, which is empty unless Comity 0.4 wrote the record.
         shown: for each cell, whether its exact value is released.
         ranges: the cells that are released as ranges.
-        summed: for each cell of a measure, whether its sum was released, as opposed to only its count or bins. Empty in
-            layers written before 0.6.0, where any exact cell may have been a sum.
+        summed: for each cell of a measure, whether its sum was released, as opposed to only its count or histogram.
+            Empty in records written before Comity 0.6.0, where any exact cell may have been a sum.
     """
 
     families: tuple[str, ...]

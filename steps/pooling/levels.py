@@ -13,9 +13,12 @@ _PREVIEW_ROWS: Final = 64
 
 
 class ValueSubgroups(NamedTuple):
-    """Groups of rows, subdivided so that each distinct value of a measure has its own subgroup (cell).
+    """Groups of rows, each split into one subgroup for every distinct value of a numeric column.
 
-    `parent` maps each subgroup to its group. Group numbers are less than `end`.
+    Attributes:
+        cells: the rows of each subgroup.
+        parent: the number of the group that each subgroup belongs to.
+        end: the exclusive upper bound on group numbers.
     """
 
     cells: GroupedRows

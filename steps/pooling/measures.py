@@ -33,14 +33,15 @@ _LIMBS: Final = 4
 class Measure:
     """The values of a measure, which is a numeric column that pooled queries can sum.
 
-    Values are stored as floats, or as integers in units of the last decimal place.
+    Values are stored as floats or as scaled integers. For example, 1.25 in a column with two decimal places is stored
+    as 125.
 
     Attributes:
-        names: the names that identify the column in the response history.
-        is_unusual: if most rows share one value, a mask of the rows that have a different value, and otherwise `None`.
-            A sum of such a column effectively describes only those rows.
-        has_two_values: whether the column has exactly two distinct values. Its sum would then be equivalent to a count,
-            but would bypass the checks on counts.
+        names: the names that identify the column in the site's history of released aggregates.
+        is_unusual: a mask of the rows that differ from the column's usual value. A sum effectively describes only those
+            rows. `None` unless most rows share one value.
+        has_two_values: whether the column has exactly two distinct values. A sum of such a column is equivalent to a
+            count, but would bypass the checks on counts.
     """
 
     def __init__(
@@ -95,7 +96,10 @@ class Measure:
         return _has_few_codes(self.frequencies) and (column.key or any(map(self._is_recoding_of, self._keys)))
 
     def _is_recoding_of(self, key: Any) -> bool:
-        """Return whether a key with few values determines this measure, as a study arm determines a dose."""
+        """Check whether this column's values follow from `key`, a grouping column with only a few distinct values.
+
+        For example, a patient's dose follows from their study arm.
+        """
         pairs = pa.table({"key": key, "value": self._cells}).drop_null()
         frequencies = _count_frequencies(pairs["key"])
         if not (len(frequencies) > 1 and _has_few_codes(frequencies)):
@@ -165,10 +169,11 @@ def _has_few_codes(frequencies: Array) -> bool:
 
 
 def flag_dominated_groups(cells: GroupedRows, amounts: Array, *, allow_zeros: bool) -> Array:
-    """Flag the groups in which two people account for more than `DOMINANT_PERCENT` of the total amount.
+    """Flag the groups in which two people account for more than `DOMINANT_PERCENT` of the sum of `amounts`.
 
-    Unless `allow_zeros` is true, a group whose amounts are all zero is flagged too. If any amount is negative, the test
-    runs twice: on the absolute value of each amount, and on each person's net amount.
+    `amounts` has one number per row. Unless `allow_zeros` is true, a group whose amounts are all zero is flagged too.
+    If any amount is negative, a group must pass twice: once using the absolute value of each row's amount, and once
+    using each person's net amount.
     """
     persons, amounts = cells.by_person, amounts.astype(float)
     dominated = np.zeros(cells.end, bool)
@@ -191,7 +196,7 @@ def flag_dominated_groups(cells: GroupedRows, amounts: Array, *, allow_zeros: bo
 
 
 def _sum_floats_precisely(cells: GroupedRows, values: Array) -> list[Fraction]:
-    """Sum each group's floats in fixed-point arithmetic, with 124 bits of precision below its largest value."""
+    """Sum each group's floats in fixed-point arithmetic, keeping 124 bits relative to the group's largest value."""
     _, exponents = np.frexp(cells.reduce_by_cell(abs(values), np.maximum))
     rest = np.ldexp(values, cells.broadcast_to_rows(-exponents))
     totals: Array = np.zeros(cells.end, object)

@@ -1,11 +1,13 @@
-"""Proposes a table definition for pooled queries from a sample, for `comity coalition invite --table`.
+"""Proposes a table definition for pooled queries from sample data, for `comity coalition invite --table`.
 
-The definition specifies the person ID column, the keys, the measures, and their bins. The sample may be real data, and
-all members can read the definition. It therefore lists only values that at least `GROUP_SIZE_MIN` people share, and at
-least that many people lie at or beyond each bin edge.
+The definition specifies the person ID column, the keys (columns to group and filter by), the measures (columns to sum),
+and the measures' histogram bins.
 
-Keys are not hidden from requesters, so a numeric column with many values becomes a key only if its name suggests that
-queries need to group by it.
+The sample may be real data, and all members can read the definition. The definition therefore lists a value only if at
+least `GROUP_SIZE_MIN` people share it. Likewise, at least that many people lie at or beyond each bin edge.
+
+Requesters can see the values of keys. For that reason, a numeric column with many values becomes a key only if its name
+suggests that queries need to group by it.
 """
 
 from __future__ import annotations
@@ -66,10 +68,11 @@ class ProposedTable:
     """A proposed table definition for pooled queries.
 
     Attributes:
-        keys, measures: each column's definition, as a TOML value.
-        excluded: the reason for omitting each of the other columns.
-        unlisted: the keys that have only a few codes, but whose codes aren't listed because too few people share one of
-            them.
+        keys: the columns to group and filter by, each with its definition as a TOML value.
+        measures: the columns to sum, in the same format.
+        excluded: the omitted columns, each with the reason for omitting it.
+        unlisted: the keys that have only a few distinct values, but whose definition can't list those values because
+            one value is too rare.
     """
 
     person: str | None

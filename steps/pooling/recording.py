@@ -39,14 +39,15 @@ def build_aggregates_output_spec(
 def require_unrestricted_output(
     lifecycle: StepLifecycle, output: PermittedOutput, applied_obligations: Sequence[CodedReason] = ()
 ) -> None:
-    """Check that a permit doesn't restrict aggregates, because columns and people can't be removed from them later.
+    """Raise `StepRefused` if a permit restricts an output that contains aggregates.
 
-    The step must use the `staged` execution mode, must not be isolated from production data, and must be permitted all
-    columns. The only obligations allowed are the value obligations in `applied_obligations`, which were applied to the
-    rows before aggregation.
+    Columns and people can't be removed from aggregates once they are computed. The permit must therefore meet all of
+    these conditions:
 
-    Raises:
-        `StepRefused`: if any of these conditions is not met.
+    - The step uses the normal execution mode, `staged`, and isn't isolated from production data.
+    - All columns are allowed.
+    - Every obligation replaces values or filters rows, and is in `applied_obligations`, the obligations that were
+      applied to the rows before aggregation.
     """
     response = lifecycle.response
     if response.way != "staged" or response.apart:

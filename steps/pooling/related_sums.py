@@ -1,7 +1,8 @@
-"""Applies the differencing check to the sums of linearly related measures, as if they were one measure.
+"""Checks that sums of linearly related columns can't be combined to isolate people.
 
-A relation applies once every measure in it has a released sum. For example, the sums of `before` and `after` can both
-be released even if one patient dropped out, but the sum of `change` is then withheld. See "Related measures" in
+Related columns, such as those in `change = after - before`, are tested as if they were one column. A relation is
+enforced only when every column in it would have a released sum. For example, if one patient has no `after` value, the
+sums of `before` and `after` can both be released, but the sum of `change` is then withheld. See "Related measures" in
 docs/spec/pooling.md.
 """
 
@@ -52,9 +53,10 @@ class RelatedSumsChecker:
         return list(filter(kind.includes, self._released_layers))
 
     def accept_safe_sums(self, name: str, layers: Sequence[AggregateLayer]) -> list[Array]:
-        """Test the sums of measure `name`, and return a mask for each of `layers` of the groups that may be released.
+        """Decide which groups' sums of the column `name` can be released without isolating people.
 
-        The accepted sums are taken into account when the response's other measures are tested.
+        `layers` describes the new sums, and the result has a mask of the accepted groups for each item. The checker
+        remembers the accepted sums, and includes them when it tests other columns for the same response.
         """
         is_refused = [np.zeros(layer.end, bool) for layer in layers]
         for refusals in self._run_differencing_tests(name, layers):
@@ -69,10 +71,13 @@ class RelatedSumsChecker:
         return admitted
 
     def _run_differencing_tests(self, name: str, layers: Sequence[AggregateLayer]) -> Iterator[list[Array]]:
-        """Run the differencing check on a measure and its related measures, and yield the failing groups of each test.
+        """Test whether new sums of a column, combined with sums of linearly related columns, could isolate people.
 
-        The tests cover all rows, then the rows that are exceptions to each relation, and then the rows that were
-        corrected.
+        Each test yields the groups that fail it. The tests cover these sets of rows, in order:
+
+        1. All rows.
+        2. For each linear relation, the rows for which the relation doesn't hold.
+        3. The rows whose values have changed since an earlier sum was released.
         """
         table = self._table
         # Counts grouped by a key reveal the key's sum, so a requester can always use a key in a relation.
@@ -96,10 +101,11 @@ class RelatedSumsChecker:
     def _test_jointly(
         self, names: Sequence[str], layers: Sequence[AggregateLayer], rows: Array | None
     ) -> list[Array] | None:
-        """Test new sums together with the released sums of the measures `names`, and flag the groups that fail.
+        """Flag the groups whose new sums, combined with earlier sums of the columns `names`, could isolate people.
 
-        Returns `None` if the released and accepted sums fail the differencing check even without the new sums. If
-        `rows` is given, only those row numbers are considered.
+        The earlier sums are those already released, plus those already accepted for the current response. If the
+        earlier sums fail the test on their own, the result is `None`. If `rows` is given, the test considers only those
+        row numbers.
         """
         history = [_strip_values(old, old.has_sum) for old in self.list_released(*names)]
         accepted = [layer for name in names for layer in self._accepted.get(name, ())]
@@ -123,7 +129,10 @@ class RelatedSumsChecker:
         return [cells > 0 for cells in verdicts[len(accepted) :]]
 
     def _find_corrections(self, names: Sequence[str]) -> Iterator[Array]:
-        """Yield, for each earlier version of each measure, the row numbers whose value has changed since."""
+        """Yield the numbers of the rows whose values have changed since a sum of their column was released.
+
+        One array is yielded for each earlier version of each column in `names`.
+        """
         for name in names:
             for amounts in sorted({old.amounts for old in self.list_released(name) if old.amounts}):
                 old_hashes = np.frombuffer(self._context.read(amounts), "<u4")
@@ -136,15 +145,16 @@ class RelatedSumsChecker:
         return np.bincount(labels[rows], minlength=layer.end) > 0
 
     def _flag_already_released(self, name: str, layer: AggregateLayer) -> Array:
-        """Flag the groups in `layer` whose sum was already released for the same rows and values."""
+        """Flag the groups of a new sum (`layer`) that were already released with the same rows and the same values."""
         same = (old for old in self.list_released(name) if old.summed and old.amounts == layer.amounts)
         return np.isin(layer.fingerprints, [mark for old in same for mark in old.fingerprints[old.has_sum]])
 
 
 def _strip_values(layer: AggregateLayer, cells: Array) -> AggregateLayer:
-    """Return a copy of an aggregate's record without its value hashes, and with only `cells` marked as released.
+    """Return a copy of an aggregate's record that keeps which rows contributed, but not the hashes of their values.
 
-    Each row then has one coordinate regardless of the measure, so that sums of different measures can be compared.
+    Without the hashes, a row looks the same in every column, so sums of different columns can be compared. In the copy,
+    only the groups flagged in the mask `cells` are marked as released.
     """
     return msgspec.structs.replace(layer, amounts=b"", shown=cells.tobytes())
 
@@ -156,7 +166,10 @@ def _drop_duplicates(row_sets: Sequence[Array]) -> list[Array]:
 def _restrict_context_to_rows(
     context: LedgerContext, layers: Sequence[AggregateLayer], rows: Array
 ) -> LedgerContext:
-    """Return a copy of `context` in which the aggregates in `layers` cover only the row numbers in `rows`."""
+    """Return a copy of `context`, the accessor for stored aggregates, that hides all but some of the table's rows.
+
+    When read through the copy, each aggregate in `layers` covers only the row numbers in `rows`.
+    """
     mask = np.packbits(np.bincount(rows, minlength=len(context.owners)) > 0)
     depths = {layer.planes: (layer.end - 1).bit_length() for layer in layers}
 

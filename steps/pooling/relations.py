@@ -56,7 +56,7 @@ class LinearRelation(NamedTuple):
 
 
 def select_connected(name: str, relations: Sequence[LinearRelation]) -> list[LinearRelation]:
-    """Return the relations that involve a column, directly or through other columns."""
+    """Return the linear relations that involve the column `name`, directly or through a chain of shared columns."""
     names = frozenset([name])
     while True:
         connected = [relation for relation in relations if relation.columns & names]
@@ -89,7 +89,10 @@ class RelationFinder:
         return collect_columns(select_connected(name, self._relations))
 
     def find_relations(self, name: str, available: Iterable[str]) -> list[LinearRelation]:
-        """Return the relations that connect a column to others, using only the available columns."""
+        """Return the linear relations that connect the column `name` to other columns, directly or indirectly.
+
+        Apart from `name`, the relations use only the columns listed in `available`.
+        """
         related = self.find_related(name)
         subset = related & {name, *available}
         if subset not in self._by_subset:
@@ -119,7 +122,10 @@ class RelationFinder:
                     )
 
     def _list_candidates(self, names: Sequence[str]) -> Iterator[list[str]]:
-        """Yield each column followed by its candidate predictors: its neighbors, then the most correlated columns."""
+        """For each column, yield a list of its name followed by the columns to try as its regression predictors.
+
+        The columns that are near it in `names` come first, followed by the columns that are most correlated with it.
+        """
         sample = np.nan_to_num(_standardize(self._read_matrix(names, self._common_sample, np.nan))[0])
         for index, name in enumerate(names):
             scores = abs(sample[:, index] @ sample)
@@ -177,9 +183,10 @@ class _Regression:
         return self._is_valid_without_trimming()
 
     def _is_valid_without_trimming(self) -> bool:
-        """Check whether the regression also explains most of the untrimmed rows whose value differs from the median.
+        """Check whether the regression still explains most rows if the outliers dropped by fitting are included.
 
-        Rows at the median are ignored, because two unrelated flags that are rarely set would agree on those rows.
+        Rows in which the target column has its median value are ignored. Otherwise, two unrelated boolean columns that
+        are rarely true would appear to predict each other.
         """
         values = self._sample[:, [0, *self.predictors]]
         values = values[~np.isnan(values).any(1)]

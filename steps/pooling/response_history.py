@@ -63,14 +63,15 @@ COMMIT;
 
 
 class HistoryEntry(msgspec.Struct, frozen=True):
-    """The data that one draft response adds to the response history when the draft is committed.
+    """The data that one draft response adds to a site's history of released aggregates when it is committed.
 
     Attributes:
-        layers: a record of each aggregate in the response.
-        arrays: the arrays that `layers` refer to, by key.
-        latest: the ID of the newest layer that was in the history when the draft was made.
-        has_passed: whether the draft passed the differencing check. False for a draft made by Comity 0.4.
-        related: the family labels of all measures that are linearly related to one of the draft's sums.
+        layers: one record (called a layer) for each aggregate in the response.
+        arrays: the arrays that those records refer to, by key.
+        latest: the ID of the newest record that was in the history when the draft was made.
+        has_passed: whether the draft passed the check that aggregates can't be combined to isolate people. False for a
+            draft made by Comity 0.4.
+        related: the history's labels for all columns that are linearly related to a column that the draft sums.
     """
 
     memory: bytes
@@ -87,7 +88,9 @@ class HistoryEntry(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class RowNumbering:
-    """A reference to the ledger (the registry of row numbers) that the response history has for an offered table.
+    """A reference to the ledger of an offered table. A ledger is the registry of a table's stable row numbers.
+
+    Ledgers are stored in the response history, which is the site's database of released aggregates.
 
     Attributes:
         memory: the ID of the response history.
@@ -137,9 +140,10 @@ class ResponseHistory:
 
     @classmethod
     def open(cls, path: Path, key: bytes, clock: Callable[[], float] = time.time) -> ResponseHistory | None:
-        """Open a response history and verify its integrity.
+        """Open a site's database of released aggregates, and verify its integrity.
 
-        Returns `None` if the file is missing, empty, or corrupt, or was first opened with a different key.
+        Returns `None` if the file is missing, empty, or corrupt. Also returns `None` if the secret `key` differs from
+        the one that the file was first opened with.
         """
         with contextlib.suppress(sqlite3.Error, UnicodeDecodeError), contextlib.ExitStack() as cleanup:
             database = sqlite3.connect(
@@ -161,7 +165,10 @@ class ResponseHistory:
 
     @property
     def is_full(self) -> bool:
-        """Whether the history has reached a size limit. A full history is treated as lost, but nothing is deleted."""
+        """Whether the history of released aggregates has reached a size limit.
+
+        Nothing is deleted from a full history, but the site responds to queries as if the history were missing.
+        """
         pages = self._fetch_scalar("PRAGMA page_count") - self._fetch_scalar("PRAGMA freelist_count")
         return bool(
             pages * self._fetch_scalar("PRAGMA page_size") >= HISTORY_BYTES_MAX
@@ -181,10 +188,11 @@ class ResponseHistory:
             )
 
     def commit_draft(self, name: str) -> bool:
-        """Add a saved draft to the history, and return whether its response may be sent.
+        """Add the draft response saved under `name` to the history, and return whether the response may be sent.
 
-        The draft is rejected if it conflicts with an entry that was committed after the draft was made. A new draft
-        saved under a name that was already committed is checked and added like any other.
+        The draft is rejected if it conflicts with another response that was committed after the draft was made. A name
+        can be reused: a new draft is checked and added as usual, even if an earlier draft with the same name was
+        committed.
         """
         with self._database:
             self._delete_expired_drafts()
@@ -229,7 +237,10 @@ class ResponseHistory:
         return [self._layers[name] for name in names]
 
     def build_ledger_context(self, entry: HistoryEntry) -> LedgerContext:
-        """Return the row-to-person mapping and array reader needed to run the differencing check on `entry`."""
+        """Return the stored data that is needed to test whether the aggregates in `entry` could isolate people.
+
+        The result maps each of the table's rows to a person, and has a function that reads stored arrays.
+        """
         if (entry.ledger, entry.person) not in self._row_persons:
             if entry.person is None:
                 row_persons = np.arange(1, len(self._read_blob(b"present %d" % entry.ledger)) + 1)
@@ -252,12 +263,13 @@ class ResponseHistory:
         zone: str,
         has_same_dates: Callable[[str], bool],
     ) -> tuple[RowNumbering, Array] | None:
-        """Assign stable numbers to a table version's rows by matching its column hashes against earlier versions.
+        """Give each row of a table a number that stays the same across versions, by matching hashes of its values.
 
-        Returns `None` if aggregates were already released for a table with this name and the rows can't be matched.
-        Also returns `None` if aggregates were released and `zone` puts rows on different dates than the earlier time
-        zone did. Rows would then shift from each period to the next, so a sum over several periods could reveal the
-        rows around one midnight.
+        If aggregates were already released for the table, the result is `None` in either of these cases:
+
+        - The rows can't be matched to the earlier version that has the same table name.
+        - The time zone `zone` puts rows on different dates than the earlier time zone did. Rows would shift between
+          date periods, so comparing sums over several periods could reveal the rows around one midnight.
         """
         if not columns:
             return None
@@ -314,9 +326,9 @@ class ResponseHistory:
         self.drafted_spans.clear()
 
     def find_last_version(self, digest: bytes) -> NumberedVersion | None:
-        """Return the row numbers of the most recently numbered table version, or `None` if its digest isn't `digest`.
+        """Return the saved row numbers for the table version with this digest, to avoid recomputing them on restart.
 
-        This avoids matching the rows again after a restart.
+        Only the most recently numbered version is saved. For any other digest, the result is `None`.
         """
         stored = self._fetch_scalar("SELECT body FROM parts WHERE name = ?", _LAST_VERSION)
         version = msgpack.decode(stored, type=NumberedVersion) if stored else None
@@ -374,7 +386,10 @@ class ResponseHistory:
         }
 
     def load_cached_span(self, name: bytes) -> dict[str, Array]:
-        """Return the arrays of the differencing check's `Span` cached under `name`, or an empty dict on a miss."""
+        """Return the arrays of the `Span` that is cached under `name`, or an empty dict on a cache miss.
+
+        A `Span` represents all linear combinations of the aggregates that were already released.
+        """
         stored = self._fetch_scalar("SELECT body FROM parts WHERE name = ?", b"span " + name)
         layouts = msgpack.decode(stored, type=_ArrayLayouts) if stored else {}
         return {
@@ -392,7 +407,10 @@ class ResponseHistory:
     def count_independent_aggregates(
         self, numbering: RowNumbering, min_group_size: int, kind: AggregateKind
     ) -> int:
-        """Return the number of linearly independent released aggregates of one kind, as of the last cached check."""
+        """Count the released aggregates in the category `kind` that are linearly independent of each other.
+
+        The count comes from the cached result of the last disclosure check, and is 0 if nothing is cached.
+        """
         name = b"span " + compute_span_key(numbering.ledger, numbering.person, min_group_size, kind)
         stored = self._fetch_scalar("SELECT body FROM parts WHERE name = ?", name)
         return msgpack.decode(stored, type=_ArrayLayouts)["prints"][1][0] if stored else 0

@@ -1,8 +1,11 @@
 """Generates the SQL that evaluates a query's SELECT, HAVING, ORDER BY, and LIMIT on the pooled aggregates.
 
-The requester runs this SQL, and some of the aggregates are known only as ranges. The SQL reads the columns `group_N`
-and, for each statistic, `low_N`, `high_N`, `known_N`, and `basis_N`. A statistic is known if it has a single value,
-which may be null. Its basis lists the sites that contributed to it.
+The requester runs this SQL on a table in which some statistics are known only as ranges. That table has a column
+`group_N` for each grouping key, and these columns for each statistic:
+
+- `low_N` and `high_N`: the statistic's bounds.
+- `known_N`: whether the statistic has a single value, which may be null.
+- `basis_N`: the sites that contributed to the statistic.
 """
 
 from __future__ import annotations

@@ -82,10 +82,10 @@ there.
 
 @dataclass(frozen=True, slots=True)
 class ResultTable:
-    """A pooled query's result, both as an Arrow table and as display strings. The schema depends only on the query.
+    """A pooled query's result, as an Arrow table (`table`) and as display strings (`texts`).
 
-    If `is_table_one` is true, `texts` is a formatted Table 1, which is also what a CSV file contains, followed by the
-    notes. In that case, `table` has one row per statistic.
+    The Arrow schema depends only on the query. If `is_table_one` is true, `table` has one row per statistic, and
+    `texts` is the formatted Table 1. A CSV file saved from such a result contains `texts`, followed by `notes`.
     """
 
     table: Any
@@ -157,7 +157,8 @@ def _build_table_one(compiled: CompiledPooledQuery, pooled: PooledResult) -> Res
 def _iter_table_one_rows(table: TableOne) -> Iterator[list[object]]:
     """Yield one machine-readable row for each statistic in a Table 1, with the columns in `_TABLE_ONE_COLUMN_TYPES`.
 
-    As in other results, a mean that covers only some sites has a `value`, but a range has only bounds.
+    The `value` column is filled for an exact statistic, and also for a mean that covers only some sites. A statistic
+    that is known only as a range has bounds but no `value`. Other pooled query results follow the same convention.
     """
     for line in table.lines:
         for group, statistics in zip(table.groups, line.cells, strict=True):

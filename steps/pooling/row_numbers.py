@@ -51,7 +51,10 @@ class RowLedger:
     present: Array
 
     def match_columns(self, columns: Mapping[str, Array]) -> dict[str, int]:
-        """Return the ledger's index for each recognized column, matching by name, or by values if it was renamed."""
+        """Match a new table version's columns to the stored columns, and return the stored index for each match.
+
+        Columns are matched by name. A column that was renamed is matched by its values instead.
+        """
         column_indexes = {name: self.names.index(name) for name in columns if name in self.names}
         renamed = [
             (_compute_overlap(columns[name], hashes[self.present]), name, column_index)
@@ -68,7 +71,10 @@ class RowLedger:
     def match_rows(
         self, columns: Mapping[str, Array], column_indexes: Mapping[str, int], person: str
     ) -> Array | None:
-        """Return the existing number of each row, or -1 for a new row. Return `None` if the table isn't recognized."""
+        """Match a new table version's rows to the stored rows, and return each one's stable number, or -1 if new.
+
+        Returns `None` if the version differs too much from the stored rows to be recognized as the same table.
+        """
         new = {name: columns[name] for name in column_indexes}
         old = {name: self.hashes[column_index] for name, column_index in column_indexes.items()}
         has_persons = (
@@ -112,10 +118,10 @@ class RowLedger:
     def add_version(
         self, columns: Mapping[str, Array], column_indexes: dict[str, int], numbers: Array
     ) -> None:
-        """Record a new version of the table in the ledger.
+        """Store the hashes of a new table version in this registry of rows.
 
-        This modifies two arguments in place: new rows get their numbers in `numbers`, and new columns are added to
-        `column_indexes`.
+        Two arguments are updated in place. In `numbers`, which holds each row's stable number, new rows are assigned a
+        number. In `column_indexes`, which maps column names to stored indexes, new columns are added.
         """
         known_count, added = len(self.present), int((numbers < 0).sum())
         numbers[numbers < 0] = np.arange(known_count, known_count + added)
@@ -131,7 +137,10 @@ class RowLedger:
 
 
 def hash_column_values(cells: Any, key: bytes) -> Array:
-    """Return a keyed 32-bit SipHash of each value that doesn't depend on its storage type. Only nulls hash to 0."""
+    """Return a keyed 32-bit SipHash of each value in a column. Only nulls hash to 0.
+
+    A value has the same hash regardless of the data type in which it is stored.
+    """
     encoded = pc.dictionary_encode(decode_dictionary(cells).combine_chunks(), null_encoding="encode")
     hash_key = bytes(byte & 127 for byte in hmac.digest(key, b"values", "sha256")[:16]).decode()
     hashes = np.zeros(len(encoded.dictionary), "<u4")
@@ -185,7 +194,10 @@ def _compute_overlap(new_hashes: Array, old_hashes: Array) -> float:
 def _find_unchanged_columns(
     new_hashes: Mapping[str, Array], old_hashes: Mapping[str, Array], person: str, *, has_persons: bool
 ) -> list[str]:
-    """Return the columns whose values are unchanged in most rows, or an empty list if they can't identify a row."""
+    """Return the columns whose values are the same in most rows of two table versions, for use in matching rows.
+
+    The list is empty if those columns together aren't enough to identify a row.
+    """
 
     def compute_column_overlap(names: Sequence[str]) -> float:
         return (

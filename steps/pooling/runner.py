@@ -256,16 +256,20 @@ class SiteRunner(Runner):
         return JobResult(version=version, file=file, lacks_memory=history is None, withheld=withheld)
 
     def _commit_response(self, job: RecordResponseJob) -> bool:
-        """Commit a drafted response to the response history, and return whether the response may be sent.
+        """Add a drafted response to the site's history of released aggregates, and return whether it may be sent.
 
-        A response that was drafted without a history contains only ranges, so it may be sent as long as the history is
-        still unavailable.
+        If the history is unavailable, the response may be sent only if it was also drafted without a history. Such a
+        response is safe because it contains only ranges.
         """
         history = self._open_history(job.data)
         return job.lacks_memory if history is None else history.commit_draft(job.digest)
 
     def _begin_step(self, data: OfferedData, request: StepRequest) -> StepLifecycle:
-        """Add the offered table's extract to a step's outputs, request a decision, and start the step."""
+        """Request a permit for a site's step on an offered table, and start the step.
+
+        If the table is governed, the step first gets an additional output: the table's rows after policy rules are
+        applied.
+        """
         outputs, columns = list(request.outputs), self._list_offered_columns(data)
         if data.is_governed:
             # A plain file has no version, so the response inherits the file's classes and coalitions through the
@@ -430,10 +434,10 @@ class SiteRunner(Runner):
 
 
 def _get_extract_name(data: OfferedData) -> str:
-    """Return the asset name under which an offer's extract (its permitted rows) is declared.
+    """Return the asset name that a site's step declares for the permitted rows of an offered table.
 
-    A plain file uses the asset's own name. No step has applied any rules to the file yet, so the members must evaluate
-    it as they would the asset itself.
+    If the offer is a plain file, this is the offered asset's own name. No earlier step has applied policy rules to such
+    a file, so the members must evaluate the rows under the rules for the offered asset.
     """
     return data.asset if data.table is None else build_extract_id(get_member_id(data.asset), data.asset)
 

@@ -54,17 +54,17 @@ class DataCut(NamedTuple):
 class SiteTable:
     """A site's offered table, prepared for pooled queries.
 
-    `source` is the original table, and `permitted_rows` is the result of applying a permit to it. `positions` contains
-    each permitted row's index in `source`. Person IDs and row identities come from `source`, while keys and measures
-    come from `permitted_rows`.
+    The constructor takes the original table (`source`), the result of applying a permit to it (`permitted_rows`), and
+    each permitted row's index in the original (`positions`). The original table is used to identify people and rows.
+    The values that queries group by and sum come from the permitted rows.
 
     Attributes:
         column_errors: a message for the operator about each column that queries can't use.
         assumptions: messages for the operator about the encoding and the time zone that were assumed.
-        is_unrecognized: whether aggregates were released for an earlier version whose rows can't be matched to these
-            rows. If so, the site responds as if its response history were lost.
-        rows_after_cut: the number of rows added after the data cut, which are excluded from the table.
-        lacks_cut: whether the response history has no record of the data cut's rows. If so, the site responds to no
+        is_unrecognized: true if these rows can't be matched to an earlier version for which aggregates were released.
+            The site then responds as if it had lost its history of released aggregates.
+        rows_after_cut: the number of rows that are excluded because they were added after the data cut.
+        lacks_cut: true if the site has no record of which rows the data cut includes. The site then responds to no
             queries.
     """
 

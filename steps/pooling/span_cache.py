@@ -1,8 +1,9 @@
-"""Builds and caches the span of each kind of released aggregate, which the differencing check tests against.
+"""Builds and caches spans, which are used to check that aggregates can't be combined to isolate a few people.
 
-A span is the set of all linear combinations of the aggregates in the response history. This module also chooses the
-people that the check covers, who are called watched. The check can safely ignore any people, because `SpanExtension`
-rejects every aggregate that is derivable from earlier aggregates only when those people are ignored.
+A span is the set of all linear combinations of one kind of released aggregate.
+
+This module also chooses which people the check covers, who are called the watched people. Leaving people out is safe:
+if a new aggregate differs from a combination of earlier ones only in unwatched people, `SpanExtension` rejects it.
 """
 
 from __future__ import annotations
@@ -59,13 +60,13 @@ class SpanStore(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class LedgerContext:
-    """The information about an offered table's rows that the differencing check needs from the response history.
+    """The stored data about an offered table's rows that is needed to test whether aggregates isolate people.
 
     Attributes:
-        owners: the person for each row number. A person is identified by their lowest row number plus 1, and 0 means
-            no ID.
-        person: the index of the column that `owners` is derived from.
-        read: a function that returns a stored array by its key.
+        owners: for each row number, the person that the row is about. A person is identified by their lowest row number
+            plus 1, and 0 means that the row has no person ID.
+        person: the index of the person ID column.
+        read: a function that takes a key and returns an array from the site's history of released aggregates.
     """
 
     ledger: int
@@ -77,9 +78,12 @@ class LedgerContext:
 
 @dataclass(frozen=True, slots=True)
 class _WatchedPersons:
-    """The set of people that the differencing check covers.
+    """The people who are included when testing whether aggregates could be combined to isolate someone.
 
-    It consists of a keyed random sample of the fraction `share`, plus the people in `added`, minus those in `excluded`.
+    Attributes:
+        share: the fraction of all people to include, as a random sample that is determined by a secret key.
+        added: people to include in addition to the sample.
+        excluded: people to leave out.
     """
 
     share: float = 1.0
@@ -88,9 +92,11 @@ class _WatchedPersons:
 
 
 class _SpanState(NamedTuple):
-    """The span (all linear combinations) of the first `layers` released aggregates of one kind.
+    """The span (set of all linear combinations) of the aggregates of one kind that were released up to some point.
 
-    `has_failed` is true if those aggregates together fail the differencing check.
+    Attributes:
+        layers: how many stored aggregates the span includes, starting from the oldest.
+        has_failed: whether those aggregates together fail the check that they can't isolate a few people.
     """
 
     span: Span
@@ -100,9 +106,10 @@ class _SpanState(NamedTuple):
 
 
 class DraftedSpan(NamedTuple):
-    """The differencing check's state after adding a draft response's aggregates.
+    """A cached result of the disclosure check on a draft response, which avoids recomputing it later.
 
-    If exactly the set `aggregates` ends up released, `state` is reused instead of being computed again.
+    `state` contains all linear combinations of the aggregates whose IDs are in `aggregates`. It is reused if exactly
+    those aggregates end up being released.
     """
 
     state: _SpanState
@@ -118,14 +125,15 @@ def compute_span_key(ledger: int, person: int | None, min_group_size: int, kind:
 
 
 class SpanBuilder:
-    """A builder and cache for the span of one kind of aggregate, which new aggregates are tested against.
+    """A builder and cache for a span: the set of all linear combinations of one kind of released aggregate.
 
-    The span is the set of all linear combinations of the aggregates that were already released.
+    New aggregates are tested against the span to see whether they could help to isolate a few people.
 
     Args:
-        amounts: the key of the value hashes to use for a layer from Comity 0.4 that doesn't specify any.
-        history: the layers to use instead of those in `store`. The span is cached, so this list may only be appended to
-            between uses.
+        amounts: the lookup key of a stored array with the hash of each row's value. It is the default for aggregates
+            that Comity 0.4 recorded without such a key.
+        history: the records of released aggregates to use, instead of reading them from `store`. Because the span is
+            cached, the only change allowed to this list between uses is appending to it.
     """
 
     def __init__(
@@ -152,10 +160,11 @@ class SpanBuilder:
         return not self._layers
 
     def evaluate_layers(self, layers: Sequence[AggregateLayer], precedence: Sequence[Array]) -> list[Array]:
-        """Run the differencing check on new aggregates, and return an array for each layer with each group's verdict.
+        """Test whether new aggregates could be combined with released ones to isolate people.
 
-        Only groups that are marked as exact are tested, in descending order of `precedence`. Nothing is added to the
-        response history.
+        `layers` has one record for each new aggregate. For each record, the result has an array with one verdict per
+        group. Only the groups that would be released exactly are tested, starting with the highest priority in
+        `precedence`. Nothing is recorded as released.
         """
         state, known_aggregates = self.update_span(), self._collect_exact_aggregate_ids(self._layers)
         watch, verdicts = (
@@ -241,10 +250,11 @@ class SpanBuilder:
         return _SpanState(span, state.watch, len(self._layers), has_failed or len(state.watch.excluded) > 0)
 
     def _exclude_exposed_persons(self, state: _SpanState) -> _SpanState:
-        """Exclude the most exposed people from the differencing check until the released aggregates pass it.
+        """Leave people out of the isolation check, most exposed first, until the released aggregates pass it.
 
-        Released aggregates can fail if the history comes from Comity 0.4, an approver waived the check, or the minimum
-        group size was increased.
+        The check tests whether aggregates can be combined to isolate a few people. Aggregates that were already
+        released can fail it for three reasons: Comity 0.4 released them, an approver waived the check, or the minimum
+        group size has since increased.
         """
         while len(state.span.prints) < SPAN_AGGREGATES_MAX:
             exposed, excluded = (
@@ -262,10 +272,12 @@ class SpanBuilder:
     def _choose_watched_persons(
         self, watch: _WatchedPersons, layers: Sequence[AggregateLayer]
     ) -> _WatchedPersons:
-        """Return the set of people that the differencing check should cover when it tests `layers`.
+        """Choose the people to include when testing whether the new aggregates in `layers` could isolate someone.
 
-        `watch` is returned unchanged, unless the layers alone split the rows into more than `ATOMS_MAX` distinct sets,
-        or an aggregate has too few people in the current sample.
+        The current choice, `watch`, is normally returned unchanged. A new sample of people is drawn in two cases:
+
+        - The new aggregates alone split the rows into more than `ATOMS_MAX` distinct sets.
+        - The current sample contains too few of the people in one of the aggregates.
         """
         if watch.share == 1:
             if math.prod(layer.end for layer in layers) <= ATOMS_MAX:
@@ -330,9 +342,11 @@ class SpanBuilder:
         return find_distinct_pairs(labels[rows], self._context.owners[rows])
 
     def _compute_coordinates(self, amounts: bytes) -> tuple[Array, Array, Array]:
-        """Return each row's vector coordinate, and the real and imaginary parts of the row's secret number.
+        """Return three per-row arrays: a coordinate, and the real and imaginary parts of a secret number.
 
-        The secret numbers are summed to fingerprint an aggregate. They have few enough bits that those sums are exact.
+        A row's coordinate identifies it in the vectors that represent aggregates. The secret complex numbers of an
+        aggregate's rows are summed to give a checksum for that aggregate. They have few enough bits that the sum is
+        exact.
         """
         if amounts not in self._secrets:
             coordinates = np.arange(len(self._context.owners)) << 32
@@ -350,9 +364,13 @@ class SpanBuilder:
         released_fingerprints: Array,
         known_aggregates: set[_AggregateId],
     ) -> tuple[Array, AggregateVectors]:
-        """Return an aggregate's exact groups that weren't released before, and their 0/1 vectors over the watched rows.
+        """Find an aggregate's groups that would be released exactly for the first time, and build a vector for each.
 
-        `known_aggregates` is only an optimization, which skips a layer whose groups are all known.
+        Returns the group numbers and their 0/1 vectors, which show which rows each group includes. The vectors cover
+        only the rows flagged in the mask `watched`.
+
+        `known_aggregates` holds the IDs of already released groups. It is only a shortcut for the case where no group
+        is new.
         """
         if known_aggregates.issuperset(self._list_aggregate_ids(layer, layer.exact)):
             empty = np.zeros(0, np.int64)

@@ -1,8 +1,8 @@
-"""Maintains the span of the released exact aggregates, and extends it with those that pass the differencing check.
+"""Tracks what can be computed from released aggregates, and accepts new ones only if they isolate no one.
 
-Each aggregate is a 0/1 vector with a coordinate for each row, and the span is the set of all linear combinations of the
-aggregates of one kind. Coordinates that no aggregate separates form an atom, so all computations use atoms instead of
-rows.
+Each exact aggregate is a 0/1 vector with one coordinate per table row. For each kind of aggregate, this module
+maintains the span, which is the set of all linear combinations of the released vectors. Rows that contribute to exactly
+the same aggregates form a set called an atom, and all computations use atoms instead of individual rows.
 """
 
 from __future__ import annotations
@@ -43,11 +43,13 @@ class IsolationVerdict(IntEnum):
 class AggregateVectors(NamedTuple):
     """A set of aggregates as sparse 0/1 vectors that show which rows each aggregate includes.
 
+    Each row is identified by a coordinate, which is its row number times 2**32, plus the hash of its value. The vectors
+    include only the rows of the people who were selected for the disclosure check.
+
     Attributes:
-        aggregate, coordinate: parallel arrays of the nonzero entries, limited to the rows that the differencing check
-            covers. A coordinate is a row number times 2**32, plus the hash of the row's value.
-        fingerprints: for each aggregate, the sum of a secret complex number for each of its coordinates, including
-            those that the check doesn't cover.
+        aggregate, coordinate: parallel arrays with the aggregate index and the coordinate of each nonzero entry.
+        fingerprints: a checksum for each aggregate, computed by adding up a secret complex number per row. Unlike the
+            vectors, a checksum covers all of the aggregate's rows.
     """
 
     aggregate: Array
@@ -56,19 +58,19 @@ class AggregateVectors(NamedTuple):
 
 
 class Span(NamedTuple):
-    """A basis for all linear combinations of the released aggregates of one kind, used by the differencing check.
+    """A basis for all linear combinations of one kind of released aggregate, such as the sums of one column.
 
-    Each aggregate is a 0/1 vector with a coordinate for each row that the check covers. Coordinates that no aggregate
-    separates form an atom.
+    It is used to test whether aggregates could be combined to isolate a few people. Each aggregate is a 0/1 vector with
+    one coordinate per tested row. Coordinates that occur in exactly the same aggregates form a set called an atom.
 
     Attributes:
         coordinates, atom: every coordinate that occurs in an aggregate, and the atom that it belongs to.
         members: for each aggregate in the basis, a bitmap of its atoms.
-        factor: a matrix whose rows combine those aggregates into an orthonormal basis. It is the inverse of a factor of
-            their Gram matrix.
-        diagonal: for each atom, the diagonal entry of the projection onto the span for one of the atom's coordinates.
-        prints: the fingerprints of the aggregates in the basis.
-        left: the fingerprints of all released aggregates, including those that aren't in the basis.
+        factor: a matrix whose rows combine the basis aggregates into an orthonormal basis. It is the inverse of a
+            factor of their Gram matrix.
+        diagonal: the diagonal of the matrix that projects onto the span, with one representative entry per atom.
+        prints: the checksums that identify the aggregates in the basis.
+        left: the checksums of all released aggregates, including those that aren't in the basis.
     """
 
     coordinates: Array
@@ -92,10 +94,11 @@ EMPTY_SPAN: Final = Span(
 
 
 class SpanExtension:
-    """A working copy of a `Span`, used to test new aggregates and add those that pass the differencing check.
+    """A working copy of a `Span` (all linear combinations of released aggregates), for testing new aggregates.
 
-    The span's atoms (sets of rows that no aggregate separates) are subdivided by the new aggregates, which are numbered
-    consecutively across all of `layers`.
+    A new aggregate is added only if it can't help to isolate a few people. The constructor takes the new aggregates in
+    batches (`layers`), and numbers them consecutively across the batches. It also regroups the rows into atoms, which
+    are sets of rows that contribute to exactly the same old and new aggregates.
     """
 
     def __init__(
@@ -212,7 +215,10 @@ class SpanExtension:
         return vectors
 
     def _compute_residuals(self, vectors: Array) -> tuple[Array, Array]:
-        """Return each vector's component orthogonal to the span, and the basis weights that were added to get it."""
+        """Return each vector's residual, which is its component orthogonal to the span, and the weights used.
+
+        A residual equals the vector plus the weighted sum of the basis vectors.
+        """
         rank, residuals = self._rank, vectors.astype(float)
         factor, weights = self._factor[:rank, :rank], np.zeros((len(vectors), self._capacity))
         # The second pass removes the rounding errors of the first.
@@ -260,7 +266,10 @@ class SpanExtension:
         return self._isolation.rank_exposed_persons(merged, self._diagonal)
 
     def to_span(self) -> Span:
-        """Return a `Span` that includes the accepted aggregates, merging the sets of rows that they don't separate."""
+        """Return a new `Span` with the earlier aggregates and the new ones that were accepted.
+
+        Rows that contribute to exactly the same aggregates in the result are merged into one set.
+        """
         rank, (merged, distinct) = self._rank, pd.factorize(self._merged)
         examples = np.zeros(len(distinct), np.int64)
         examples[merged] = np.arange(self.atoms)
@@ -282,7 +291,11 @@ def _iter_slices(length: int, size: int = _BATCH) -> Iterator[slice]:
 def _index_coordinates(
     known_coordinates: Array, layers: Sequence[AggregateVectors], rows: int
 ) -> tuple[Array, list[Array]]:
-    """Append the layers' new coordinates to the known ones, and return that array and each layer's indexes into it."""
+    """Build one array of all vector coordinates (row identifiers) that a set of aggregates uses.
+
+    Any coordinate in `layers` that is missing from `known_coordinates` is appended. Returns the extended array and, for
+    each item of `layers`, the positions of its coordinates in that array.
+    """
     latest = np.full(rows, -1)
     latest[known_coordinates >> 32] = np.arange(len(known_coordinates))
     indexes: list[Array] = []

@@ -1,6 +1,7 @@
-"""Derives a value (cell) for each statistic in a pooled query from the sites' aggregates.
+"""Computes the value of each statistic in a pooled query from the aggregates that the sites returned.
 
-This includes window totals, which come from the plan's subplans, as well as proportions and histogram counts.
+This includes proportions, histogram counts, and window totals such as `sum(count(*)) OVER ()`. Window totals come from
+additional subqueries that the sites run.
 """
 
 from __future__ import annotations
@@ -28,9 +29,10 @@ from comity.steps.pooling.group_and_filter_sql import require_key_or_measure
 def compute_statistic_rows(
     compiled: CompiledPooledQuery, source: PooledResult, pooled: PooledResult
 ) -> PooledResult:
-    """Return a copy of `source` whose rows have one value for each statistic in the query.
+    """Convert a result's aggregates into the statistics that the query asks for, with one value each per row.
 
-    `source` is either `pooled`, which combines all sites, or one site's result with the same rows.
+    `source` is the result to convert, and `pooled` is the combined result of all sites. Pass either the combined result
+    or a single site's result as `source`. Both arguments must have the same rows.
     """
     if compiled.is_histogram:
         return replace(source, rows=tuple(_iter_histogram_rows(compiled, source, pooled)))

@@ -39,7 +39,10 @@ def has_time_zone(cells: Any) -> bool:
 
 
 def describe_time_zone_use(columns: Sequence[str], zone: str) -> list[str]:
-    """Return a list with a message about the time zone used to convert `columns` to dates, if there are any columns."""
+    """Return a message that says which time zone was used to convert the timestamps in `columns` to dates.
+
+    The message is returned in a list, which is empty if `columns` is empty.
+    """
     names = ", ".join(map(repr, columns))
     if zone:
         message = (
@@ -55,7 +58,7 @@ def describe_time_zone_use(columns: Sequence[str], zone: str) -> list[str]:
 
 
 def explain_time_zone_change(earlier_zone: str) -> str:
-    """Return a message explaining that the table can't be matched because earlier responses used another time zone."""
+    """Return a warning that earlier pooled query responses used another time zone, so some rows' dates changed."""
     zone = earlier_zone or "the file's time zone (often UTC for Parquet)"
     return (
         f"Earlier responses used dates in {zone}, so some rows now fall on a different date. Subtracting old"

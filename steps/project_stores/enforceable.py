@@ -1,9 +1,12 @@
 """Refuses an output whose permit Comity can't enforce: before the step runs if possible, or otherwise afterward.
 
-A permit that withholds data requires a table that Comity can remove that data from. A policy's column allowlist only
-requires that Comity can inspect the result. Columns that the asset's own definition declares are checked whenever
-Comity can see them. Inspection becomes mandatory if the declaration omits a classified column, because the output would
-then no longer carry that column's class.
+What enforcement requires depends on the permit:
+
+- If the permit withholds data, the output must be a table that Comity can remove that data from.
+- If the policy only has a column allowlist, Comity must be able to inspect the output.
+- If the asset's own definition declares the columns, Comity checks them only when it can inspect the output. However,
+  inspection is mandatory if the declaration omits a column that has a class, such as `personal`. Otherwise, the output
+  could contain that column without carrying its class.
 """
 
 from __future__ import annotations
@@ -39,19 +42,19 @@ def describe_non_table_return(value_type: type) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ValueSummary:
-    """A summary of the value that was passed to one of the project's own IO managers.
+    """A summary of an output value that was passed to one of the project's own IO managers to be stored.
 
     Attributes:
         restricted: a report of the data that was withheld, without the table itself.
         names: the column names, or `None` if the value has no columns.
         rows: the number of rows, or 0 if they haven't been computed yet.
         had_data: whether the store is known to have contained data for this output before the write.
-        distinct: the number of distinct values in each column that an obligation uses. This is needed because a store
-            may merge rows that have the same key.
+        distinct: the number of distinct values in each column that an obligation uses. The row count alone isn't enough
+            to compare with the stored table, because a store may merge rows that have the same key.
         is_counted: whether the value is a table and `rows` is its row count.
         hashes: false if no digest should be computed for a Spark DataFrame.
-        count: a function that counts the rows after the write if they aren't counted yet, or `None` if that is
-            impossible.
+        count: a function to call after the write to count rows that aren't counted yet. `None` if they can't be
+            counted.
     """
 
     restricted: RestrictedTable | None = None
@@ -98,7 +101,10 @@ class OutputUnderPermit:
 
     @property
     def is_strict(self) -> bool:
-        """Whether a policy limits the output's content, so that a result that can't be inspected isn't recorded."""
+        """Whether the permit withholds data, or the policy has a column allowlist for this output.
+
+        If so, Comity refuses to record an output that it can't inspect.
+        """
         return self.is_restricted or (bool(self.permitted.columns) and not self.declared)
 
     @property
@@ -107,7 +113,11 @@ class OutputUnderPermit:
         return self.is_strict or bool(self.permitted.ended)
 
     def needs_declared_location(self, value_type: type) -> bool:
-        """Check whether the output must be inspected at its declared location, because `value_type` has no rows."""
+        """Check whether Comity must inspect the output's data at the location that the asset declares.
+
+        This applies if inspection is required and nothing is withheld, but the asset's function returns no data.
+        `value_type` is the type that the function returns.
+        """
         return self.requires_inspection and not self.is_restricted and issubclass(value_type, NON_DATA_TYPES)
 
     def explain_unenforceable(self, value_type: type, *, store_can_enforce: bool = False) -> str:
@@ -187,7 +197,7 @@ class OutputUnderPermit:
         return not self.permitted.obligations and set(self.permitted.columns).issuperset(self.declared)
 
     def format_post_run_refusal(self, text: str, value: object = None) -> str:
-        """Add a warning to the refusal message `text` that the function has run and may have stored data directly."""
+        """Extend a refusal message with a warning that the asset's function already ran and may have written data."""
         location = value if isinstance(value, PurePath) else self.location
         where = "wherever the function writes"
         if location is not None:

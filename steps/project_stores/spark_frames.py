@@ -202,8 +202,8 @@ def _strip_ml_metadata(frame: Any) -> Any:
 def arrange_frame_columns(frame: Any, sources: Mapping[str, str | None], original_frame: Any) -> Any:
     """Select and rename a Spark DataFrame's columns, as `arrange_columns` does for other tables.
 
-    `sources` maps each new name to its source column. A source of `None` creates a null column with the type that the
-    column has in `original_frame`.
+    `sources` maps each new column name to an existing column name. If a name maps to `None`, an all-null column is
+    created, with the type of the same-named column in the DataFrame `original_frame`.
     """
     quote, types = (
         SparkEngine(None).quote_identifier,
@@ -218,9 +218,10 @@ def arrange_frame_columns(frame: Any, sources: Mapping[str, str | None], origina
 
 
 def release_checkpoint(frame: Any, loaded: Any) -> None:
-    """Free a stored DataFrame's checkpoint, unless `loaded`, which the store returned, reads from a checkpoint.
+    """Free the Spark checkpoint behind a DataFrame that has been stored, unless it may still be in use.
 
-    Spark frees any remaining checkpoint some time after the last reference to it is gone.
+    `loaded` is the value that was read back from the store. If that value reads from any checkpoint, nothing is freed
+    here. Spark then frees the checkpoint itself, some time after the last reference to it is gone.
     """
     with contextlib.suppress(Exception):
         plan = loaded._jdf.queryExecution().analyzed().toString() if is_spark_batch_frame(loaded) else ""  # noqa: SLF001
@@ -240,14 +241,21 @@ def measure_spark_frame(frame: Any) -> MeasuredVersion:
 
 
 def mark_permit_applied(measurement: MeasuredVersion) -> MeasuredVersion:
-    """Return a Spark DataFrame's measurement with the media type that shows that Comity has applied the permit."""
+    """Mark the description of a hashed Spark DataFrame to show that Comity applied the permit to it.
+
+    Returns a copy of `measurement` (the digest and related metadata) with a different media type. A description that
+    has any other media type than that of a plain Spark table is returned unchanged.
+    """
     if measurement.media_type != build_engine_media_type(SparkEngine.dialect, is_applied=False):
         return measurement
     return replace(measurement, media_type=build_engine_media_type(SparkEngine.dialect, is_applied=True))
 
 
 def measure_columns_only(frame: Any, permitted: PermittedOutput) -> MeasuredVersion:
-    """Return a measurement with only the permitted columns and no digest, for a DataFrame that is never read back."""
+    """Describe a Spark DataFrame by its permitted columns only, without a digest.
+
+    Use this for a DataFrame that is never read back from its store.
+    """
     columns = tuple(find_allowed_columns(frame.columns, permitted, fold_case).values())
     return replace(
         UNBOUND, media_type=build_engine_media_type(SparkEngine.dialect, is_applied=True), columns=columns
@@ -257,9 +265,10 @@ def measure_columns_only(frame: Any, permitted: PermittedOutput) -> MeasuredVers
 def collect_frame_subjects(
     frame: Any, column: str, parts: Mapping[str, PartitionFilter]
 ) -> tuple[Any, dict[str, SubjectSet]]:
-    """Checkpoint a Spark DataFrame so that its rows can't change, and return it with each partition's data subjects.
+    """Collect the IDs of the people (data subjects) in each partition of a Spark DataFrame.
 
-    `column` contains the IDs of the data subjects. Raises the same errors as `restrict_spark_frame`.
+    `column` is the column that contains the IDs. The DataFrame is checkpointed first so that its rows can't change, and
+    the checkpointed DataFrame is returned along with the IDs. Raises the same errors as `restrict_spark_frame`.
     """
     with open_frame_as_view(frame, redact=True) as (engine, rows):
         checkpoint = engine.checkpoint_query(f"select * from {rows}", eager=True)

@@ -71,10 +71,10 @@ partition key.
 
 @dataclass(frozen=True, slots=True)
 class ProjectStoreInput:
-    """An input in one of the project's own stores, which retains only one version. Implements `InputAsset`.
+    """An input asset in one of the project's own stores, which retain only one version. Implements `InputAsset`.
 
-    `content` is a function that takes a partition key and returns that partition's measurement and, if it was loaded,
-    its value.
+    `content` is a function that takes a partition key and returns a pair: the partition's digest and metadata, and its
+    data if that was loaded.
     """
 
     name: str
@@ -97,10 +97,11 @@ class ProjectStoreInput:
 def measure_loaded_value(
     value: object, should_hash: Callable[[], object] = lambda: True
 ) -> tuple[MeasuredVersion, object]:
-    """Hash a value that a store returned, and return the measurement and the value that the step should use.
+    """Hash a value that was loaded from a store, and return its digest and metadata along with the value to use.
 
-    The measurement is `UNBOUND` if the value can't be hashed. A lazy query is executed here, once, so that the step
-    gets the same rows that were hashed. A Spark DataFrame is hashed in Spark, and only if `should_hash` returns true.
+    If the value can't be hashed, the placeholder `UNBOUND` replaces the digest and metadata. A lazy query is executed
+    here, once, so that the step gets the same rows that were hashed. A Spark DataFrame is hashed in Spark, and only if
+    the callback `should_hash` returns true.
     """
     from comity.steps.storage.content_digest import compute_content_digest
     from comity.steps.tables.arrow import is_batch_reader, is_lazy_frame
@@ -171,10 +172,11 @@ def _is_existing_path_or_url(text: str) -> bool:
 def add_table_shape(
     measurement: MeasuredVersion, value: object, restricted: RestrictedTable | None
 ) -> MeasuredVersion:
-    """Return `measurement` with the row count and column names of `value`, if `value` is a table.
+    """Add a table's row count and column names to `measurement`, which holds the digest of the stored `value`.
 
-    The levels of a named pandas index count as columns. Returns `UNBOUND` if the value isn't a table and was stored as
-    a mere reference to its data.
+    The levels of a named pandas index count as columns. If `value` isn't a table, `measurement` is normally returned
+    unchanged. However, if the store saved only a reference to the data, such as a path, the result is `UNBOUND`, which
+    means that there is no digest.
 
     Raises:
         `UnwritableError`: if a column has no name.
@@ -259,11 +261,13 @@ def resolve_declared_location(location: DataLocation, partition: str) -> object:
 
 
 def measure_declared_location(location: DataLocation, partition: str) -> tuple[MeasuredVersion, object]:
-    """Hash one partition at an asset's declared location, and return the measurement and the `UNREAD` placeholder.
+    """Hash one partition of an asset at its declared location, which is a path or a user-supplied function.
+
+    Returns a pair: the partition's digest and metadata, and the placeholder `UNREAD` instead of the data.
 
     Raises:
         OSError: if a file can't be read.
-        Exception: anything that the location's function raises.
+        Exception: anything that the user-supplied function raises.
     """
     path = resolve_declared_location(location, partition)
     if not isinstance(path, Path):

@@ -1,9 +1,13 @@
-"""Restricts a value, aligns it with the existing table in a project's store, and checks the store's older rows.
+"""Enforces a permit on a table that a project saves in its own store, both before and after the write.
 
-The value keeps the Python type and the columns that its store expects. A store may retain old rows alongside the new
-ones, and a function may write data directly. The materialization record therefore lists the stored table's columns, and
-no record is created if that table contains more than the permit allows. Importing this module imports pandas and
-pyarrow.
+Before the write, withheld data is removed, and the columns are aligned with any table already in the store. The table
+keeps the Python type and the columns that the store expects.
+
+After the write, the stored table is checked, because a store may retain old rows and an asset's function may write data
+directly. The materialization record lists the stored table's columns. No record is created if the stored table contains
+more than the permit allows.
+
+Importing this module imports pandas and pyarrow.
 """
 
 from __future__ import annotations
@@ -75,16 +79,16 @@ def restrict_for_store(
     *,
     had_data: bool,
 ) -> tuple[Any, ValueSummary]:
-    """Apply a permit to a value that is about to be stored, and return the permitted part and a summary of it.
+    """Apply a permit to an output that is about to be stored, and return the permitted part and a summary of it.
 
-    If nothing has to be withheld, the value is left as it is.
+    If nothing has to be withheld, the output is left as it is.
 
     Args:
-        find_existing_table: a function that takes the withheld column names and returns the store's existing table, if
-            new rows must match its schema.
+        find_existing_table: a function that takes the names of the withheld columns. It returns the schema of the table
+            already in the store, or `None` if new rows don't have to match an existing schema.
 
     Raises:
-        `UnwritableError`: if the permit can't be enforced on the value, the permit differs between partitions, or the
+        `UnwritableError`: if the permit can't be enforced on the output, the permit differs between partitions, or the
             existing table has different columns.
     """
     first, kind = output.permitted, value.__class__
@@ -215,12 +219,12 @@ def count_distinct_filter_values(table: Table, permitted: PermittedOutput) -> di
 def verify_declared_location(
     location: DataLocation, output: OutputUnderPermit, summary: ValueSummary, *, requires_inspection: bool
 ) -> MeasuredVersion:
-    """Check a partition at its declared location against the permit, and return its measurement.
+    """Check a partition's data at its declared location against the permit, and return its digest and metadata.
 
     Raises:
-        `UnwritableError`: if the data contains more than the permit allows, or if `requires_inspection` is true and the
+        `UnwritableError`: if the data contains more than the permit allows. With `requires_inspection`, also if the
             location has no readable table.
-        Exception: anything that the location's function raises.
+        Exception: anything raised by the location, if it is a user-supplied function.
     """
     partition = output.permitted.partition
     try:
@@ -259,10 +263,10 @@ def verify_declared_location(
 def check_declared_location_if_written(
     output: OutputUnderPermit, summary: ValueSummary, *, requires_inspection: bool
 ) -> None:
-    """Check the declared location of an output whose function also returns a value.
+    """Check any data that an asset's function wrote directly to its declared location, besides returning a value.
 
-    Raises `UnwritableError` in the same cases as `verify_declared_location`. Any other error is taken to mean that the
-    function wrote nothing to the location.
+    Raises `UnwritableError` if `verify_declared_location` rejects that data. Any other error is ignored, because it is
+    taken to mean that the function wrote nothing to the location.
     """
     try:
         if output.location is not None:
@@ -279,7 +283,9 @@ def check_declared_location_if_written(
 def verify_stored_table(
     measurement: MeasuredVersion, seen: InspectedTable, output: OutputUnderPermit, summary: ValueSummary
 ) -> MeasuredVersion:
-    """Check a stored table against the permit, and return `measurement` with its row count and permitted columns.
+    """Check a stored table against the permit, and add its row count and permitted columns to its description.
+
+    `measurement` is that description, which holds the table's digest. An updated copy is returned.
 
     Raises:
         `UnwritableError`: if the table contains data that the permit doesn't allow.

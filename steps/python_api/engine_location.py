@@ -214,7 +214,10 @@ class _TableOutput(EngineOutput):
 
 
 def _find_undeclared_assets(lifecycle: StepLifecycle, dataset: DatasetLocation | None) -> list[str]:
-    """Return the governed assets that the node has recorded in table `dataset`, if the step declares none of them."""
+    """Ask the node which governed assets are stored in a database table that the step reads without declaring.
+
+    `dataset` identifies the table. The result is empty if the step declares any of the assets in that table.
+    """
     if dataset is None:
         return []
     inputs = sorted({entry.asset for entry in lifecycle.request.inputs})
@@ -231,9 +234,10 @@ def _find_undeclared_assets(lifecycle: StepLifecycle, dataset: DatasetLocation |
 
 
 def _list_step_table_names(lifecycle: StepLifecycle) -> list[str]:
-    """Return the last component of the name of each of the step's input and output assets.
+    """Return the table name of each of the step's input and output assets, such as `orders` for `raw/orders`.
 
-    A table with one of these names is not treated as a dlt child table of an output.
+    These names keep the step's own tables from being mistaken for the child tables that the dlt loader creates for an
+    output.
     """
     assets = [entry.asset for entry in lifecycle.request.inputs] + [
         entry.asset for entry in lifecycle.request.outputs

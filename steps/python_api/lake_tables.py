@@ -49,10 +49,11 @@ def _build_partition_filter(asset: Asset) -> dict[str, str]:
 def measure_lake_input(
     lake: LakeSnapshot, recorded_media_type: str, get_new_snapshot: Callable[[], LakeSnapshot | None]
 ) -> tuple[MeasuredVersion, object]:
-    """Hash a Delta or Iceberg input the same way as its record did, and return the measurement and the rows.
+    """Hash a Delta or Iceberg input with the method that its materialization record used.
 
-    The rows may be returned as a function to call after verification. That function raises an error if the table
-    changes while it is being read.
+    Returns a pair: the table's digest and metadata, and its rows. In place of the rows, the pair may contain a function
+    that reads them, to call after the digest is verified. That function raises an error if the table changes while it
+    is being read.
     """
     with translate_lake_errors():
         if recorded_media_type and not recorded_media_type.startswith(LAKE_TABLE_MEDIA_TYPE):
@@ -73,9 +74,10 @@ def measure_lake_input(
 
 
 def may_be_lake_table(lifecycle: StepLifecycle, asset: Asset) -> bool:
-    """Check whether an output might be a Delta or Iceberg table, in which case `load` is called before the step runs.
+    """Check whether an output might be a Delta or Iceberg table.
 
-    Calling `load` can be expensive, so it is avoided for other stores where possible.
+    If so, Comity calls the asset's `load` function before the step runs, to inspect the table. That call can be
+    expensive, so this check avoids it for other stores where possible.
     """
     if is_lake_library_imported() or asset.merge_on or asset.partition_column or asset.write_mode != "append":
         return True
@@ -101,7 +103,8 @@ def prepare_lake_output(
 ) -> LakeOutput | None:
     """Check that a Delta or Iceberg output can be written under its permit, before the step runs.
 
-    Returns the checked output, or `None` if `load` doesn't reveal a Delta or Iceberg table.
+    `load` is the user's function that returns the existing table. Returns the checked output, or `None` if calling
+    `load` gives no sign that the output is a Delta or Iceberg table.
     """
     lake = None
     try:

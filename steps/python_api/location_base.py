@@ -72,7 +72,7 @@ class AssetLocation(ABC):
         """Check that the output can be stored at this location, before the step runs."""
 
     def begin_output(self, lifecycle: StepLifecycle) -> None:  # noqa: B027  # most locations need no preparation
-        """Run the pre-write checks that need the permit's keys and filter lists, before the step runs."""
+        """Before the step runs, perform the output checks that need the secret keys or filter lists of the permit."""
 
     def require_no_isolation(self, lifecycle: StepLifecycle, writer: str) -> None:
         """Raise `WriteRefused` if the output must be isolated from production data, as it must be in a preview.
@@ -116,9 +116,9 @@ class AssetLocation(ABC):
         """
 
     def verify(self, lifecycle: StepLifecycle) -> NewVersion | None:
-        """Check the written output before any output is committed.
+        """Check the written output before any of the step's outputs is committed.
 
-        Returns the output's version if it has a problem, and otherwise `None`.
+        Returns `None` on success. If the output has a problem, returns the new version that failed the check.
         """
         if lifecycle.has_permit:
             lifecycle.require_code_unchanged()
@@ -135,7 +135,7 @@ class AssetLocation(ABC):
     def discard_output(self) -> None:
         """Discard the written output.
 
-        A version that the node may already have recorded is left for the next process to recover.
+        If the node may already have recorded the output, it is kept instead, so that the next process can recover it.
         """
 
 

@@ -97,7 +97,7 @@ class StoreLocation(AssetLocation):
 class PartnerNodeLocation(AssetLocation):
     """The location of a partner's asset that is fetched from the partner's node.
 
-    `limits` is the store whose size limit for partners' tables applies.
+    The constructor's `limits` argument is a store. That store's settings limit the size of the table that is fetched.
     """
 
     def __init__(self, asset: Asset, limits: Store) -> None:
@@ -187,8 +187,8 @@ def _create_location(asset: Asset, default: Store, inputs: Sequence[Asset] = ())
 def _resolve_local_node_input(asset: Asset, default: Store, node: LocalNode) -> AssetLocation:
     """Return the location of an input for a step that uses a local node.
 
-    A local node has records only for its own results, so other inputs are read without verification. It never reads
-    partners' data, and uses a sample file instead.
+    A local node has records only for assets that were produced under it, so other inputs are read without verification.
+    For a partner's asset, the step reads a local file of sample rows instead of the partner's data.
     """
     from comity.steps.python_api.unstaged_locations import LocalNodeLocation
 

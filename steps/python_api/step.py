@@ -395,7 +395,10 @@ class Step:
         return version
 
     def _retry_partner_copies(self, location: AssetLocation, version: StoredVersion[Any]) -> None:
-        """Retry copying an input to partners, if it is this organization's asset and a copy was refused or failed."""
+        """Retry any refused or failed attempt to copy an input to partners.
+
+        This applies only to inputs that this organization wrote.
+        """
         store = location.store
         if location.is_partner_asset or not isinstance(store, Files) or not store.publish:
             return
@@ -414,7 +417,10 @@ class Step:
         return location.is_partner_asset or self._lifecycle.should_verify_input(location.name)
 
     def _prefetch_partner_inputs(self) -> None:
-        """Start downloading each input that a partner shares, so that the block doesn't run if a partner refuses."""
+        """Start downloading each input that a partner shares, before the step's `with` block runs.
+
+        If a partner refuses a download, the step fails without running the block.
+        """
         shared = [location for location in self._inputs if isinstance(location, PartnerNodeLocation)]
         first = {
             location.name: location
@@ -639,9 +645,10 @@ def _request_permit(
 
 @contextlib.contextmanager
 def _translate_errors(kind: type[StepRefused], what: str, lifecycle: StepLifecycle) -> Generator[None]:
-    """Convert errors raised in the context into the refusal type `kind`, as `translate_store_errors` does.
+    """Re-raise storage errors from the `with` block as `kind`, which is a subclass of `StepRefused`.
 
-    A failed copy to partners gets its own message, because the version remains recorded in that case.
+    Most errors are converted by `translate_store_errors`. A failure to copy an asset to partners gets a different
+    message, because the new version was still recorded in that case.
     """
     try:
         yield

@@ -60,7 +60,7 @@ class UnstagedLocation(AssetLocation):
     def _verify_stored(
         self, lifecycle: StepLifecycle, output_permit: OutputUnderPermit, summary: ValueSummary
     ) -> MeasuredVersion:
-        """Return the measurement of the data that the location contains after `_save`.
+        """Check the stored data against the permit after `_save`, and return the data's digest and metadata.
 
         Raises:
             `UnwritableError`: if the data contains more than the permit allows.

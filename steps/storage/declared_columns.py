@@ -1,7 +1,8 @@
-"""Checks a staged table against the column types, partition columns, and subject column that its asset declares.
+"""Checks a new, uncommitted table against the columns that its asset declares.
 
-A staged version must satisfy this declaration as well as the permit. A table that violates its declaration is not the
-table that the step requested to write.
+An asset can declare column types, partition columns, and a subject column, which identifies the person that each row is
+about. The table must satisfy this declaration as well as the permit. Otherwise, it is not the table that the step
+requested permission to write.
 """
 
 from __future__ import annotations
@@ -20,14 +21,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class DeclaredColumns:
-    """The column types, partition columns, and subject column that an output declares.
+    """The column types, partition columns, and subject (person ID) column that an output declares.
 
     Attributes:
         types: the declared type of each column, by any common name (`int64`, `BIGINT`, `timestamp[us]`).
-        partition_filter: for each partition column, the value that every row must have. This is either a key or a time
-            window that includes its start and excludes its end.
-        subject: the column that identifies the person whom a row's decision is about, or an empty string if there is
-            none.
+        partition_filter: for each partition column, the value that every row must have. This is either a partition key
+            or a time window that includes its start and excludes its end.
+        subject: the column that identifies the person that each row is about, or an empty string if there is none.
     """
 
     types: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -41,16 +41,17 @@ NO_DECLARED_COLUMNS: Final = DeclaredColumns()
 def validate_declared_columns(
     result: TableToCheck, schema: Any, declared: DeclaredColumns
 ) -> SubjectSet | None:
-    """Check a staged table against its asset's declaration, and return its data subjects if a column declares them.
+    """Check a new, uncommitted table against the column types and partition that its asset declares.
 
-    Withheld columns can't be checked.
+    If the asset declares a subject column, which identifies the person that each row is about, the people in that
+    column are returned. Withheld columns can't be checked.
 
     Args:
         schema: the Arrow schema of all columns, or `None` if the format is untyped and all values are strings.
 
     Raises:
-        `UnwritableError`: if a column has a different type, a row belongs to another partition, or a subject is
-            invalid.
+        `UnwritableError`: if a column has a different type, a row belongs to another partition, or a value in the
+            subject column is invalid.
     """
     from comity.steps.tables.column_checks import (
         count_rows_outside_partition,

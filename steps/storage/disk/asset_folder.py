@@ -1,22 +1,27 @@
 """Stages, commits, and reads an asset's files on disk, and retains, prunes, and rolls back its versions.
 
+Each data file has a sidecar, a companion file with the signed records that prove the data's lineage. The layout is:
+
     <base>/<asset path>[/partition=<partition>].<ext>                the organization's own file
     <exchange>/<member>/<asset path>[/partition=<partition>].<ext>   the copy for partners
-    <file>.comity                                                    the sidecar: records that prove its lineage
-    .next/<file>.<random>[.comity]                                   a staged file and sidecar, to replace both
-    .next/<file>.<random>.lock, .part                                exist while the writer is running
+    <file>.comity                                                    the sidecar
+    .next/<file>.<random>[.comity]                                   a staged (not yet committed) file and sidecar
+    .next/<file>.<random>.lock, .part                                temporary files of a running writer
     .versions/<file>.<number>[.comity]                               earlier versions, as many as configured
     .versions/<file>.<number>.back                                   an empty marker for a rolled-back version
-    .results/<file>/<digest>                                         a version awaiting approval, or approved last
-    <staged file or result>.salt                                     the salt of a file that has no sidecar
+    .results/<file>/<digest>                                         versions awaiting approval, and the last approved
+    <staged file or result>.salt                                     the digest's salt, if the file has no sidecar
 
 No component of an asset's key begins with `partition=`, so a partition and a nested asset never share a file. A long
 partition name is split into several path components (see `steps/storage/disk/file_names.py`). In `.next` and
 `.versions`, a long name is replaced by its digest. A new version inherits the previous file's mode, group, and ACL.
 
-A file and its sidecar replace the previous pair only after the node has recorded the new version. Until then, only the
-data is staged, and afterward its sidecar is staged too. If a process exits before it has moved the pair, the next
-process completes the commit (`AssetFolder.commit_pending`).
+A write has three stages:
+
+1. The data is staged in `.next`.
+2. Once the node has recorded the new version, the sidecar is staged too.
+3. The staged pair replaces the current pair. If the process exits first, the next process does this
+   (`AssetFolder.commit_pending`).
 
 Only one process at a time moves files in a folder (see `steps/storage/disk/locks.py`). A version never replaces a later
 version, unless the later version was rolled back (`AssetFolder.restore_version`).
@@ -159,18 +164,22 @@ class AssetFolder:
         return GROUP_MODES.file if self.group else 0
 
     def get_isolated_folder(self, name: str) -> AssetFolder:
-        """Return the subdirectory for results of the preview or execution mode `name`. It retains no old versions."""
+        """Return the subdirectory that keeps the outputs of a preview or execution mode apart from production data.
+
+        `name` identifies the preview or mode. The subdirectory retains no old versions.
+        """
         return AssetFolder(self.root / ISOLATED_FOLDER / name, shared=False)
 
     def resolve_path(self, asset: Sequence[str], partition: str, suffix: str) -> Path:
         """Return the path of the file for one partition of an asset.
 
-        On a case-insensitive disk, a new partition gets an escaped name if its plain name has capital letters or is
-        already taken. Existing files keep their names. An exchange always uses plain names, because partners derive the
-        same names.
+        On a case-insensitive disk, two partition keys could map to the same file. To prevent that, letters in a new
+        partition's file name are percent-encoded if the key has capital letters or the name is already taken. Existing
+        files keep their names. This encoding is never used in an exchange, because partners must be able to derive the
+        same file names.
 
         Raises:
-            `ConfigError`: if the names don't form a valid path under the root.
+            `ConfigError`: if the asset key and partition key don't form a valid path inside this folder.
         """
         plain = self._build_path(asset, partition, suffix, escape_case=False)
         if self.shared or not is_case_sensitive_name(partition):
@@ -189,7 +198,10 @@ class AssetFolder:
         return plain if is_usable else escaped
 
     def prepare_partition(self, asset: Sequence[str], partition: str) -> None:
-        """Create the staging folder before a write, so that `resolve_path` can detect a case-insensitive disk."""
+        """Create an asset's staging directory before a partition is written.
+
+        `resolve_path` looks this directory up by its uppercase name to detect a case-insensitive disk.
+        """
         if is_case_sensitive_name(partition):
             folder = self.root.joinpath(*map(validate_key_segment, asset))
             with translate_disk_errors(f"Cannot write to {folder}"):
@@ -241,7 +253,7 @@ class AssetFolder:
     def stage_without_lock(self, path: Path, data: bytes | Path) -> Path:
         """Stage `data` (bytes, or a file to hard-link) as the next version of `path`, and return the staged path.
 
-        `commit_pending` commits the staged file once its sidecar has been staged too.
+        `commit_pending` commits the staged file once its `.comity` file of signed records has been staged too.
         """
         staged_path = _generate_staged_path(path)
         if isinstance(data, bytes):
@@ -274,9 +286,10 @@ class AssetFolder:
                 copy_permissions(target, source)
 
     def stage(self, path: Path, data: bytes | ContentWriter, salt: bytes = b"") -> tuple[Path, WriterLock]:
-        """Stage the data for a new version of `path` until the node has recorded it.
+        """Write the data for a new version of `path` to a staging file, where it waits for the node to record it.
 
-        Returns the staged path, and a lock that shows other processes that the writer is still running.
+        Returns the staging file's path, and a lock that shows other processes that the writing process is still
+        running.
         """
         staged_path = _generate_staged_path(path)
         with translate_disk_errors(f"Cannot write {path}"):
@@ -293,9 +306,10 @@ class AssetFolder:
         return staged_path, lock
 
     def commit_pending(self, path: Path) -> bool:
-        """Commit the staged versions of `path` that the node has recorded, oldest first, and return whether any moved.
+        """Commit the staged versions of `path` that the node has recorded, oldest first.
 
-        A staged version counts as recorded if its sidecar (the file of signed records) is staged with it.
+        A staged version counts as recorded if its `.comity` file of signed records is staged with it. Returns whether
+        any version was moved out of staging.
         """
         _delete_abandoned_files(path)
         if not list_staged_files(path, sidecars=True):
@@ -304,10 +318,10 @@ class AssetFolder:
             return self._commit_pending_locked(path)
 
     def commit_version(self, path: Path, staged_path: Path, sidecar: bytes) -> bool:
-        """Make a staged file the current version of `path`, together with the sidecar that proves its lineage.
+        """Make a staged file the current version of `path`, and store its signed records (`sidecar`) next to it.
 
-        If a later version is already current, the staged file is retained as an earlier version instead. Another
-        process may already have done all of this.
+        If a later version is already current, the staged file is retained as an earlier version instead. It is not an
+        error if another process has already committed the staged file.
 
         Returns:
             Whether this version, or a later one, is now stored.
@@ -322,9 +336,9 @@ class AssetFolder:
             return True
 
     def commit_copy(self, path: Path, file: VersionFile, sidecar: bytes) -> None:
-        """Make a copy of a recorded version's file the current version of `path`.
+        """Commit a version that the node has recorded, by making a copy of its file the current version of `path`.
 
-        The staged file with the same data is left for its writer, which may still be running.
+        The original staged file is left in place, because the process that wrote it may still be running.
         """
         with _lock_parent_folder(path):
             generation = parse_generation(sidecar)
@@ -333,10 +347,10 @@ class AssetFolder:
                 self._commit_pending_locked(path)
 
     def restore_version(self, path: Path, digest: str) -> bool:
-        """Make the retained version with this hex digest current again, and return whether that version was found.
+        """Roll `path` back to the retained version with this hex digest, and return whether that version exists.
 
-        Its sidecar is restored with it. Later versions are marked as rolled back. They are retained too, but are
-        counted separately from the other versions.
+        The version's signed records are restored with it. Later versions are kept and marked as rolled back. The limit
+        on retained versions applies separately to rolled-back versions and to the others.
         """
         if not list_earlier_versions(path):
             return False
@@ -380,10 +394,13 @@ class AssetFolder:
                 flush_folder(result_path.parent)
 
     def save_salt(self, path: Path, salt: bytes, *, like: Path | None = None) -> None:
-        """Store the salt of a version's digest next to its file, or remove the stored salt if `salt` is empty.
+        """Save the salt that was used to compute a version's digest, or delete the saved salt if `salt` is empty.
+
+        The salt goes into the version's `.comity` file if there is one, and otherwise into a `.salt` file next to
+        `path`.
 
         Args:
-            like: the file whose permissions the salt file gets, if the version is not at `path` yet.
+            like: a file to copy the `.salt` file's permissions from, for use when nothing is at `path` yet.
 
         Raises:
             `FileError`, OSError: if a file operation fails.
@@ -437,7 +454,11 @@ class AssetFolder:
         flush_folder(path.parent)
 
     def _has_version(self, path: Path, sidecar: bytes) -> bool:
-        """Check whether the version that `sidecar` describes is current or retained, or a later version is current."""
+        """Check whether a version of `path` is already stored, or has been superseded by a later version.
+
+        `sidecar` contains the signed records that identify the version. Both the current file and the retained earlier
+        versions count as stored.
+        """
         current = _read_generation(path)
         if current is not None and current.is_later_than(parse_generation(sidecar)):
             return True
@@ -465,9 +486,10 @@ class AssetFolder:
         self._link_or_copy(path, archive_path)
 
     def _archive_superseded_version(self, path: Path, staged_path: Path, number: int) -> None:
-        """Move a staged version directly to `.versions`, because a later version is already current.
+        """Move a staged version directly to the `.versions` archive, because a later version is already current.
 
-        The staged version is deleted instead if no versions are retained or its number is already archived.
+        The staged version is deleted instead if this folder retains no earlier versions, or if the archive already has
+        a version with the same number.
         """
         archive_path = self._prepare_archive_path(path, number)
         if self.versions and not archive_path.exists():
@@ -486,8 +508,8 @@ class AssetFolder:
     def _delete_oldest_versions(self, path: Path, *, is_writer: bool = False) -> None:
         """Delete the oldest versions beyond the retention limit, counting rolled-back versions separately.
 
-        A limit of 0 is applied only if `is_writer` is true, because readers also have a limit of 0 and don't know how
-        many versions the writer retains.
+        If the limit is 0, nothing is deleted unless `is_writer` is true. A process that only reads the asset also has a
+        limit of 0, and must not delete versions that the writing process wants to keep.
         """
         if not self.versions and not is_writer:
             return
@@ -559,7 +581,10 @@ def _generate_staged_path(path: Path) -> Path:
 
 
 def _delete_abandoned_files(path: Path) -> None:
-    """Delete the lock and temporary files left by writers that exited before staging finished or after committing."""
+    """Delete the lock files and temporary files that exited processes left behind while writing `path`.
+
+    This covers a process that exited before it finished staging its file, or after the file was committed.
+    """
     for lock in _list_staged_by_suffix(path, LOCK_SUFFIX):
         staged_path = lock.with_name(lock.name.removesuffix(LOCK_SUFFIX))
         with contextlib.suppress(OSError):
@@ -570,8 +595,8 @@ def _delete_abandoned_files(path: Path) -> None:
 def has_writer_exited(staged_path: Path, now: float, age_reference: Path | None = None) -> bool:
     """Check whether the process that wrote a staged file has exited.
 
-    If its lock is inconclusive, the writer is assumed to have exited once `age_reference` (by default, the staged file)
-    is older than `ABANDONED_AFTER_S`.
+    The process's lock file normally gives the answer. If it doesn't, the process is assumed to have exited once the
+    staged file is more than `ABANDONED_AFTER_S` seconds old. Pass `age_reference` to use the age of a different file.
     """
     has_exited = is_lock_abandoned(get_lock_path(staged_path))
     with contextlib.suppress(OSError):
@@ -653,7 +678,10 @@ def list_earlier_versions(path: Path) -> list[Path]:
 
 
 def get_results_folder(path: Path) -> Path:
-    """Return the folder that stores, by digest, a file's versions that await approval and its last approved version."""
+    """Return the folder that holds the versions of `path` that await approval, plus the last approved version.
+
+    Each file in the folder is named after its digest.
+    """
     return path.parent / RESULTS_FOLDER / get_short_name(path)
 
 
@@ -733,7 +761,7 @@ def read_version_into_memory(path: Path) -> InMemoryFile | SealedFile | None:
 
 
 def read_salt(path: Path) -> bytes:
-    """Return the salt of an unsealed version's digest, or empty bytes if it has none.
+    """Return the salt that was used to compute an unencrypted version's digest, or empty bytes if there is none.
 
     Raises the same errors as `read_file`.
     """
@@ -764,9 +792,9 @@ def read_materialization_record(path: Path) -> MaterializationRecord | None:
 
 
 def read_own_version(path: Path) -> VersionFile | None:
-    """Read a version's file from this organization's own folder, leaving a large file on disk after hashing it.
+    """Read and hash a version's file from this organization's own folder.
 
-    Other files are read as in `read_version_into_memory`.
+    A large file is hashed but stays on disk. A small or sealed file is handled as in `read_version_into_memory`.
     """
     if (sealed := open_if_sealed(path)) is not None:
         return sealed

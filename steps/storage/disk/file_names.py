@@ -39,9 +39,11 @@ def validate_key_segment(part: str) -> str:
 def encode_partition_path(partition: str, max_length: int, *, escape_case: bool = False) -> list[str]:
     """Return the path components of a partition's file, without the extension. Special characters become %XX.
 
-    A name longer than `max_length` is split, and its leading pieces become directories. These end with `=`, which no
-    partition's file name ends with. If `escape_case` is true, capital letters and the first letter are escaped too, so
-    that no other name differs from this one only in case.
+    A name longer than `max_length` is split into pieces, and all but the last become directories. Each directory name
+    ends with `=`, so it can't collide with a partition's file name.
+
+    If `escape_case` is true, all capital letters and the key's first letter also become %XX. This keeps the name unique
+    on a case-insensitive disk.
     """
     name = urllib.parse.quote(partition, safe="")
     if escape_case and (first := re.search("[A-Za-z]", partition)):
@@ -101,14 +103,16 @@ def parse_asset_file_path(
 def get_short_name(path: Path) -> str:
     """Return the name prefix for a file's staged and earlier versions.
 
-    This is the file's name, or a digest of the name if it is too long.
+    The prefix is the file's name. If that name is too long, a digest of the name is used instead.
     """
     name = os.fsencode(path.name)
     return path.name if len(name) <= _PREFIX_BYTES_MAX else hashlib.sha256(name).hexdigest()
 
 
 def list_numbered_files(path: Path, folder: str, suffix: str = "") -> list[Path]:
-    """Return the files named `<name>.<number><suffix>` for `path` in its sibling directory `folder`, sorted by name.
+    """List the numbered copies of the file `path`, sorted by name.
+
+    The copies are named `<file name>.<number><suffix>`, and are in the directory `folder` next to `path`.
 
     Raises:
         OSError: if the directory can't be read.

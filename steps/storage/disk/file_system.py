@@ -93,10 +93,11 @@ def set_mode(path: Path, mode: int) -> None:
 
 
 def copy_permissions(file: Path, like: Path, minimum_mode: int = 0) -> None:
-    """Copy the owner, group, mode, and ACL of `like` to `file`, as far as this user and the file system allow.
+    """Copy the owner, group, mode, and ACL from the file `like` to `file`, as far as permissions allow.
 
-    If the group can't be copied, neither are the group's permission bits. Nothing is copied from a symbolic link, or
-    from another user's file in a sticky directory.
+    Anything that the current user or the file system can't set is skipped. If the group can't be copied, the group's
+    permission bits aren't copied either. Nothing is copied from a symbolic link, or from another user's file in a
+    sticky directory.
 
     Args:
         minimum_mode: permission bits to add to the copied mode.

@@ -45,7 +45,7 @@ class InMemoryFile:
 
     @property
     def version_source(self) -> bytes | Path:
-        """The source from which to store this file as another version, which is its bytes."""
+        """The file's bytes, for use when the same content is stored again as another version."""
         return self.data
 
     @property
@@ -72,7 +72,7 @@ class LargeFile:
 
     @property
     def version_source(self) -> bytes | Path:
-        """The source from which to store this file as another version: its path, so that it is linked, not copied."""
+        """The file's path, so that storing the same content as another version can hard-link it instead of copying."""
         return self.path
 
     @property
@@ -103,7 +103,10 @@ F = TypeVar("F", InMemoryFile, LargeFile)
 
 
 def apply_salt(file: F, salt: bytes) -> F:
-    """Return a copy of a hashed file object with `salt` applied to its unsalted digest. The salt may be empty."""
+    """Return a copy of an already hashed file object, with `salt` mixed into its digest.
+
+    The object's digest must not be salted yet. The salt may be empty.
+    """
     return replace(file, digest=compute_salted_digest(file.digest, salt), salt=salt)
 
 

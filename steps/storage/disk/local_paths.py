@@ -69,10 +69,11 @@ def validate_local_path_setting(value: Any, info: Any) -> Any:
 
 
 def require_writable_path(path: Path) -> None:
-    """Check that the paths of a file and its sidecar either don't exist or are files that can be replaced.
+    """Check that Comity can write a data file at `path`, and the `.comity` file of signed records next to it.
 
-    A directory at either path would block the write permanently. A device or pipe would be replaced like a regular
-    file, and if root did that to `/dev/null`, it would be gone for the whole machine.
+    Each of the two paths must be unused or hold a replaceable file. A directory there would block the write
+    permanently. A device or pipe would be replaced by a regular file, so a write to `/dev/null` as root would destroy
+    that device for the whole machine.
 
     Raises:
         `ConfigError`: if a directory, device, pipe, or socket is at either path, or the user can't write to the parent

@@ -164,9 +164,10 @@ def get_lock_path(staged: Path) -> Path:
 
 
 def get_salt_path(path: Path) -> Path:
-    """Return the path of the salt file for an unsealed version that has no sidecar, such as a staged version.
+    """Return the path of the `.salt` file, which holds the salt used to compute an unencrypted version's digest.
 
-    Versions that are retained for approval use a salt file too.
+    This file is used when the version has no `.comity` file of signed records to hold the salt. Examples are staged
+    versions and versions that are retained for approval.
     """
     return path.with_name(f"{path.name}.salt")
 

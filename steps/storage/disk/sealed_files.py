@@ -55,7 +55,7 @@ class SealedFile:
 
     @property
     def version_source(self) -> bytes | Path:
-        """The bytes or path from which to store this file as another version, still sealed."""
+        """The file's encrypted bytes or its path, for storing the same content again as another version."""
         return self.source if isinstance(self.source, bytes) else self.path
 
     @property

@@ -1,8 +1,8 @@
 """Opens a DuckDB database file by attaching it to an engine (DuckDB instance) that this process already started.
 
-Starting an engine takes ten times as long as attaching a file, and a step opens its database six times. An idle engine
-has no open files, locks, or threads, so it doesn't affect other processes. An engine uses only the calling thread,
-which is faster for small tables, until `use_all_cores` is called.
+Reusing an engine saves time: starting one takes ten times as long as attaching a file, and a step opens its database
+six times. An idle engine has no open files, locks, or threads, so it doesn't affect other processes. Engines are
+single-threaded by default, which is faster for small tables. Call `use_all_cores` to enable more threads.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ class _AttachedConnection:
 def use_all_cores(connection: Any) -> None:
     """Enable multithreading on a DuckDB connection that will process many rows.
 
-    The connection's DuckDB instance is then closed with it instead of being reused, so the caller may change other
-    settings too.
+    After this call, closing the connection also closes its DuckDB instance instead of keeping it for reuse. The caller
+    can therefore safely change other settings too.
     """
     if isinstance(connection, _AttachedConnection) and connection.reusable:
         connection.reusable = False
