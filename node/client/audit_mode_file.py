@@ -2,9 +2,9 @@
 
 Steps that write these assets run unchanged, and the node records the decisions that it would have made.
 
-Commands write the requested patterns to the file, which is in the node directory. The node and the Dagster bridge read
-it for every step, so turning audit mode off takes effect immediately. Turning it on takes effect only after the node
-has signed the change (see `comity.node.maintenance.audit_mode_signing`).
+CLI commands write the patterns to `observed.json` in the node directory. The node and the Dagster integration read the
+file for every step, so turning audit mode off takes effect immediately. Turning audit mode on takes effect only after
+the node has signed the change (see `comity.node.maintenance.audit_mode_signing`).
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ class AuditModePatterns:
     The last pattern that matches an asset wins. A pattern that starts with `!` excludes assets from audit mode.
 
     Attributes:
-        wish: the patterns requested in `observed.json`, set only if `patterns` holds the patterns that the node has
-            signed. An asset must then match both lists.
+        wish: an optional second list, which an asset must also match. It is used when `patterns` is the list that the
+            node has signed, and contains the list that the operator currently requests in `observed.json`.
     """
 
     patterns: tuple[str, ...] = ()
@@ -54,9 +54,11 @@ class AuditModePatterns:
         )
 
     def split_by_policy_coverage(self, governed: Collection[str]) -> tuple[tuple[str, ...], int]:
-        """Return the audit mode patterns that overlap the policy patterns in `governed`, and the number that don't.
+        """Split the audit mode patterns by whether they overlap any of a policy's asset patterns (`governed`).
 
-        The number ignores exclusions. If only exclusions overlap, no patterns are returned.
+        Returns:
+            The overlapping patterns, and a count of the other patterns. Exclusions (patterns that start with `!`)
+                aren't counted. If only exclusions overlap, no patterns are returned.
         """
         wildcards = [pattern for pattern in governed if "*" in pattern]
         overlapping = tuple(
@@ -97,9 +99,10 @@ class AuditModePatterns:
         return text
 
     def _with_rule(self, rule: str) -> AuditModePatterns:
-        """Return a copy of the patterns in which `rule` overrides earlier rules, without any rules that have no effect.
+        """Return a copy of the pattern list with one more pattern, `rule`, which overrides the existing ones.
 
-        The new rule is inserted after the last rule that it conflicts with.
+        The new pattern is inserted after the last pattern that it conflicts with. Patterns that have no effect are
+        removed.
         """
         pattern = _strip_exclusion_prefix(rule)
         rules = [old for old in self.patterns if not is_pattern_within(_strip_exclusion_prefix(old), pattern)]

@@ -45,7 +45,7 @@ class CoalitionMembership:
 
 
 def filter_active_coalitions(coalitions: Sequence[CoalitionMembership]) -> list[CoalitionMembership]:
-    """Return the coalitions of which the organization is still a member, or all of `coalitions` if there are none."""
+    """Return the coalitions that the organization still belongs to. If it has left them all, return them all."""
     return [entry for entry in coalitions if entry.part == "member"] or list(coalitions)
 
 
@@ -83,7 +83,10 @@ def select_coalition(coalitions: Sequence[CoalitionMembership], named: str = "")
 
 
 def get_coalition_label(entry: CoalitionMembership, coalitions: Sequence[CoalitionMembership]) -> str:
-    """Return the `--coalition` value for `entry`: its name, or an ID prefix if the name doesn't select it."""
+    """Return the `--coalition` value that selects a given coalition: normally its name, or else a prefix of its ID.
+
+    The prefix is needed if another coalition has the same name and would be selected too, or instead.
+    """
     same_name = filter_active_coalitions([other for other in coalitions if other.name == entry.name])
     return entry.name if same_name == [entry] else entry.coalition[:16]
 

@@ -139,8 +139,8 @@ class ColumnShape:
 
 
 def describe_values(kind: str) -> str:
-    """Return the display name for a kind of detected value, such as "phone numbers" for `telephone numbers`.
+    """Return the display name for a kind of detected PII, such as "phone numbers" for `telephone numbers`.
 
-    Display names are separate because the kinds themselves are part of the API and can't change.
+    The identifiers of these kinds are part of the API and can't be reworded, so display names are kept separately.
     """
     return _VALUE_LABELS.get(kind, kind)

@@ -33,7 +33,9 @@ class StepMeasurement:
     def to_context_measurement(
         self, sources: Iterable[bytes] = (), *, with_lock: bool = True
     ) -> ContextMeasurement:
-        """Convert the measurement to the type used in signed records, adding the source digests of the step's outputs.
+        """Convert a step's measurement to the type used in signed records.
+
+        The result also includes `sources`, the digests of the source code behind the step's outputs.
 
         Raises:
             `RequestRefusedError`: if a digest is malformed.

@@ -70,8 +70,8 @@ class ExpiringItem:
     def is_short_lived(self) -> bool:
         """Whether the item's lifetime is too short to warrant an expiry warning.
 
-        This is false for items that are renewed by default, because no step can run without the node's certificate and
-        credential.
+        Items that `comity renew` renews by default never count as short-lived. They include the node's certificate and
+        credential, without which no step can run.
         """
         return self.ends - self.began < SHORT_LIFETIME_S and not self.is_default
 

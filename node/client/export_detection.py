@@ -40,13 +40,14 @@ class ProjectAsset(msgspec.Struct, frozen=True):
         mentioned: possible column names, taken from dbt descriptions or from the code of the asset's function.
         published: whether Comity's IO manager copies the asset to partners.
         store: the key, class, and locations of the asset's IO manager, or empty for the default IO manager.
-        traced: whether the asset's SQL or definition shows which input columns each column is derived from.
-        tableless: whether it is certain that Comity receives no table or query from which it could drop a column.
+        traced: whether the asset's SQL or definition provides column-level lineage.
+        tableless: whether Comity is known to be unable to drop columns, because it receives neither a table nor a
+            query.
         folder: the folder of a dbt model within its project.
         schema: the custom schema of a dbt model.
         file_writes: how a dbt model writes files, such as `COPY` or `external`.
-        selected: the columns that a dbt model's SQL or YAML shows, with `*` if it may have more.
-        sources: for each column, the differently named input columns that it is derived from.
+        selected: the columns that appear in a dbt model's SQL or YAML. The list includes `*` if there may be more.
+        sources: for each column, the input columns that it is derived from, except those with the same name.
     """
 
     asset: str
@@ -86,7 +87,10 @@ class ProjectAsset(msgspec.Struct, frozen=True):
 
 
 def suggest_export(asset: str, *, group: str = "", folder: str = "", schema: str = "") -> str:
-    """Return why an asset's location suggests an export, or an empty string. This never stops a step."""
+    """Return why an asset's key prefix, group, folder, or schema suggests that it is an export, or an empty string.
+
+    The result is only a hint, and never causes a step to be blocked.
+    """
     candidates = {"key prefix": asset.rpartition("/")[0], "group": group, "folder": folder, "schema": schema}
     for label, name in candidates.items():
         text = name.lower()
@@ -99,10 +103,12 @@ def suggest_export(asset: str, *, group: str = "", folder: str = "", schema: str
 
 
 def find_remote_io_managers(stores: Sequence[Sequence[str]]) -> set[str]:
-    """Return the keys of the IO managers that write to a remote service, except any that stores most assets.
+    """Return the keys of the IO managers that write to a remote service, where other parties might read the data.
 
-    Other parties may be able to read from such a service, but this justifies only a warning. `stores` has one entry for
-    each of the project's assets, in the format of the `store` argument of `detect_export`.
+    An IO manager is omitted if it stores more than half of the project's assets. A remote service justifies only a
+    warning.
+
+    `stores` has one entry per asset, which lists the key, class, and locations of that asset's IO manager.
     """
     counts = Counter(store[0] for store in stores if store and _REMOTE_STORE.search(" ".join(store[1:])))
     return {key for key, count in counts.items() if 2 * count <= len(stores)}

@@ -68,9 +68,9 @@ class ExportTerms:
         return self.kind in ("unplaced", "unlisted", "listed")
 
     def format_review_commands(self, columns: list[str]) -> str:
-        """Format the `comity policy review` command for each coalition whose policy does not list all of `columns`.
+        """Format the `comity policy review` commands that the user must run to decide on an export's `columns`.
 
-        Each command is enclosed in backticks.
+        There is one command, enclosed in backticks, for each coalition whose policy is missing any of the columns.
         """
         commands = [
             review

@@ -1,7 +1,7 @@
-"""Recognizes the names of contact columns, and of flags about them such as `has_email`.
+"""Recognizes column names that indicate contact data, and names of related flags such as `has_email`.
 
-The patterns cover only the kinds of data that the PII scan detects, because that scan is the safeguard if a flag column
-changes type and starts to contain real contact data.
+A flag column could change type and start to contain real contact data. The PII scan is the safeguard against that, so
+the name patterns cover only the kinds of data that the scan detects.
 """
 
 from __future__ import annotations

@@ -48,9 +48,10 @@ class ReleaseRequest:
 
 
 def list_copy_refusal_codes(causes: Iterable[CodedReason]) -> list[str]:
-    """Return the sorted cause codes for a refused copy, adding `copy_undecided` if none starts with `copy_`.
+    """Return the sorted cause codes that explain why a copy to a partner was refused.
 
-    The `copy_` prefix is what distinguishes a refused copy from a refused step.
+    Only a code with the `copy_` prefix distinguishes a refused copy from a refused step. If no code has that prefix,
+    `copy_undecided` is added.
     """
     codes = {cause.code for cause in causes}
     return sorted(codes if any(code.startswith("copy_") for code in codes) else {*codes, "copy_undecided"})

@@ -41,7 +41,7 @@ execution_mode_to_json: Final[Callable[[ExecutionModePrediction], ExecutionModeE
 
 
 def to_permitted_part(output: PermittedOutput) -> PermittedPart:
-    """Convert a permitted output to JSON for display, omitting fields such as column keys that only steps can use."""
+    """Convert a permitted output to JSON for display, omitting the internal fields that only steps can use."""
     part = msgspec.to_builtins(output)
     del part["withheld_keys"], part["values"], part["classed"], part["ended"], part["unbound"], part["copied"]
     del part["exempt"], part["export"]

@@ -1,8 +1,8 @@
-"""Defines the requests that the launch gate sends before a run starts and while it is held, and their responses.
+"""Defines the requests that the launch gate sends before a run starts and while it is paused, and their responses.
 
-If only part of a run is permitted, the run is stopped and replaced by continuation runs for the permitted parts. The
-IDs of those runs are derived from the original run's ID. Orchestrators choose IDs at random, so no other run has such
-an ID, and a forged tag can't make another run pass as a continuation.
+If only part of a run is permitted, the run is stopped and replaced by new runs for the permitted parts, called
+continuations. A continuation's ID is derived from the original run's ID. Ordinary runs get random IDs, so a run can't
+pass as a continuation merely by having a forged tag.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
 """Finds a project's rules and state directory, and starts its local development node (`COMITY_LOCAL`).
 
 A local node is the only member of its coalition. It is never started merely because no node is configured. There must
-also be an indication of development: `dagster dev`, a notebook, or `COMITY_LOCAL=1`. In a cluster, only that variable
-counts, and a container launched by Dagster never starts a local node. The program that creates the coalition and runs
-the node is `comity.node.local_node`.
+also be an indication of development: `dagster dev`, a notebook, or `COMITY_LOCAL=1`. In a cluster, only
+`COMITY_LOCAL=1` counts. A container launched by Dagster never starts a local node. The program that creates the
+coalition and runs the node is `comity.node.local_node`.
 
-Each project has its own directory under the user's state directory, because the project may be read-only and keys must
-not end up in container images. That directory contains two node directories: one for use while the project has no
-rules, and one for use with rules.
+A project's state is stored outside the project, under the user's state directory, because the project may be read-only
+and keys must not end up in container images. The state includes two node directories. One is used while the project has
+no rules, and the other once it has rules.
 """
 
 from __future__ import annotations
@@ -105,10 +105,10 @@ class LocalNode:
         )
 
     def format_skipped_rules_notice(self) -> str:
-        """Return a notice that the local node skips rules that require a code review or voucher, or an empty string.
+        """Return a notice that the local node skips some rules, or an empty string if no notice is needed.
 
-        The notice is returned only if the project has such a rule and the node is about to start or to load changed
-        rules.
+        The skipped rules are those that require a code review or a voucher. If the project has such a rule, the notice
+        is returned when the node is about to start or to load changed rules.
         """
         with contextlib.suppress(OSError, ConfigError):
             is_new = self.ruled and (

@@ -64,7 +64,11 @@ class PermitValues:
     """Warnings about inputs whose pseudonyms may not match in a join."""
 
     def for_output(self, asset: str) -> PermitValues:
-        """Return a copy of these values in which `earlier` contains only the entry for the output `asset`."""
+        """Return a copy of a step's pseudonym keys and filter lists, for use with the single output `asset`.
+
+        The `earlier` field describes the masking already applied to the inputs of each output. The copy retains only
+        the entry for `asset`.
+        """
         return replace(
             self, earlier={name: masking for name, masking in self.earlier.items() if name == asset}
         )

@@ -1,4 +1,7 @@
-"""Defines the API types for a cause, need, or obligation, and for a version's governance state."""
+"""Defines the API types for causes, obligations, and the unmet requirements of deferred steps.
+
+The module also defines a version's governance state, which includes its owners, classes, purpose, and trust tier.
+"""
 
 from __future__ import annotations
 

@@ -73,9 +73,10 @@ class VersionContent(msgspec.Struct, frozen=True):
 
 
 class ResultPreviewJob(msgspec.Struct, frozen=True, tag="Look"):
-    """A job that tells the runner process to build a preview of one of this organization's versions.
+    """A job that tells the node's runner subprocess to preview an asset version for an approver.
 
-    `before` is the last approved version, and `person` is the column that identifies people.
+    The version is one of this organization's own. `before` is the last approved version, and `person` is the column
+    that identifies people.
     """
 
     asset: str

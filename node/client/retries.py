@@ -9,9 +9,9 @@ from pathlib import Path
 
 @cache
 def _load_retry_flags() -> dict[tuple[str, str], bool | None]:
-    """Load the `retryable` flag of every cause from `causes.json`, keyed by cause family and code.
+    """Load the `retryable` flag of every reason code from `causes.json`, keyed by `(family, code)`.
 
-    The file is read once, the first time that an error needs its flag.
+    A family is a category of codes, such as `cause` or `obligation`. The file is read once, on first use.
     """
     causes = json.loads((Path(__file__).parent.parent / "messages" / "causes.json").read_bytes())
     # A refusal can include a cause that merely defers. Such a cause has no bearing on whether to retry.
@@ -22,9 +22,10 @@ def _load_retry_flags() -> dict[tuple[str, str], bool | None]:
 
 
 def get_retry_flag(code: str, *families: str) -> bool | None:
-    """Return whether the cause `code` is retryable, according to the first of `families` that defines the code.
+    """Return whether a retry can resolve the problem that a reason code describes.
 
-    Return `None` if the code is unknown, or if the cause neither refuses nor stops a step.
+    `families` lists the categories in which to look up the code, such as `cause` or `node`. The first category that
+    defines the code is used. Return `None` if the code is unknown, or if it neither refuses nor stops a step.
     """
     return next(
         (_load_retry_flags()[family, code] for family in families if (family, code) in _load_retry_flags()),

@@ -1,7 +1,7 @@
-"""Defines the jobs that a node sends to its runner, and starts that subprocess and talks to it over a pipe.
+"""Starts a node's runner subprocess, and defines the jobs that the node sends to it over a pipe.
 
 The runner, which is in `steps/agent_queries`, executes agent queries, result previews, and work on tables offered for
-pooled queries. It uses the same mechanism to pass SQL statements to its sandbox.
+pooled queries. The runner has its own sandbox subprocess for SQL statements, and talks to the sandbox in the same way.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ POLL_INTERVAL_S: Final = 0.02
 
 
 class RunnerSettings(msgspec.Struct, frozen=True):
-    """The `[agents]` settings for the runner process, with absolute paths.
+    """The `[agents]` settings, with absolute paths, for the runner (the subprocess that executes a node's queries).
 
     `folder` contains the extracts, and exists only as long as the runner does.
     """
@@ -62,9 +62,10 @@ class RunnerSettings(msgspec.Struct, frozen=True):
 
 
 def get_sealed_extracts_folder(extracts: Path, *, create: bool = True) -> Path:
-    """Return the in-memory folder that replaces a node directory's `extracts` folder for sealed data.
+    """Return the in-memory folder for extracts of sealed data, used instead of the node's `extracts` folder on disk.
 
-    This raises the same errors as `prepare_memory_folder`.
+    Raises:
+        `ConfigError`: if the user's in-memory directory cannot be created, or other users could access it.
     """
     return prepare_memory_folder(create=create) / f"extracts-{sha256(os.fsencode(extracts)).hex()[:16]}"
 
@@ -72,12 +73,15 @@ def get_sealed_extracts_folder(extracts: Path, *, create: bool = True) -> Path:
 class ExtractTableSpec(msgspec.Struct, frozen=True):
     """One table of an extract, which is the policy-restricted copy of the data that a query runs against.
 
+    The table is built from one version of each of an asset's partitions.
+
     Attributes:
-        asset: the fully qualified asset ID. `path` is the asset's name within its writer's organization.
-        met: the obligations that had already been applied when all of these versions were created.
-        columns: the columns listed in the versions' records.
-        met_groups: like `met`, but for groups over several columns. Older runners would skip these if they were in
-            `met`.
+        asset: the fully qualified asset ID.
+        path: the asset's name within its writer's organization.
+        met: the obligations that were already applied to every one of those versions when it was created.
+        columns: the columns listed in the versions' materialization records.
+        met_groups: like `met`, but for minimum group sizes over several columns. They are listed separately because an
+            older release's query runner would skip them if they were in `met`.
     """
 
     asset: str
@@ -103,14 +107,15 @@ class ParseJob(msgspec.Struct, frozen=True, tag="Parse"):
 
 
 class QueryJob(msgspec.Struct, frozen=True, tag="Run"):
-    """A runner job that executes a SQL statement against an extract.
+    """A job for the node's runner subprocess that executes a SQL statement against an extract.
 
     Attributes:
-        names: each table name in the statement, split into its parts, with the asset that it refers to.
+        names: a pair for each table in the statement: the parts of its dotted name, and the asset that the name refers
+            to.
         rows: the maximum number of rows to return. If 0, only the columns and their sources are returned.
         rows_bytes: the maximum size of the returned rows, as JSON.
-        make: if set, the result is stored as a new asset version under this permit.
-        outdated: the intents whose extracts are no longer needed by any query, and are to be deleted.
+        make: an optional permitted step. If set, the result is stored as a new asset version under that step's permit.
+        outdated: the intents whose extracts should be deleted, because no query needs them anymore.
     """
 
     sql: str
@@ -124,7 +129,10 @@ class QueryJob(msgspec.Struct, frozen=True, tag="Run"):
 
 
 class TableToDescribe(msgspec.Struct, frozen=True):
-    """One partition of a table whose column types are needed, with its version ID and what the policy would permit."""
+    """A table partition whose column types the node's runner subprocess should look up.
+
+    The object also contains the partition's version ID, and the output that the policy would permit.
+    """
 
     table: ExtractTableSpec
     version: str
@@ -142,13 +150,15 @@ class OfferedData(msgspec.Struct, frozen=True):
     """The data behind a table that a site offers for pooled queries.
 
     Attributes:
-        asset: the asset ID under which rules see the data. `table` lists its versions, unless the data is a file.
-        is_governed: whether a policy covers that ID. If not, no record mentions the table or its additional columns.
+        asset: the asset ID that policy rules use for the data.
+        table: the asset's versions, or `None` if the data is a plain file.
+        is_governed: whether a policy covers the asset. If not, no signed record mentions the underlying table or its
+            additional columns.
         stamp: a value that changes whenever the data changes.
-        purpose: the purpose of the offer's coalition if it has only one, and otherwise empty.
-        memory: the response history file, which tracks the rows that earlier responses were based on.
+        purpose: the coalition's purpose if the coalition has exactly one, and otherwise empty.
+        memory: the path of the response history, a file that tracks which rows earlier query responses were based on.
         key: the key with which rows are hashed.
-        cut: the name of the offer's data cut in the response history, or empty if it has none.
+        cut: the name of the offer's data cut in the response history, or empty if the offer has no data cut.
     """
 
     form: OfferRequest
@@ -176,9 +186,9 @@ class CheckOfferJob(msgspec.Struct, frozen=True, tag="CheckOffer"):
 
 
 class RebuildHistoryJob(msgspec.Struct, frozen=True, tag="Recall"):
-    """A runner job that builds a new response history by rerunning earlier pooled queries on the current table.
+    """A job that rebuilds a site's record of which rows its earlier pooled query responses were based on.
 
-    No data is sent to other members.
+    The node's runner subprocess reruns the earlier queries on the current table. No data is sent to other members.
     """
 
     data: OfferedData
@@ -187,9 +197,10 @@ class RebuildHistoryJob(msgspec.Struct, frozen=True, tag="Recall"):
 
 
 class SiteResponseJob(msgspec.Struct, frozen=True, tag="MakeAnswer"):
-    """A runner job that computes a site's response to a pooled query and writes it as a new version of `asset`.
+    """A job that computes a site's response to a pooled query, and writes it as a new version of `asset`.
 
-    With `let_go`, no aggregates are withheld on account of earlier responses.
+    The node's runner subprocess executes the job. Normally, some aggregates can be withheld because of the site's
+    earlier responses. Setting `let_go` turns that off.
     """
 
     data: OfferedData
@@ -206,9 +217,10 @@ class SiteResponseJob(msgspec.Struct, frozen=True, tag="MakeAnswer"):
 
 
 class RecordResponseJob(msgspec.Struct, frozen=True, tag="Remember"):
-    """A runner job that adds a pooled query response to the response history just before the response is sent.
+    """A job that adds a pooled query response to the site's history of responses, just before it is sent.
 
-    The job first compares the response with any others that were sent since it was computed.
+    The node's runner subprocess executes the job. Other responses may have been sent since this one was computed, so
+    the job first compares this response with those.
     """
 
     data: OfferedData
@@ -229,18 +241,19 @@ Job: TypeAlias = (
 
 
 class JobResult(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The result of any runner job. If `code` is set, the job failed.
+    """The result of a job that a node sent to its runner subprocess, or that the runner sent to its SQL sandbox.
 
-    The fields from `misfits` onward describe an offered table and its response to a pooled query.
+    If `code` is set, the job failed. The fields from `misfits` onward apply only to tables offered for pooled queries,
+    and to the responses computed from them.
 
     Attributes:
-        detail: the database's error message, for the agent.
+        detail: the database's error message, for the AI agent that sent the query.
         private: error details for people only, which may include file names.
         types: the column types, keyed by asset and then by column.
         context: the measurement of the runner process.
-        walls: the mechanisms that confine the runner's sandbox.
-        worn: from a sandbox, whether it is near a limit and should be replaced. From a runner, whether it skipped the
-            job because its project is outdated, so that a new runner must run the job.
+        walls: the mechanisms that confine the sandbox.
+        worn: whether the process should be replaced. A sandbox sets this when it is near a limit. A runner sets this
+            when it skipped the job because its project is outdated, and a new runner must then run the job.
         bytes_exceeded: the size limit at which the rows were truncated, or 0.
     """
 

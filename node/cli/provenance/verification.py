@@ -175,9 +175,9 @@ def _compare_file_with_record(
 
 
 def _read_sidecar_salt(file: Path, asset: str) -> bytes:
-    """Read the digest salt from the sidecar (`.comity` file) next to a data file.
+    """Read the salt for a data file's digest from the `.comity` metadata file next to the data file.
 
-    Without the salt, an intact file can't be distinguished from a modified file.
+    The digest can't be recomputed without the salt, so an intact file would look the same as a modified file.
     """
     from comity.protocol.exchange.sidecar import SIDECAR_BYTES_MAX, read_sidecar_salt
 
@@ -226,7 +226,11 @@ def list_reports(at: CommonOptions, name: VersionArgument, partition: VersionPar
 
 
 def _format_report_subject(report: VersionReport) -> str:
-    """Format a verification report's subject: its claim and any check name or cause, or else its check codes."""
+    """Format what a verification report is about, for display.
+
+    The text is the type of statement that the report makes (`claim`), followed by the check name or cause if there is
+    one. If the report has no such type, the text lists the codes of its checks.
+    """
     if report["check"]:
         return f"{report['claim']} {quote_if_needed(report['check'])}"
     if report["claim"] and report.get("cause"):

@@ -179,7 +179,10 @@ def _read_roots(path: Path, name: str, fingerprint: str | None, *, is_from_repor
 
 
 def _find_roots_in_bundle(file: Path, digits: str | None) -> Roots:
-    """Return the roots that match the fingerprint `digits`, by searching the epochs in a bundle or proof file."""
+    """Find a coalition's roots in a bundle or a pooled query's proof, given the `--fingerprint` value.
+
+    Each epoch in the file has its own roots, so the function tries each epoch until the fingerprint matches.
+    """
     from comity.attestation.bundles.roots import build_roots, require_fingerprint
     from comity.node.node_dir.private_files import read_file
     from comity.protocol.exchange.bundle import decode_bundle

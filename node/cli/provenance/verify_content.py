@@ -92,9 +92,10 @@ class BundleDescriber:
     def _describe_restrictions(
         self, version: MaterializationRecord, obligations: Sequence[Obligation]
     ) -> Iterator[str]:
-        """Yield a description of each restriction on a version.
+        """Yield a description of each restriction on an asset version.
 
-        A permit identifies columns only by key, so the names come from the version's inputs and from the policies.
+        A permit identifies columns only by hashes of their names. The readable names are therefore looked up in the
+        version's inputs and in the policies.
         """
         permitted = find_permitted_partition(version, self._find)
         if permitted is None:

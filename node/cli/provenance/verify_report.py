@@ -81,9 +81,10 @@ class ReportRequirements:
 def verify_report_directory(
     folder: Path, roots: Roots, requirements: ReportRequirements, *, is_pinned: bool, as_json: bool
 ) -> None:
-    """Verify the directory of an audit report or a usage statement, and print the result.
+    """Verify the directory of an audit report or a usage report, and print the result.
 
-    `is_pinned` means that the user obtained the roots independently, instead of from the directory itself.
+    `is_pinned` is true if the user obtained the coalition's roots independently, instead of relying on the copy in that
+    directory.
     """
     with show_progress("checking the files", as_json=as_json) as progress:
         statement, unlisted = verify_folder_statement(folder, roots)
@@ -275,9 +276,10 @@ def _print_verification_details(out: Console, checked_report: ReportCheckResult)
 
 
 def find_roots_by_fingerprint(digits: str, folder: Path, roots: Roots) -> Roots:
-    """Return the roots of the report's epoch that matches the fingerprint `digits`, or `roots` if none matches.
+    """Find the coalition roots that match a `--fingerprint` value, by searching the epochs in a report.
 
-    Each epoch has its own roots, and therefore its own fingerprint.
+    Each epoch has its own roots, and therefore its own fingerprint. If no epoch matches, the `roots` argument is
+    returned unchanged.
     """
     prefix = "".join(digits.split()).lower()
     if compute_roots_fingerprint(roots).hex().startswith(prefix):

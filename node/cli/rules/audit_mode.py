@@ -290,7 +290,10 @@ def _print_asset_group(out: Console, group: list[list[AuditModeEntry]]) -> None:
 
 
 def _print_next_steps(out: Console, entries: Sequence[AuditModeEntry]) -> None:
-    """Print the affected downstream readers and the advice for an asset's latest run, without duplicates."""
+    """Print what to do next about an asset's latest run in audit mode, without repeating any advice.
+
+    The output also lists the downstream readers that would lose data if the policy were enforced.
+    """
     if readers := sorted({reader for entry in entries for reader in entry["readers"]}):
         out.print(f"    downstream readers that would also lose this data: {', '.join(readers)}")
     if entries[0]["outdated"]:
@@ -309,7 +312,7 @@ def _print_next_steps(out: Console, entries: Sequence[AuditModeEntry]) -> None:
 
 
 def _split_advice(entry: AuditModeEntry) -> list[str]:
-    """Split an entry's advice into sentences, without their final periods."""
+    """Split the advice in an audit mode report entry into sentences, without their final periods."""
     return entry["advice"].removesuffix(".").split(". ")
 
 

@@ -303,7 +303,11 @@ def _print_lint_result(out: Console, value: dict[str, Any], *, has_entries: bool
 def _describe_rule_obligations(
     rules: str, names: PolicyNames, patterns_by_rule: dict[str, str]
 ) -> list[dict[str, Any]]:
-    """List each rule's obligations by the policy entry that they apply to, with a description of what they count."""
+    """List the obligations that a policy's rules require, with a description of each.
+
+    The result has one item for each combination of a rule, an obligation, and a policy entry that it applies to. For an
+    obligation that counts rows, such as a minimum group size, the description says what is counted.
+    """
     from comity.attestation.policy.count_lint import list_rule_obligations
 
     rows: list[dict[str, Any]] = [
@@ -321,9 +325,10 @@ def _describe_rule_obligations(
 
 
 def _describe_obligation(rule_obligation: RuleObligation) -> str:
-    """Describe an obligation, including what it counts.
+    """Describe an obligation that a policy rule requires.
 
-    The column that groups the rows comes from the policy entry's `rows_by` setting, not from the rule itself.
+    If the obligation counts rows in groups, the description includes the grouping column. That column comes from the
+    policy entry's `rows_by` setting, not from the rule itself.
     """
     from comity.node.messages.coded_reasons import ROWS_BY_MISSING, convert_obligation_to_reason
     from comity.node.messages.reason_text import describe_obligation, format_cause
@@ -337,7 +342,10 @@ def _describe_obligation(rule_obligation: RuleObligation) -> str:
 
 
 def _find_project_owner(at: CommonOptions, cards: Sequence[Path]) -> str | None:
-    """Return the organization that owns the project, taken from the node directory or else from the first card."""
+    """Return the organization that owns the current project.
+
+    This is the organization of the node directory. Without a node directory, it is taken from the first `--card` file.
+    """
     from comity.node.coalition.cards import read_card
 
     signing = at.load_signing_context()

@@ -68,7 +68,8 @@ FORECAST_ASSETS_MAX: Final = 20
 class ProtectionChange:
     """The protections that an asset gains and loses under a new policy.
 
-    If `asset` is a pattern, the change applies to the matching assets that aren't listed individually.
+    `asset` can also be a pattern. The change then applies to every matching asset that has no `ProtectionChange` of its
+    own.
     """
 
     asset: str
@@ -194,7 +195,8 @@ def find_project_policy_files(
     """Find the project's policy file for a coalition.
 
     Returns:
-        The policy paths, and a warning if partners would receive what may be the organization's internal policy.
+        The policy paths, and a list of warnings. There is a warning if the file may be the organization's internal
+            policy, and publishing it would send it to partners.
     """
     folder = Path(os.path.relpath(find_local_node_for_code(Path()).rules_dir))
     # A partner may have chosen the coalition's name, so don't build a path from it.
@@ -224,9 +226,10 @@ def find_project_policy_files(
 def _predict_permits(
     signing: SigningContext, draft: DraftPolicies, policy: Policy, assets: Collection[str], entry: AssetRule
 ) -> list[AssetForecast]:
-    """Forecast the permits that a draft would give to this organization's assets under one policy entry.
+    """Predict the permits that this organization's assets would get under a draft policy.
 
-    Only assets that already have a version are included. Each asset is evaluated with the inputs of its latest version.
+    Only assets that match the given policy entry and already have a version are included. Each asset is evaluated with
+    the inputs of its latest version.
     """
     own_prefix, forecasts = f"{signing.read_config().member}/", list[AssetForecast]()
     names = sorted(

@@ -98,7 +98,10 @@ class _UndecidedColumn:
 
 @dataclass(frozen=True, slots=True)
 class _ExportReview:
-    """An export under review, with the columns that neither the active rules nor the policy file has decided on."""
+    """An export in `comity policy review`, with the columns that still need a decision.
+
+    A column needs a decision if neither the active policy nor the policy file says whether to export it.
+    """
 
     export: ExportState
     columns: list[_UndecidedColumn]
@@ -177,7 +180,10 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
 
 
 def _drop_assets_with_entries(exports: ExportsResponse, policy: PolicyEditor) -> ExportsResponse:
-    """Return `exports` without the unclassified assets that already have an exact entry in the policy file."""
+    """Remove assets from the node's list of unclassified assets if the local policy file already covers them.
+
+    An asset counts as covered only if it has an entry without wildcards. The result is an updated copy of `exports`.
+    """
     remaining = {
         asset: columns
         for asset, columns in exports.unclassified.items()

@@ -247,9 +247,10 @@ def _approve_all_versions(
 
 
 def _describe_delivery(signing: SigningContext, asset: str, to: str) -> str:
-    """Describe how an approved asset will reach its recipient.
+    """Describe how an asset whose release was approved will reach its recipient.
 
-    Only the writer's running node knows whether the asset is shared, so other cases get a generic description.
+    The answer depends on whether the asset is shared, which only the writer's node knows. The description is generic if
+    another member wrote the asset, or if the node isn't running.
     """
     from comity.node.client import NodeError, share_client
 
@@ -362,9 +363,9 @@ def _deliver_version_decisions(
     out: Path | None,
     verb: str,
 ) -> None:
-    """Publish approvals or declines for individual versions, and print the result.
+    """Publish approvals or declines for the release of individual asset versions, and print the result.
 
-    If the first record has no effect, the remaining records aren't signed.
+    The records are signed one at a time. If the first one turns out to have no effect, the rest aren't signed.
     """
     from comity.node.client import ReleaseRequest
     from comity.node.messages.copy_causes import describe_pending_copy
@@ -484,7 +485,8 @@ def list_releases(at: ListOptions) -> None:
 def _fetch_release_status(signing: SigningContext, asset: str, to: str) -> ReleaseResponse:
     """Ask the node whether the latest version of an asset may be copied to the member `to`.
 
-    The response has no causes if the node can't tell, because another member wrote the asset or it has no version yet.
+    The node can't tell if another member wrote the asset, or if the asset has no version yet. In those cases, the
+    result is "not allowed", with no causes.
     """
     from comity.node.client import NodeError, ReleaseRequest, ReleaseResponse
 

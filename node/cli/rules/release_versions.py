@@ -26,16 +26,15 @@ screen.
 def select_versions(
     rows: Sequence[ReleaseEntry], version: str, to: str, partition: str | None, states: Sequence[str]
 ) -> list[ReleaseEntry]:
-    """Select the release entries to approve or decline, one for each partition and recipient.
-
-    Each entry is the newest version whose state is in `states`. A nonempty `version` limits the selection to that
-    version.
+    """Select the asset versions whose release to approve or decline, one for each partition and recipient.
 
     Args:
-        rows: The per-version release entries of one asset.
+        rows: The candidates. Each describes the release of one version of the asset to one recipient.
+        version: A version ID prefix. If it isn't empty, only that version can be selected.
+        states: The release states that are eligible, such as `waiting`. The newest eligible version is selected.
 
     Raises:
-        `ConfigError`: if no entry matches, or if `version` is ambiguous.
+        `ConfigError`: if no version matches, or if `version` is ambiguous.
     """
     matches: list[ReleaseEntry] = [
         {**row, "to": to or row["to"]}
@@ -95,7 +94,7 @@ def format_release_entry(row: ReleaseEntry) -> str:
 
 
 def describe_next_step(row: ReleaseEntry) -> str:
-    """Explain why a version hasn't been copied although no approval is pending, and what to do next."""
+    """Explain why a version that needs no more approvals hasn't been copied to a partner, and what to do next."""
     from comity.node.messages.copy_causes import describe_pending_copy, suggest_rematerialization
 
     reason = row.get("reason")

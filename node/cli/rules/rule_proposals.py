@@ -47,13 +47,13 @@ def propose_rules(
 ) -> dict[str, Any]:
     """Inspect a project, and write any policy files that are missing from `folder`.
 
-    An existing policy isn't modified. Instead, the result's `additions` key maps each file to the text that should be
-    added to it to cover the project.
+    An existing policy isn't modified. Instead, the returned summary suggests text to add so that the policy covers the
+    project. The suggestions are under the `additions` key, by file.
 
     Args:
         dagster: The Dagster project's directory. If `None`, look for a project or scripts in the current directory.
         scripts: A directory of scripts to read instead of a Dagster project.
-        closed: The value of `ClosedOption`.
+        closed: `True` for `--closed`, `False` for `--open`, or `None` if neither was passed.
 
     Returns:
         A JSON-compatible summary of the files written and of what was found in the project.

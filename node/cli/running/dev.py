@@ -382,7 +382,7 @@ def _print_suggested_commands(out: Console, setup: dict[str, Any]) -> None:
 def warn_about_real_stores(out: Console, project: Any) -> bool:
     """Warn about assets that would overwrite the project's real data, and return whether there are any.
 
-    For a single run, only the assets in that run (`selected`) are considered.
+    If `comity dev` was asked to perform a single run, only the assets selected for that run are considered.
     """
     stored = [
         row

@@ -150,7 +150,8 @@ def _read_intent_file(
 ) -> TomlDocument:
     """Read the intent file, and merge in the values from the command line.
 
-    The file must not set any of those values itself, except for `credential`.
+    It is an error for the file to set a value that comes from the command line. The exception is `credential`, which
+    the command line can override.
     """
     from comity.node.client import read_worker_access
     from comity.node.node_dir.private_files import read_file, read_toml
@@ -214,7 +215,11 @@ _SUCCESSFUL_OUTPUT_STATES: Final = frozenset({"promoted", "kept_apart", "taken_a
 
 
 def _was_blocked(report: ExecReport) -> bool:
-    """Check whether Comity refused to start the command, or blocked all of its outputs because of a copied column."""
+    """Check whether Comity blocked a `comity exec` command.
+
+    Either Comity refused to start the command, or it blocked all of the outputs because of a column copied from an
+    input.
+    """
     return report["status"] is None or report["outcome"] in ("refuse", "defer", "held")
 
 

@@ -1,6 +1,7 @@
 """The `comity offer` command, which offers a table for pooled queries or withdraws an offer.
 
-The command also lets a site review its responses and release withheld aggregates.
+A site can also use the command to review its responses to queries, and to release aggregates that were withheld from
+them.
 """
 
 from __future__ import annotations
@@ -319,7 +320,10 @@ def _find_own_offer(at: CommonOptions, name: str) -> OfferEntry | None:
 
 
 def _list_dropped_restrictions(previous: OfferEntry, current: OfferEntry) -> list[str]:
-    """Return the command-line options that made the previous offer stricter than the current offer."""
+    """List the restrictions that were lost when a table was offered again for pooled queries.
+
+    Each restriction is returned as the command-line option that set it in the previous offer.
+    """
     options = [
         f"--approval {quote_for_shell(name)}" for name in previous.approvals if name not in current.approvals
     ]
@@ -363,9 +367,9 @@ def _parse_value_mappings(texts: list[str]) -> dict[str, dict[str, str]]:
 
 
 def _resolve_offer_source(source: str) -> tuple[str, str]:
-    """Resolve the source of an offer to a file path and an asset name, either of which may be empty.
+    """Resolve the SOURCE argument of `comity offer` to a file path and an asset name, either of which may be empty.
 
-    A file that belongs to a governed asset is offered as that asset. Otherwise, the asset's rules wouldn't apply.
+    A file that belongs to a governed asset is offered as that asset, so that the asset's rules still apply.
     """
     from comity.steps.storage.disk.asset_folder import read_materialization_record
 

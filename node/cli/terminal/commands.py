@@ -50,15 +50,17 @@ def register_command(
     former_name: str = "",
     option_help: Mapping[str, str] | None = None,
 ) -> Callable[[Callable[P, None]], Callable[P, None]]:
-    """Return a decorator that adds a command to `group` and converts its errors to a message and an exit status.
+    """Return a decorator that registers a CLI command in `group`.
+
+    The decorator also converts the command's errors to a message and an exit status.
 
     Args:
         examples: example command lines to show in the help.
         statuses: the help text that explains the command's exit statuses.
-        per_coalition: whether to repeat the command for each coalition if the choice is ambiguous, except with
-            `--json`.
+        per_coalition: whether to run the command once per coalition if the node has several and the user didn't choose
+            one. This is never done with `--json`.
         former_name: an earlier name of the command. It still works, but is not listed in help.
-        option_help: command-specific help for shared options, keyed by the name of the field in `at`.
+        option_help: command-specific help text for the options that commands share, by field name, such as `coalition`.
     """
     examples_text = "\n\n".join(f"[cyan]{line}[/cyan]" for line in examples)
 
@@ -260,7 +262,10 @@ def _replace_help(parameter: inspect.Parameter, text: str) -> inspect.Parameter:
 
 
 def _wrap_command(command: Callable[P, None], option_help: Mapping[str, str]) -> Callable[P, None]:
-    """Wrap a command to expand its `at` parameter into CLI options and to report errors with an exit status."""
+    """Wrap a command function to add the shared CLI options, and to report errors with an exit status.
+
+    The function receives the shared options, such as `--json`, as a single object in its `at` parameter.
+    """
     function: Callable[..., None] = command
     no_shared_options = (None, dict[str, inspect.Parameter]())
     options_class, options = _SHARED_OPTIONS.get(str(function.__annotations__.get("at")), no_shared_options)

@@ -17,10 +17,13 @@ from comity.protocol.errors import ComityError, ConfigError, StoreError
 
 
 def run_for_each_coalition(home: NodeDirectory, command: Callable[[str], None]) -> None:
-    """Call `command` with the ID of each of the organization's active coalitions, and exit with the worst status.
+    """Run a CLI command once for each of the organization's active coalitions, and exit with the worst status.
+
+    The callback `command` receives the coalition's ID.
 
     Raises:
-        `ComityError`: if every coalition either lacks the requested item or is unavailable.
+        `ComityError`: if the command fails in every coalition, either because the record that it looks up isn't there
+            or because the coalition is unavailable.
     """
     by_directory = list_all_coalitions(home)
     memberships = list(by_directory.values())

@@ -51,7 +51,7 @@ def shorten_asset_name(asset: str, own_member: str) -> str:
 
 
 def format_reason(reason: ReasonEntry) -> str:
-    """Format a cause, need, or obligation from an API response as human-readable text."""
+    """Format a cause, an obligation, or a deferred step's unmet requirement from an API response as text."""
     from comity.node.client.step_schemas import CodedReason
     from comity.node.messages.reason_text import describe_reason
 
@@ -61,9 +61,10 @@ def format_reason(reason: ReasonEntry) -> str:
 
 
 def format_code_statement(row: CodeStatement) -> str:
-    """Describe who wrote or reviewed code, according to a signed code statement.
+    """Describe who wrote or reviewed some code, based on a signed authorship or review statement.
 
-    A review reported by CI is labeled as CI's claim, so it is never shown as a person's own review.
+    If a CI job reported the review, the text says "according to CI", so that it isn't mistaken for a review that a
+    person signed.
     """
     if row["claim"] == "reviewed" and row["kind"] == "automation":
         return f"reviewed on the Git host as revision {quote_if_needed(row['revision'])}, according to CI ({row['by']})"

@@ -37,7 +37,8 @@ class RunningCommand:
     """The state of the current CLI invocation.
 
     Attributes:
-        names: the possible command names, which are the first argument and the first two arguments.
+        names: the two candidates for the command's name: the first argument alone, and the first two arguments
+            together, such as `node` and `node status`.
         home: the node directory that the command uses, once it has been resolved.
         warned: the unavailable coalitions that the user has already been warned about.
     """
@@ -53,7 +54,10 @@ class RunningCommand:
 
 
 class VerbatimText(str):
-    """A line that contains user-supplied text, so no options may be added to commands that appear in it."""
+    """A line of output that must be printed unchanged, because it contains user-supplied text.
+
+    In other lines, the CLI adds `--home` or `--coalition` to any suggested `comity` commands.
+    """
 
     __slots__ = ()
 
@@ -70,9 +74,10 @@ def get_running_command() -> RunningCommand:
 
 
 def add_command_options(text: str) -> str:
-    """Add `--home` or `--coalition` to the `comity` commands in `text` that need it in order to run as printed.
+    """Add `--home` or `--coalition` to the `comity` commands suggested in a line of output, where needed.
 
-    `VerbatimText` lines and comment lines from policy rules are returned unchanged.
+    This lets the user run the commands exactly as printed. A line is left unchanged if it is marked as `VerbatimText`,
+    or if it is a comment from a policy's rules.
     """
     if isinstance(text, VerbatimText) or "comity " not in text or text.lstrip().startswith(("//", "#")):
         return text
@@ -115,7 +120,11 @@ def _get_coalition_argument(home: NodeDirectory | None) -> str:
 def find_local_node_directory(explicit_home: Path | None) -> Path | None:
     """Return the directory of the current project's local development node, or `None` if it should not be used.
 
-    The local node is used only if the command is read-only and no other node directory is specified or initialized.
+    The local node is used only if all of the following are true:
+
+    - The running command is read-only.
+    - The user didn't specify a node directory.
+    - The default node directory hasn't been initialized.
     """
     from comity.node.node_dir.node_directory import HOME_VARIABLE, find_node_directory
 

@@ -111,10 +111,10 @@ def show_list(page: ListPage, at: ListOptions, print_text: Callable[[Console], N
 
 
 def print_list_footer(page: ListPage, at: ListOptions) -> None:
-    """Print how many older entries are not on this page and how to get them. With `--json`, print to stderr.
+    """Print the footer of a paginated list: how many older entries were omitted, and how to get them.
 
-    If no entry matches, print the active filters instead, so that the user doesn't conclude that the whole list is
-    empty.
+    With `--json`, the footer goes to stderr. If the page is empty, the footer shows the active filters instead, so that
+    the user doesn't conclude that the whole list is empty.
     """
     from comity.node.client.list_filters import REMAINING_COUNT_MAX
 

@@ -188,7 +188,7 @@ DraftTaxonomyOption = Annotated[
 def load_signing_context(
     home: Path | None, passphrase_file: Path | None = None, coalition: str = ""
 ) -> SigningContext:
-    """Resolve the node directory for the running command and return a signing context for it.
+    """Find the running command's node directory, and return a `SigningContext` for signing records with it.
 
     This also prints a warning for each unavailable coalition.
     """
@@ -220,7 +220,7 @@ class CommonOptions:
         return not self.as_json and sys.stdin.isatty()
 
     def load_signing_context(self, passphrase_file: Path | None = None) -> SigningContext:
-        """Return a signing context for the node directory and coalition that these options select."""
+        """Return the context for signing records, using the node directory and coalition that these options select."""
         return load_signing_context(self.home, passphrase_file, self.coalition)
 
 
@@ -232,7 +232,7 @@ class SigningOptions(CommonOptions):
     passphrase_file: PassphraseOption = None
 
     def load_signing_context(self, passphrase_file: Path | None = None) -> SigningContext:
-        """Return a signing context for the selected node directory, using `--passphrase-file` to unlock its keys."""
+        """Return the context for signing records, using `--passphrase-file` to unlock the node directory's keys."""
         return load_signing_context(self.home, passphrase_file or self.passphrase_file, self.coalition)
 
 
@@ -276,7 +276,7 @@ class ListOptions(CommonOptions):
 def require_unused_path(out: Path | None, *others: Path, force: bool) -> None:
     """Raise `ConfigError` if the output file `out` already exists.
 
-    Overwriting is allowed if `force` is set, or if `out` is one of `others`, the files that the command modifies
+    Overwriting is allowed if `force` is set. It is also allowed for the files in `others`, which the command modifies
     anyway.
     """
     if out is None or force or out.resolve() in {path.resolve() for path in others}:
@@ -291,8 +291,8 @@ def require_unused_path(out: Path | None, *others: Path, force: bool) -> None:
 def should_use_closed_policy(closed: bool | None, *, as_json: bool) -> bool:  # noqa: FBT001  # the value of a CLI option
     """Return whether to generate a closed (deny-by-default) policy, given the `--closed/--open` option.
 
-    If neither flag is passed, the policy is closed only in interactive use, because a script may rely on exports that
-    must keep running.
+    If neither flag is passed, the policy is closed only in interactive use. A script gets an open policy, because a
+    closed one could stop exports that the script relies on.
     """
     if closed is not None:
         return closed
