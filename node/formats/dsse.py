@@ -30,7 +30,8 @@ def build_envelope(payload_type: str, payload: bytes, signatures: Iterable[Signa
 def build_bundle_envelopes(bundle: Bundle) -> list[Json]:
     """Convert the epochs and records in a bundle to DSSE JSON envelopes.
 
-    The payload is the record's header, which contains the digest of the additional `body` field.
+    Each envelope's payload is a record's header. The record's body goes in an extra envelope field, `body`, and the
+    header contains the body's digest.
     """
     return [
         build_envelope(PAYLOAD_TYPE, record.header_bytes, record.signatures)

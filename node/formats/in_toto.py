@@ -36,13 +36,15 @@ PAYLOAD_TYPE: Final = "application/vnd.in-toto+json"
 def build_signed_statements(
     bundle: Bundle, member: str, signer: Signer
 ) -> tuple[list[Json], list[dict[str, str]]]:
-    """Build and sign an in-toto statement for each file in a bundle's lineage that `member` materialized.
+    """Build and sign an in-toto statement for each file version that the organization `member` wrote.
+
+    The versions are taken from the bundle's lineage.
 
     Returns:
-        The signed statements, and the versions that were skipped, each with the reason.
+        Two lists: the signed statements, and the skipped versions with the reason for skipping each.
 
     Raises:
-        `ConfigError`: if the bundle's target is not an asset version.
+        `ConfigError`: if the bundle was exported for something other than an asset version.
     """
     records = RecordReader.from_bundle(bundle)
     signed: list[Json] = []

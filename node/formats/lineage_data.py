@@ -97,7 +97,8 @@ def build_governance_facet(
 
     Args:
         decision: The ID of a permit or a refusal.
-        output: A permitted output, or the index of a partition group that was not permitted.
+        output: The output, if it was permitted. Otherwise, its position in the intent's list of partition groups
+            (partitions that are decided together).
         rule_messages: The human-readable message of each rule, keyed by rule ID.
     """
     header, decision_body = records.get_header(decision), records.get_decision(decision)
@@ -142,10 +143,10 @@ def build_governance_facet(
 
 
 def get_file_sha256(content: Content) -> str:
-    """Return the hex SHA-256 hash of a version's file, or `""` if its digest is salted or is not a file hash.
+    """Return the hex SHA-256 hash of a version's file, or `""` if the recorded digest is not a plain file hash.
 
-    In the first edition of the protocol, only the media type indicates that a digest covers a table, a value, or a
-    directory.
+    A digest is not a plain file hash if it is salted, or if it covers a table, a value, or a directory. The media type
+    is checked too, because version 1 of the protocol has no other way to say what a digest covers.
     """
     is_file = content.bound_by is None and not content.media_type.startswith("application/vnd.comity.")
     return content.digest.hex() if is_file and not content.salted else ""

@@ -1,9 +1,9 @@
 """Builds OpenLineage run events from a node's own records: event types, facets, and job and dataset names.
 
-`notify/lineage_outbox.py` determines which records still need to be sent.
+Each OpenLineage job stands for one asset. Each OpenLineage run is either one attempt to write one partition, or one
+refusal. The same record always produces the same run ID, so a receiver can safely get an event twice.
 
-An OpenLineage job produces one asset. A run is one attempt at one partition, or one refusal. The same record always
-produces the same run ID, so a receiver can safely get an event twice.
+`notify/lineage_outbox.py` determines which records still need to be sent.
 """
 
 from __future__ import annotations
@@ -65,10 +65,13 @@ def _build_standard_facet(version: str, name: str, /, **fields: Json) -> Json:
 
 @dataclass(frozen=True, slots=True)
 class _LineageRun:
-    """The data for one OpenLineage run: the permit or refusal that applies to it, and its partition group.
+    """The data needed to build the events of one OpenLineage run.
 
-    `key` determines the run ID. `output` is the permitted output, or the index of a partition group that was not
-    permitted.
+    Attributes:
+        key: The string from which the run ID is derived.
+        decision: The ID of the permit or refusal that applies to the run.
+        group: The intent's entry for the partitions that were decided together with the run's output.
+        output: The output, if it was permitted. Otherwise, the position of `group` in the intent.
     """
 
     key: str
@@ -116,7 +119,10 @@ class RunEventBuilder:
             yield from self._iter_refusal_events(record)
 
     def iter_failure_events(self, start: bytes, at: int, codes: Sequence[str]) -> Iterator[Json]:
-        """Yield a FAIL or ABORT event for each partition of a start record that has no materialization record."""
+        """Yield a FAIL or ABORT event for each partition on which work started but no version was recorded.
+
+        `start` is the ID of the record that the node signed when the work started.
+        """
         permit = self._records.get_body(start, Start).permit
         if permit not in self._results:
             self._results[permit] = set(self._iter_materialized_partitions(permit))
@@ -139,7 +145,10 @@ class RunEventBuilder:
             after = page[-1].id
 
     def _build_runs_by_partition(self, start: bytes) -> dict[str, _LineageRun]:
-        """Return the OpenLineage runs that a start record begins, keyed by partition."""
+        """Return one OpenLineage run for each partition on which a step started work, keyed by partition.
+
+        `start` is the ID of the record that the node signed when the work started.
+        """
         start_body = self._records.get_body(start, Start)
         intent = self._records.get_body(start_body.intent, Intent)
         items = (item for group in intent.classes if group.asset == start_body.asset for item in group.items)
@@ -167,9 +176,9 @@ class RunEventBuilder:
         )
 
     def _iter_refusal_events(self, decision: bytes) -> Iterator[Json]:
-        """Yield a START and an ABORT event for each partition group that a decision refuses.
+        """Yield a START and an ABORT event for each group of output partitions that a decision refuses.
 
-        The decision may be a permit, because a permit can allow some groups while others are refused.
+        The decision may be a permit, because the members can permit some of a step's outputs and refuse others.
         """
         decision_body = self._records.get_decision(decision)
         intent = self._records.get_body(decision_body.intent, Intent)
@@ -252,9 +261,9 @@ class RunEventBuilder:
     def _list_known_outputs(self, run: _LineageRun, realm: str) -> list[Json]:
         """Return a list with the run's output dataset, or an empty list if the dataset's name is not known yet.
 
-        The output is included when possible because Marquez drops the edge to an output that an event omits. However,
-        the location of an asset's first version is unknown until it is written, and reporting another name earlier
-        would create a second dataset.
+        Events include the output whenever possible. If an event omits it, Marquez (an OpenLineage server) removes the
+        link from the job to the dataset. However, the name comes from the data's location, which is unknown until the
+        asset's first version is written. Sending a temporary name before then would create a duplicate dataset.
         """
         group = run.group
         if group.media_type == OFFER_EXTRACT_MEDIA_TYPE:

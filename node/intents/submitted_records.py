@@ -31,13 +31,13 @@ if TYPE_CHECKING:
 def submit_record(core: CoalitionCore, data: bytes) -> SubmitRecordResponse:
     """Verify and store a signed record, and send it to the members that it affects.
 
-    This organization's governance records are offered to every member. An execution record is offered to the author of
-    the record that it refers to. This also applies to execution records from another member whose people use this node,
-    because nothing else would deliver them.
+    This organization's governance records, such as credentials, are sent to every member. A record about a step's
+    execution, such as an approval, is sent to the author of the record that it refers to. This happens even if another
+    member's staff signed the record and submitted it here, because no other node would deliver it.
 
     Raises:
-        `RequestRefusedError`: if the record fails verification, this node lacks its signer's credential or certificate,
-            or records of its kind cannot be submitted.
+        `RequestRefusedError`: if the record fails verification, if this node lacks the signer's credential or
+            certificate, or if records of this kind can't be submitted.
     """
     try:
         record = decode_record(data)

@@ -226,11 +226,14 @@ class Webserver:
         return matches[0]
 
     def require_partition(self, place: JobLocation, partition: str, assets: Sequence[str] = ()) -> None:
-        """Check that the selected assets have `partition`, or that they are unpartitioned if it is empty.
+        """Check that a partition key is valid for the selected assets, before a run is launched.
 
-        A ticket for a partition doesn't cover unpartitioned assets, so the members would refuse them. If a required
-        partition is missing, Dagster itself would fail after the work has started. If `assets` is empty, all of the
-        job's assets are checked, and some of them may be unpartitioned even when a partition is given.
+        If `partition` is empty, the assets must be unpartitioned. Otherwise, they must all have that partition. If
+        `assets` is empty, the whole job is checked, and a partition is accepted even if some of the job's assets are
+        unpartitioned.
+
+        The check prevents two later failures. The members would refuse an unpartitioned asset under a launch ticket for
+        a partition. Dagster would fail midway through the run if a required partition were missing.
 
         Raises:
             ConfigError: The assets are unpartitioned, don't have this partition, or require a partition.

@@ -136,7 +136,7 @@ def _build_coalition_settings(node: LocalNode) -> tuple[str, CoalitionOptions]:
 def _remove_review_rules(policy: Policy) -> Policy:
     """Return the policy without the rules that require a code review or a voucher.
 
-    A developer's own code and data have neither.
+    On a developer's local node, such rules could never be met, because nobody reviews the code or vouches for the data.
     """
     rules, sentences = policy.rules, dict(policy.sentences)
     for parsed_rule in reversed(parse_rules(rules).rules):

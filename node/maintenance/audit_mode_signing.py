@@ -1,8 +1,10 @@
-"""Signs every start, change, and end of audit mode into the log before it takes effect, and again daily.
+"""Records audit mode in the node's signed log, so that auditors can see when it was on.
 
-`observed.json` contains the requested audit mode patterns. The node signs them in each coalition, and then records them
-under `signed` in `governed.json`. An asset is in audit mode only if both files cover it. All of this runs on the worker
-thread.
+A record is signed before audit mode starts, changes, or ends, and once a day while it is on.
+
+`observed.json` contains the asset patterns for which audit mode is requested. The node signs the patterns in each
+coalition, and then copies them to the `signed` key of `governed.json`. An asset is in audit mode only if the patterns
+in both files match it. All of this runs on the worker thread.
 
 Spec: docs/spec/logs.md section 5.
 """
@@ -30,12 +32,15 @@ log = structlog.get_logger("comity.node")
 
 
 class SignedAuditMode:
-    """A callable that returns the audit mode patterns in effect, for a node that has a node directory.
+    """A callable that returns the patterns that select the assets currently in audit mode.
 
-    It backs `CoalitionCore.read_audit_mode`. No asset is in audit mode until `sync_audit_mode` has been called.
+    It implements `CoalitionCore.read_audit_mode` for a node that has a node directory. No asset is in audit mode until
+    `sync_audit_mode` has been called.
 
     Attributes:
-        synced_state: The requested patterns, the day, and the policies for which `signed` was determined.
+        signed: The patterns that the node has signed in its log.
+        synced_state: The requested patterns, the day, and the policies as of the last sync. It is used to detect when
+            another sync is needed.
     """
 
     def __init__(self, home: NodeDirectory) -> None:
@@ -70,12 +75,12 @@ def explain_signing_blocker(core: CoalitionCore) -> str:
 
 
 def sync_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = None) -> None:
-    """Sign the requested audit mode patterns in each coalition whose log records different ones.
+    """Sign the requested audit mode patterns in each coalition whose log doesn't record them yet.
 
-    Don't call this inside a store batch.
+    The signed patterns are then saved in `governed.json`. Don't call this inside a batch of writes to the node's store.
 
     Args:
-        governed: The other keys of `governed.json`, if they may have changed.
+        governed: New content for the rest of `governed.json`. Pass this if that content may have changed.
     """
     mode = core.callbacks.read_audit_mode
     if not isinstance(mode, SignedAuditMode):
@@ -138,9 +143,10 @@ def _is_logged(core: CoalitionCore, patterns: AuditModePatterns) -> bool:
 
 
 def _needs_daily_signature(core: CoalitionCore, requested: AuditModePatterns) -> bool:
-    """Check whether audit mode is on and has not yet been signed today.
+    """Check whether audit mode is on and the node has not yet signed a record of that today.
 
-    Without a daily signature, an audit report on a later period could omit the only record of audit mode.
+    An audit report covers a range of dates. Without a daily record, a report that starts after audit mode was turned on
+    might not show audit mode at all.
     """
     if _build_statement(core, requested) == AuditModeScope():
         return False
@@ -149,9 +155,11 @@ def _needs_daily_signature(core: CoalitionCore, requested: AuditModePatterns) ->
 
 
 def _sign_audit_mode(core: CoalitionCore, requested: AuditModePatterns, *, is_first: bool) -> None:
-    """Sign the requested audit mode state into the log, unless the log is already up to date.
+    """Write a signed record of the requested audit mode patterns to the log, unless the log is up to date.
 
-    `is_first` means that `observed.json` predates the log and has been in effect without a signed record.
+    Args:
+        is_first: Whether audit mode was already in effect, through `observed.json`, before the node kept signed records
+            of it.
     """
     if not is_first and _is_logged(core, requested) and not _needs_daily_signature(core, requested):
         return

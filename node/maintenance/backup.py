@@ -3,10 +3,12 @@
 A backup is a single tar archive with everything that a node directory needs, except signing keys. Its first file,
 `backup.json`, lists every other file with its size and digest. You can create a backup while the node is running.
 
-Anyone who has a backup can read the node's data, decrypt its sealed files, and connect to peers as the node. However,
-nobody can sign with a backup: a restored node directory gets a new key for its records, which the organization
-certifies (see `node/maintenance/key_renewal.py`). As a result, records that the node signed and then lost are never
-contradicted under the same key.
+Anyone who has a backup can read the node's data, decrypt its sealed files, and connect to peers as the node, but can't
+sign records.
+
+A restored node gets a new signing key, which the organization certifies (see `node/maintenance/key_renewal.py`). The
+node has forgotten what it signed after the backup was taken. With the old key, it might sign something that contradicts
+those lost records.
 """
 
 from __future__ import annotations
@@ -184,9 +186,10 @@ def _get_backup_rule(name: str) -> str:
 
 
 def _list_databases(home: NodeDirectory, config: Config) -> list[tuple[str, Path]]:
-    """Return the name and path of each database to back up.
+    """Return the name and path of each database to back up, in the order in which to copy them.
 
-    The record stores come last, so that they contain every intent that a request in another database refers to.
+    The databases of signed records come last. The other databases refer to intents, and this order ensures that the
+    backup contains those intents even if the node is running.
     """
     stores = {
         coalition_home.store.name: coalition_home.resolve_store_path(config.store)

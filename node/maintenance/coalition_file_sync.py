@@ -67,12 +67,12 @@ def save_coalition(home: NodeDirectory, file: CoalitionFile) -> None:
 
 @dataclass(frozen=True, slots=True)
 class GovernanceRecords:
-    """The governance records that a node has for one of its coalitions.
+    """The signed records that define one coalition's membership and policies, as known to this node.
 
     Attributes:
         epochs: The current chain of epochs, starting with the first.
         bodies: The taxonomies and policies of those epochs.
-        commits: The commit records of any epochs that were chosen by ballot.
+        commits: For epochs that a quorum adopted by ballot, the signed records of the members' final votes.
         addresses: The addresses that nodes have announced, by node name.
     """
 
@@ -84,9 +84,9 @@ class GovernanceRecords:
 
     @classmethod
     def from_core(cls, core: CoalitionCore) -> GovernanceRecords | None:
-        """Read the governance records from a core, or return `None` if some of them haven't arrived yet.
+        """Collect a coalition's epochs, policies, and node certificates from the running node's state.
 
-        The result is `None` while the latest epoch's taxonomy or policies are missing. This runs on the worker thread.
+        Return `None` if the latest epoch's taxonomy or policies haven't arrived yet. This runs on the worker thread.
         """
         record_set = core.record_set
         if record_set.list_missing_governance_digests():
@@ -107,8 +107,8 @@ class GovernanceRecords:
 def merge_governance_records(file: CoalitionFile, governance: GovernanceRecords) -> CoalitionFile:
     """Return a coalition file extended with the newer epochs, nodes, and keys that the node has learned about.
 
-    Node keys matter because draft epochs take them from the file, and a node can vote in ballots only with the key that
-    the epoch lists for it.
+    The file needs current node keys because new epochs are drafted from it. If an epoch lists an outdated key for a
+    node, that node can't vote on configuration changes.
 
     Raises:
         `ConfigError`: if the node's chain of epochs differs from the file's.
@@ -184,7 +184,10 @@ def _is_renewed(file: CoalitionFile, entry: MemberEntry, certificate: SignedReco
 def _apply_renewed_keys(
     nodes: tuple[NodeEntry, ...], renewed: tuple[NodeEntry, ...]
 ) -> tuple[NodeEntry, ...]:
-    """Return a member's node entries with their renewed keys, or the renewed entries if the member had none."""
+    """Update a member's list of nodes with the new keys in `renewed`, keeping each node's addresses.
+
+    If the member has no nodes listed yet, return `renewed` itself.
+    """
     newer = {node.node: node for node in renewed}
     return tuple(replace(newer.get(n.node, n), addresses=n.addresses) for n in nodes) or renewed
 

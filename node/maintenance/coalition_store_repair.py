@@ -1,9 +1,12 @@
-"""Repairs a node's coalition stores after a crash that happened between writes to two of them.
+"""Repairs a node's records after a crash that left them written in only some of a step's coalitions.
 
-The repair writes missing start records, versions, and check results, and withdraws stranded intents. The node validates
-a request in all of its coalitions before it writes the first record. A record in one store therefore proves that its
-counterparts were due in the other stores. The node runs the repair before it serves any request, and whenever it opens
-a coalition.
+Each coalition has its own database, and no transaction spans two. The repair copies missing records of started work,
+versions, and check results. It also withdraws undecided intents that their steps can no longer use.
+
+Copying is safe because the node validates a request in all coalitions before it writes to any. If one database has a
+record, the others should therefore have a matching one.
+
+The node runs the repair before it serves any request, and whenever it opens a coalition.
 
 Spec: docs/spec/crossing.md section 4.
 """
@@ -131,9 +134,13 @@ def _load_recent_own_records(core: CoalitionCore, body_type: type[B]) -> list[De
 
 
 def _withdraw_stranded_intents(core: CoalitionCore) -> None:
-    """Withdraw the undecided intents of steps that can no longer use them.
+    """Withdraw the undecided intents of multi-coalition steps that can no longer use them.
 
-    This applies if the step wasn't submitted to all of its coalitions, has started without the intent, or was refused.
+    A step can't use its intent in any of these cases:
+
+    - The step was submitted to only some of its coalitions.
+    - The step has already started under another coalition's permit.
+    - The step was refused.
     """
     for tracked in core.requester.list_active_intents():
         intent = tracked.intent.id
@@ -185,9 +192,10 @@ def _iter_unfinished_steps(core: CoalitionCore) -> Iterator[tuple[frozenset[byte
 def _find_counterpart_start(
     other: _CoalitionStep, source: _CoalitionStep, version: MaterializationRecord
 ) -> str:
-    """Return the ID of the start record under which a version should be recorded in the `other` coalition.
+    """Return the ID of the record that shows when work on a version started, in the coalition `other`.
 
-    The choice matches the one that `node/intents/execution/materializations.py` makes.
+    That coalition is missing the version's materialization record, which must refer to this ID. The record is chosen in
+    the same way as in `node/intents/execution/materializations.py`.
     """
     start_record = source.core.record_set.get(version.start, Start)
     counterparts = (
@@ -311,9 +319,10 @@ def _repair_discards(source: _CoalitionStep, other: _CoalitionStep) -> None:
 
 
 def _repair_starts(first: _CoalitionStep, other: _CoalitionStep) -> None:
-    """Write to `other` the start records that only the first coalition has.
+    """Copy missing records of started work from a step's first coalition to another of its coalitions.
 
-    A crash interrupted the request that wrote these start records, so no work has been done under them.
+    The records are missing because the node crashed while it was handling the start request, so the step never began
+    the work.
     """
     finished_starts = {
         record.body.start for record in first.records if isinstance(record.body, MaterializationRecord)
@@ -339,7 +348,10 @@ def _repair_starts(first: _CoalitionStep, other: _CoalitionStep) -> None:
 
 
 def _repair_checks(core: CoalitionCore) -> None:
-    """Copy each check's latest result to the version's other coalitions, if they have fewer results for it."""
+    """Copy asset check results that a crash left recorded in only some of a version's coalitions.
+
+    For each check, the latest result is copied to any coalition that has fewer results for that check.
+    """
     results = (
         record.header
         for record in _load_recent_own_records(core, Observation)
@@ -369,9 +381,10 @@ def _repair_checks(core: CoalitionCore) -> None:
 def _find_latest_unmatched_result(
     results: Sequence[VerifiedRecord[Observation]], counterparts: Sequence[VerifiedRecord[Observation]]
 ) -> VerifiedRecord[Observation] | None:
-    """Return the newest check result whose outcome appears fewer times in `counterparts`.
+    """Return the newest result of an asset check that one coalition has and another coalition lacks.
 
-    Return `None` if there is no such result, or if `counterparts` contains a later result.
+    `results` and `counterparts` are the two coalitions' results. A result counts as missing if `counterparts` has fewer
+    results with the same outcome. Return `None` if no result is missing, or if `counterparts` contains a later result.
     """
     surplus = Counter(check.header.outcome for check in results) - Counter(
         counterpart.header.outcome for counterpart in counterparts

@@ -107,7 +107,10 @@ def _require_node_directory_files(home: NodeDirectory) -> None:
 
 
 def _validate_card(home: NodeDirectory, config: Config, document: TomlDocument) -> None:
-    """Check that the card has the same member and node as the settings, since it is the certificate's source."""
+    """Check that `card.toml` specifies the same member and node names as the node's settings.
+
+    They must match because the node's certificate is created from the card.
+    """
     if not home.card.exists():
         # The card may have been moved elsewhere. It isn't needed until the next time something is signed.
         return

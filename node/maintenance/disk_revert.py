@@ -1,6 +1,7 @@
 """Detects from a node's stores that its disk was reverted to an earlier state.
 
-After a revert, switching to a new node key is recorded as a restore.
+After a revert, the node must switch to a new signing key. The switch is recorded as if the node had been restored from
+a backup.
 
 Spec: docs/spec/logs.md.
 """
@@ -52,8 +53,9 @@ def is_key_stopped_by_revert(home: NodeDirectory, config: Config, key: bytes) ->
 
 
 def record_revert_as_restore(home: NodeDirectory, config: Config, key: bytes) -> bool:
-    """Record a restore if the key with this ID replaces a key that was stopped by a disk revert.
+    """Record a disk revert as a restore from backup, once the node has switched to a new signing key.
 
+    `key` is the ID of the new key. A restore is recorded only if a revert forced a different key to stop signing.
     Return whether a new restore was recorded.
 
     Raises:

@@ -118,7 +118,7 @@ def run_doctor(home: NodeDirectory, clock: Clock, environment: Mapping[str, str]
 def _diagnose_unavailable_coalition(home: NodeDirectory, problem: str, clock: Clock) -> list[DoctorFinding]:
     """Return the findings that explain why a coalition is unavailable.
 
-    The node hasn't opened that coalition's store, even if the node is running.
+    These checks read files directly, because even a running node hasn't opened the store of an unavailable coalition.
     """
     context = DoctorContext(home, clock, {}, is_home_readable=True)
     checks = (

@@ -128,7 +128,8 @@ def _require_member(core: CoalitionCore) -> None:
 def _build_ungoverned_response(core: CoalitionCore, request: StepRequest) -> StepResponse:
     """Build the response for a step that needs no intent.
 
-    If the step has no outputs, the response lists its governed inputs so that they are still verified.
+    A step with no outputs needs no intent even if it reads governed inputs. The response then lists those inputs, so
+    that the step still verifies them.
     """
     if request.outputs:
         return step_responses.UNGOVERNED_RESPONSE
@@ -219,10 +220,13 @@ def resolve_step_decision(core: CoalitionCore, intent: bytes, *, by_asset: bool 
 
 
 def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDecision]) -> StepResponse:
-    """Add to a step's response the outputs that must be sealed, salted, or shared, and the inputs that need keys.
+    """Add encryption and sharing instructions to a step's response.
 
-    An output is sealed or salted if any of its coalitions requires it. For a closed export, the response also lists the
-    inputs that are closed exports in any coalition.
+    The response lists the outputs to seal (encrypt), the outputs whose digests need a salt, the outputs to share, and
+    the inputs that need decryption keys. An output is sealed or salted if any of its coalitions requires it.
+
+    If an output is a closed export, the response also lists the inputs that are themselves closed exports in any
+    coalition.
     """
     outputs, inputs, step = set[str](), set[str](), list[PermittedIntent]()
     all_inputs: list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]] = []
@@ -283,7 +287,8 @@ def _apply_joint_decision(responses: Sequence[CoalitionDecision], *, by_asset: b
 def _list_inputs_to_verify(responses: Sequence[CoalitionDecision]) -> list[str]:
     """Return the input assets that a step must verify before it reads them.
 
-    These are the inputs of its intents, plus the cross-coalition inputs that the step does not produce itself.
+    These are the inputs that the step's intents list, plus the inputs that pass from one coalition to another. An input
+    of the second kind is omitted if the step itself produces it.
     """
     governed_inputs, crossed, outputs = set[str](), set[str](), set[str]()
     for decision in responses:

@@ -115,10 +115,10 @@ def explain_step(
     """Predict the decision on a step without submitting it, and explain what would unblock a deferral.
 
     Args:
-        core: The coalition's core, or a copy of it that uses draft policies.
+        core: The node's state for the coalition. To try out draft policies, pass a copy that uses them.
         reachable: The members that could vote now, including this node's organization.
-        tier: The trust tier to assume. If `None`, the tier follows from the request's evidence. A request without
-            evidence gets the default tier of a governed step, because no code is measured here.
+        tier: The trust tier to assume. If `None`, the tier follows from the request's evidence about its code. A
+            request without evidence gets the default tier of a governed step, because no code is measured here.
         assume_missing_inputs: Whether to assume that inputs exist even if they have not been materialized. By default,
             the step is deferred until they exist.
 
@@ -179,9 +179,10 @@ def explain_step(
 
 
 def add_candidate_input_partitions(request: StepRequest) -> StepRequest:
-    """Return a copy of a step request that lists every input partition that an explanation might read.
+    """Return a copy of a step request that lists every input partition that the step might read.
 
-    An input without a partition could refer to any partition that the step writes.
+    An input that specifies no partition could have the same partitions as the step's outputs, so each of those
+    partitions is added as a candidate. The result is used to predict the decision on the step.
     """
     partitions = sorted({output.partition for output in request.outputs if output.partition})
     unpartitioned = [entry for entry in request.inputs if not entry.partition and not entry.sidecar]
@@ -216,11 +217,11 @@ def build_hypothetical_context(
     assumed_inputs: Mapping[str, GovernanceState | None],
     tier: int | None = None,
 ) -> tuple[EvaluationContext, ChosenDraft]:
-    """Build the evaluation context for a step without submitting it, and choose the execution mode it would use.
+    """Prepare the data for evaluating a step without submitting it, and choose the step's execution mode.
 
     Args:
-        assumed_inputs: Inputs to treat as materialized, as a mapping from fully qualified asset ID to governance state.
-            A value of `None` means the state that the policy assigns.
+        assumed_inputs: Inputs to treat as materialized. Maps each fully qualified asset ID to its governance state
+            (owners, classes, and restrictions), or to `None` to use the state that the policy assigns.
         tier: The trust tier to assume, as in `explain_step`.
 
     Raises:
@@ -324,9 +325,10 @@ def _build_assumed_input(core: CoalitionCore, asset: str, state: GovernanceState
 def list_counting_warnings(
     context: EvaluationContext, group: PartitionGroup, obligations: Sequence[Obligation]
 ) -> list[str]:
-    """Return warnings for obligations that count rows although an output seems to have a count or person ID column.
+    """Return warnings about minimum group size rules that may count rows when they should count people.
 
-    The columns checked are those in the intent and those that the policies list for the asset.
+    One row may not equal one person if the output seems to have a count column or a person ID column. This checks the
+    output's columns as listed in the intent and in the policies.
     """
     policy_columns = [
         column for rule in context.governance.list_asset_rules(group.asset) for column in rule.columns
@@ -436,8 +438,8 @@ def compute_reachability_limits(
 ) -> ReachabilityLimits:
     """Determine how unreachable members would change a step's predicted outcome.
 
-    The step is held if no quorum is reachable. An otherwise permitted step is deferred if an owner whose consent is
-    required is unreachable.
+    If too few members are reachable for a quorum, the outcome becomes `held` (waiting for votes). If the step would be
+    permitted but needs the consent of an unreachable owner, the outcome becomes `defer`.
     """
     epoch = core.record_set.epoch
     present = reachable & set(epoch.members)

@@ -61,9 +61,11 @@ def iter_open_export_warnings(core: CoalitionCore, request: StepRequest) -> Iter
 def block_ungoverned_exports(core: CoalitionCore, request: StepRequest) -> list[CodedReason]:
     """Return the causes that block an ungoverned step whose outputs look like exports but have no policy entry.
 
-    Each such output is also saved for the export review. Governed steps are skipped, because their permits block them
-    instead. Only a closed policy in the organization's single-member coalition, or in its only coalition, can block a
-    step.
+    Each such output is also saved so that a person can review whether it is an export. Governed steps are skipped,
+    because their permits already block such outputs.
+
+    A step is blocked only under a closed (deny-by-default) policy. If the node is in several coalitions, that policy
+    must belong to the coalition in which this organization is the only member.
     """
     present = core.coalitions.list_active_cores()
     closed_coalition = next(

@@ -1,8 +1,9 @@
 """Handles the follow-up intent that a step submits after it finds copies of classified columns in its outputs.
 
-A record's governance state must equal that of its permit, so adding a class requires another decision. The follow-up
-intent lists the copied columns and the same input versions as the original intent. If it is deferred, a rerun of the
-step resumes it.
+A copied column should have the same classes as its source. However, a version must be recorded with exactly the classes
+in its permit, so adding a class requires a new permit. The follow-up intent requests that permit. It lists the copied
+columns and the same input versions as the original intent. If the follow-up intent is deferred, rerunning the step
+resumes it.
 
 Spec: docs/spec/lineage.md section 6.1.
 """
@@ -29,9 +30,10 @@ from comity.node.intents.drafting.drafts import CoalitionStepRequest
 def register_second_intent(
     core: CoalitionCore, request: StepRequest, drafts: Sequence[CoalitionDraft]
 ) -> None:
-    """Check that follow-up drafts match the work of the original intent, and store their copied columns with it.
+    """Check that a step's follow-up intent covers the same work as its original intent.
 
-    A step submits a follow-up intent when it finds copies of classified columns in its outputs.
+    A step submits a follow-up intent when it finds copies of classified columns in its outputs. If the check passes,
+    the list of copied columns is stored with the original intent.
 
     Raises:
         `RequestRefusedError`: `not_found`, `permit_of_another_run`, `form_invalid`, or `input_without_lineage`.

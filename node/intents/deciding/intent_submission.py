@@ -56,9 +56,10 @@ RENEWAL_BATCH_MAX: Final = 64
 
 
 def renew_permit_if_lapsed(core: CoalitionCore, intent: bytes, context: StepMeasurement | None) -> None:
-    """Request a new vote if an intent's permit is no longer usable, and do the same for other intents in its run.
+    """Request a new vote if an intent's permit is no longer usable.
 
-    If the step's execution context has attestation hardware, the vote is requested later, when its evidence arrives.
+    Other unusable permits in the same run are renewed at the same time. If the step runs on attestation hardware,
+    nothing is requested now. The vote is requested when the hardware's evidence arrives.
     """
     if not has_device_evidence(core, context) and has_lapsed_permit(core, intent):
         for lapsed in (intent, *_find_lapsed_intents_in_run(core, intent)):
@@ -92,7 +93,7 @@ def submit_or_resume_intent(
 
     Args:
         resumed_intent: The intent to resume, as returned by `find_resumable_intent`, or `None` to submit the draft.
-        together_with: The step's intents in all of its coalitions, if there is more than one.
+        together_with: If several coalitions decide on the step, the ID of the step's intent in each of them.
     """
     intent_draft, linked = chosen.draft, [intent.hex() for intent in together_with]
     if resumed_intent is not None:
@@ -157,13 +158,16 @@ def find_resumable_intent(
 ) -> bytes | None:
     """Return the ID of an existing intent that a step should resume instead of submitting a new one, or `None`.
 
-    In order of preference, this is the intent of the unfinished work that the step continues, the step's own earlier
-    intent, or an identical open intent. Intents are identical if they have the same output versions, code,
-    configuration, and inputs. A permitted intent stays open until its output versions have been written.
+    The candidates, in order of preference, are:
 
-    A permit is valid for only one run, so an intent is skipped if another run has started work under it, or has
-    received it and is still running. An intent is also skipped if the step's ticket does not cover it, or if new code
-    reviews might permit more outputs.
+    1. The intent of unfinished work that the step continues.
+    2. An intent that this step submitted earlier.
+    3. An open intent with the same output versions, code, configuration, and inputs. A permitted intent stays open
+       until its output versions have been written.
+
+    A permit is valid for only one run. A candidate of the third kind is therefore skipped if another run has started
+    work under its permit, or if a run that is still active has received the permit. The candidate is also skipped if
+    the step's launch ticket does not cover it, or if new code reviews might permit more outputs.
     """
     open_intent = _find_unfinished_intent(core, intent_draft, request)
     if open_intent is not None:
@@ -205,10 +209,11 @@ def find_resumable_intent(
 def _could_new_reviews_permit_more(
     core: CoalitionCore, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit] | None
 ) -> bool:
-    """Check whether a new intent might be permitted more outputs because their code now has review records.
+    """Check whether resubmitting a partly permitted intent might get more of its outputs permitted.
 
-    A review may arrive in several records. The result is false for an intent that has an approval, because a new intent
-    would need another approval.
+    This is the case if the code of an unpermitted output now has a code review. One review may arrive as several
+    records, so an earlier vote may have seen only part of it. The result is false if a person has approved the intent,
+    because a resubmitted intent would need a new approval.
     """
     if permit is None or any(
         record.header.outcome == "approved" for record in core.record_set.list_by_subject(intent.id)
@@ -222,9 +227,10 @@ def _could_new_reviews_permit_more(
 
 
 def _has_covering_ticket(core: CoalitionCore, intent_draft: IntentDraft, other: AnyRecord) -> bool:
-    """Check whether a run's own launch ticket would authorize the same intent that another run has submitted.
+    """Check whether a run's own launch ticket authorizes an intent that another run has submitted.
 
-    Without this check, a copied or narrower ticket would grant as much as the ticket that was signed for the other run.
+    A run must pass this check to reuse the other run's intent. Otherwise, a run with a copied or narrower ticket would
+    gain all the permissions of the other run's ticket.
     """
     own, others = intent_draft.intent.header.subject, other.header.subject
     if own == others:
@@ -250,10 +256,11 @@ def _has_covering_ticket(core: CoalitionCore, intent_draft: IntentDraft, other: 
 def _find_unfinished_intent(
     core: CoalitionCore, intent_draft: IntentDraft, request: StepRequest
 ) -> bytes | None:
-    """Return the most recently started intent whose work a step continues, or `None` if that work is finished.
+    """Return the ID of the intent whose unfinished work a step continues, or `None` if there is none.
 
-    The intent must have the same code, credential, and purpose. If someone re-executes another person's run, the new
-    run therefore gets its own intent.
+    If several intents qualify, the most recently started one is returned. The intent must have the same code,
+    credential, and purpose as the step. Someone who re-executes another person's run uses a different credential, and
+    so gets a new intent.
     """
     if not request.goes_on:
         return None
@@ -285,15 +292,16 @@ def _compute_work_key(intent: Any) -> tuple[object, ...]:
 
 
 def _allow_run_to_start(core: CoalitionCore, intent: bytes, run: str) -> None:
-    """Record that a run was given an intent that another run submitted, so that it may start the intent's work."""
+    """Record that a run may start work under an intent, even though a different run submitted the intent."""
     if not can_run_start_intent(core, intent, run):
         core.store.save_run(RunRow(run[:RUN_ID_CHARS_MAX], intent, updated=core.clock.now()))
 
 
 def can_run_start_intent(core: CoalitionCore, intent: bytes, run: str) -> bool:
-    """Check whether a run may start an intent's work, because it submitted that intent or an identical request.
+    """Check whether a run may start work under an intent.
 
-    Knowing an intent's ID is not enough to take its permit from the run that is waiting for it.
+    The run must have submitted either that intent or an identical request. This stops a run that merely knows the
+    intent's ID from taking a permit that another run is waiting for.
     """
     intent_record = core.record_set.get(intent, Intent)
     if intent_record is not None and intent_record.body.run.run in ("", run[:RUN_ID_CHARS_MAX]):
@@ -309,7 +317,7 @@ def can_run_start_intent(core: CoalitionCore, intent: bytes, run: str) -> bool:
 def is_started_by_other_run(
     permit_records: Iterable[AnyRecord], permit: bytes, runs: Collection[str]
 ) -> bool:
-    """Check whether the records about a permit show that a run outside `runs` has started work under it."""
+    """Check whether work under a permit was started by any run other than those listed in `runs`."""
     starts = (r.body for r in permit_records if isinstance(r.body, Start))
     return any(start.permit == permit and start.run.run not in runs for start in starts)
 
@@ -323,10 +331,10 @@ def has_lapsed_permit(core: CoalitionCore, intent: bytes) -> bool:
 
 
 def _find_lapsed_intents_in_run(core: CoalitionCore, intent: bytes) -> list[bytes]:
-    """Return the other intents in the same run whose permits lapsed before their work started.
+    """Return the other intents in a run whose permits became unusable before work started under them.
 
-    When a run is late, all of its steps are late. Renewing their permits together means that each step finds a permit
-    ready.
+    When a run is delayed, all of its steps are delayed, so their permits tend to expire together. Renewing the permits
+    together means that later steps don't have to wait for a vote.
     """
     row = core.store.get_intent(intent)
     others = core.store.list_intents(run=row.run) if row is not None else []
@@ -344,7 +352,7 @@ def _find_lapsed_intents_in_run(core: CoalitionCore, intent: bytes) -> list[byte
 def has_work_started(core: CoalitionCore, intent: bytes) -> bool:
     """Check whether work has started under an intent's permit.
 
-    A new permit for the remaining work is requested only when it is needed.
+    If so, the permit is not renewed in advance. It is renewed only when the remaining work needs it.
     """
     tracked = core.requester.get_tracked_intent(intent)
     permit = tracked.permit if tracked is not None else None

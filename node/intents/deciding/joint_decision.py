@@ -79,7 +79,10 @@ class CoalitionDecision:
 
     @property
     def is_decision_imminent(self) -> bool:
-        """Whether this coalition's votes may arrive soon, because voting is under way or was only recently held up."""
+        """Whether this coalition's votes may arrive soon.
+
+        This is true while voting is under way, and for a short time after submission if a quorum is still missing.
+        """
         is_recent = self.core.clock.now() < self.tracked.intent.header.at + QUORUM_GRACE_S
         return self.tracked.status == "asking" or (self.tracked.status == "held" and is_recent)
 
@@ -91,7 +94,8 @@ def collect_output_keys(outputs: Iterable[PermittedOutput | PartitionReference])
 def combine_coalition_decisions(decisions: Sequence[CoalitionDecision], *, by_asset: bool) -> StepResponse:
     """Combine the coalitions' responses to a step into one response that allows only what all of them allow.
 
-    The result identifies the first intent, or the intent that is pending or was refused. It does not identify a permit.
+    The combined response has one intent ID and no permit ID. If the step is permitted, the ID is that of the first
+    coalition's intent. Otherwise, it is the ID of an intent that is pending or was refused.
     """
     responses = [part.response for part in decisions]
     permitted, waiting = _find_permitted_and_pending_outputs(decisions)
@@ -178,8 +182,11 @@ def _compute_joint_outcome(
 ) -> StepOutcome:
     """Compute a step's overall outcome from its permitted and pending outputs.
 
-    The step waits for pending outputs only if no output is permitted, its outputs must be written together, or votes
-    may arrive soon.
+    The step waits for its pending outputs only in these cases:
+
+    - No output is permitted yet.
+    - The step's outputs must be written together.
+    - More votes may arrive soon.
     """
     unsettled = {part.response.outcome for part in decisions} & PENDING_OUTCOMES
     is_indivisible = decisions[0].tracked.together
@@ -224,7 +231,10 @@ def _collect_decisive_causes(responses: Sequence[StepResponse], outcome: StepOut
 
 
 def _combine_member_votes(responses: Sequence[StepResponse]) -> dict[str, str]:
-    """Return each member's most restrictive vote across all coalitions. A missing vote ranks below all others."""
+    """Return each member's most restrictive vote across all coalitions.
+
+    A missing vote counts as more restrictive than any actual vote.
+    """
 
     def rank_vote(vote: str) -> int:
         return _VOTE_ORDER.index(vote) if vote in _VOTE_ORDER else -1
@@ -304,7 +314,11 @@ def _intersect_output_permissions(parts: Sequence[PermittedOutput]) -> Permitted
 def iter_narrowed_claims(
     decisions: Sequence[CoalitionDecision], outputs: Sequence[PermittedOutput]
 ) -> Iterator[tuple[CoalitionDecision, tuple[Claim, ...]]]:
-    """Yield each coalition whose permit allows more than the joint decision, with the claims it should have instead."""
+    """Yield each coalition whose permit allows more than the coalitions jointly allow, with narrower claims.
+
+    A claim is the part of a permit that says what is allowed for one group of output partitions. The yielded claims
+    should replace those in the coalition's permit.
+    """
     permitted = {(output.asset, output.partition): output for output in outputs}
     claimed = [
         (part, part.tracked.intent.body.classes, permit.body.claims)
@@ -337,10 +351,11 @@ def _narrow_claim(
     permitted: Mapping[OutputKey, PermittedOutput],
     obligations: Mapping[str, tuple[Obligation, ...]],
 ) -> Claim:
-    """Restrict a claim to the partitions and columns of the joint decision, and add all coalitions' obligations.
+    """Restrict one entry of a permit (a claim) to the partitions and columns that all coalitions allow.
 
-    A claim with no partition in the joint decision is returned unchanged, because `decisions.require_permitted`
-    prevents any of its work from starting.
+    The obligations of all coalitions are added to the claim. If none of the claim's partitions is allowed, the claim is
+    returned unchanged. This is safe because `decisions.require_permitted` prevents work on those partitions from
+    starting.
     """
     output_keys = {
         i: (group.asset, group.items[i].partition) for i in convert_ranges_to_indices(claim.extent.items)

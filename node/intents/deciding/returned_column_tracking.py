@@ -43,7 +43,8 @@ OWN_WRITES_MAX: Final = 32
 def record_returned_columns(core: CoalitionCore, request: ReturnedColumns) -> ReturnedColumns:
     """Store the columns that a step returned for an asset that is or may be an export, replacing the previous list.
 
-    Each column retains the profile that was computed from the most rows.
+    A column may come with a profile, which summarizes its values. If a profile is already stored for the column, the
+    one that was computed from more rows is retained.
 
     Raises:
         `RequestRefusedError`: `form_invalid` if the asset name is invalid.
@@ -95,7 +96,10 @@ def _save_returned_columns(core: CoalitionCore, returned_columns: ReturnedColumn
 
 
 def record_downstream_readers(core: CoalitionCore, request: StepRequest) -> None:
-    """Store which of a step's assets have downstream readers, so that recording a version needs no search."""
+    """Store, for each input and output of a step, whether any downstream step reads that asset.
+
+    The node can then look up the answer when it records a new version, instead of searching for readers.
+    """
     if not request.outputs or not any(map(has_closed_policy, core.coalitions.list_active_cores())):
         return
     outputs = {output.asset: output.has_reader for output in request.outputs}

@@ -74,9 +74,13 @@ def sign_attestation(
 def replace_evidence(
     core: CoalitionCore, intent: bytes, evidence: SignedRecord, *, lapsed: bool = False
 ) -> None:
-    """Attach new attestation evidence to an intent, and request a new vote if the execution context has changed.
+    """Attach new attestation evidence to an intent, and request a new vote if necessary.
 
-    A new vote is also requested if the permit has lapsed or is bound to another process's key.
+    A new vote is requested in any of these cases:
+
+    - The evidence describes a different execution context (the code and machine) than before.
+    - The permit is no longer usable (`lapsed`).
+    - The permit is bound to the key of a different process.
     """
     tracked = core.requester.get_tracked_intent(intent)
     if tracked is None:

@@ -170,6 +170,7 @@ def split_audit_mode_request(
 ) -> Mapping[CoalitionCore, StepRequest]:
     """Split a step in audit mode into the request that each coalition would evaluate.
 
-    If no coalition would evaluate the step, the whole request is assigned to `core`, which records that fact.
+    If no coalition would evaluate the step, the whole request is assigned to the caller's coalition (`core`). That
+    coalition then records that the step would not have been evaluated.
     """
     return split_step_request(list(core.coalitions), request, defaults) or {core: request}

@@ -53,15 +53,18 @@ def add_column_annotations(
     assumed_inputs: Sequence[VerifiedInput] = (),
     copies: Sequence[ColumnCopy] = (),
 ) -> tuple[PartitionGroup, ...]:
-    """Return an intent's partition groups, annotated with the classes and source columns of each output column.
+    """Annotate each output column in an intent with its classes and the input columns it is derived from.
 
-    Sources that have no class are omitted, so the intent of a large dbt project stays small and names few columns. No
-    annotations are added before the third edition of the protocol, whose records are the first to support them.
+    Input columns that have no class are omitted, so the intent of a large dbt project stays small and names few
+    columns. Nothing is added if the coalition uses a protocol version below 3, whose records can't contain annotations.
 
     Args:
         outputs: The step's outputs, keyed by fully qualified asset ID.
-        assumed_inputs: Inputs to treat as materialized, in addition to the inputs of the partition groups.
-        copies: The detected column copies, as returned by `get_applicable_column_copies`.
+        assumed_inputs: Inputs to treat as materialized, in addition to those that the intent lists.
+        copies: The output columns found to be copies of input columns, as returned by `get_applicable_column_copies`.
+
+    Returns:
+        The intent's groups of output partitions, with the annotations added.
 
     Raises:
         `RequestRefusedError`: `form_invalid` if an annotation contains an invalid class name.
@@ -160,7 +163,10 @@ def _iter_input_column_names(
     group: PartitionGroup,
     earlier_groups: Sequence[PartitionGroup],
 ) -> Iterator[str]:
-    """Yield the possible column names of an output's inputs, including inputs of its parents in the same intent."""
+    """Yield the column names that an output's inputs may have.
+
+    If the output is derived from other outputs of the same intent, the inputs of those outputs are included too.
+    """
     visited, pending = set[int](), [group]
     while pending:
         output = pending.pop()
@@ -186,7 +192,10 @@ def _add_classes_from_retained_rows(
     group: PartitionGroup,
     annotation_specs: Iterable[ColumnAnnotationSpec],
 ) -> list[ColumnAnnotationSpec]:
-    """Add to an output's column annotations the classes from earlier versions whose rows may remain in the table."""
+    """Add the column classes of a table's earlier versions to the column annotations of its new version.
+
+    Rows from the earlier versions may remain in the table, so their classes still apply.
+    """
     versions = {item.previous for item in group.items if item.previous is not None}
     if group.items[0].partition:
         # All partitions are stored in the same table.

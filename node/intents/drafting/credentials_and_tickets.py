@@ -62,8 +62,9 @@ def get_coalition_defaults(core: CoalitionCore, defaults: StepDefaults) -> StepD
 def predict_environment(core: CoalitionCore, credential: str, ticket: str) -> str:
     """Predict the environment in which a step with this credential or launch ticket will run.
 
-    The actual environment can differ if the step uses a lower-impact execution mode. A malformed credential or ticket
-    is refused later, when the intent is drafted, so this function assumes the default environment in that case.
+    The actual environment can differ if the step runs in a limited execution mode, such as a dry run. If the credential
+    or ticket is malformed, the default environment is returned. The error is reported later, when the intent is
+    drafted.
     """
     if credential.startswith(PREVIEW_PREFIX):
         return credential
@@ -190,9 +191,10 @@ def resolve_step_credential(
 
 
 def _find_counterpart_credential(core: CoalitionCore, credential: bytes) -> bytes:
-    """Map a credential from another coalition to one in this coalition with the same subject, key, and environment.
+    """Map a credential from another coalition to one in this coalition with the same holder, key, and environment.
 
-    The automation credential is never used as a substitute, because it may allow more than the holder is allowed to do.
+    If there is no match, the node's default credential for automated jobs is not used instead, because it may grant
+    more than the holder is allowed to do.
     """
     source_core = core.coalitions.find_core_with_record(credential, core)
     original = source_core.record_set.get(credential, Credential) if source_core is not core else None

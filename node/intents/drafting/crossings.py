@@ -1,8 +1,11 @@
-"""Describes a step's cross-coalition inputs, and refuses transfers that lack owner consent or required sealing.
+"""Prepares the inputs that a step carries from one coalition into another.
 
-This module builds the part of a step's request that each deciding coalition sees, so everything that a coalition learns
-about the others originates here. If a coalition has no record of a version, it receives only the version's governance
-state, and not its name, content, or lineage.
+Such a transfer is refused if an owner hasn't consented, or if the data would lose required encryption.
+
+Each coalition that decides on a step sees only its own part of the step's request. This module builds those parts, so
+it controls everything that one coalition learns about the others. If a coalition has no record of an input version, the
+coalition learns only the version's governance state (owners, classes, and restrictions). It doesn't learn the version's
+name, content, or lineage.
 
 Spec: docs/spec/crossing.md section 2.
 """
@@ -88,10 +91,13 @@ ROUNDS_MAX: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class _VersionBatch:
-    """Versions of one asset that are identical in everything that is disclosed to another coalition.
+    """Versions of one asset that look identical to a coalition that receives them as inputs.
 
-    Column classes are stored in `columns` and not in `state`. If the versions come from a recognized coalition,
-    `versions` contains the IDs of their records there.
+    Attributes:
+        state: The versions' owners, data classes, and restrictions. Column classes are not stored here.
+        columns: The column classes, as a mapping from class name to hashed column names.
+        versions: The versions' record IDs in the source coalition. Set only if the receiving coalition accepts vouchers
+            from that coalition.
     """
 
     slots: tuple[VersionSlot, ...]
@@ -215,7 +221,11 @@ class _CrossingPlanner:
         return self._inputs[core, asset]
 
     def _require_valid_input(self, version: InputVersion, output: str) -> None:
-        """Validate an input version in each coalition that has its record but does not evaluate `output` itself."""
+        """Validate an input version in the coalitions that won't check it during their own vote.
+
+        These are the coalitions that have a record of the input, but don't decide on the step's output asset
+        (`output`).
+        """
         _, asset, partition, _ = version.slot
         target = self._step.outputs[output]
         for core in version.records.keys() - target.deciders:
@@ -229,9 +239,10 @@ class _CrossingPlanner:
     def update_predicted_outputs(
         self, requests: Mapping[CoalitionCore, CoalitionStepRequest], defaults: StepDefaults
     ) -> bool:
-        """Predict the state of each output that feeds into another coalition, and return whether any state changed.
+        """Predict the owners, classes, and restrictions of outputs that become inputs in another coalition.
 
-        Each output is evaluated in the same way as its deciding coalitions will evaluate it.
+        The prediction uses the same evaluation as the coalitions that will vote on each output. Return whether any
+        prediction changed since the previous call.
         """
         outputs = self._step.outputs
         edges = ((child, parent) for child in outputs.values() for parent in child.parents)
@@ -279,9 +290,11 @@ def _merge_equivalent_batches(equivalent: list[_VersionBatch]) -> Iterator[_Vers
 def _build_version_batch(
     version: InputVersion, target_core: CoalitionCore, recognized: Sequence[CoalitionCore]
 ) -> _VersionBatch:
-    """Build a single-version batch that merges a version's governance state from every coalition that has its record.
+    """Describe one input version for a coalition that has no record of it, as a batch of size one.
 
-    The first recognized coalition that has the version is chosen to provide the voucher.
+    The description merges the version's owners, classes, and restrictions from every coalition that has a record of it.
+    `recognized` lists the coalitions whose vouchers are accepted. The first of them that has the version is chosen to
+    provide the voucher.
     """
     batches: list[_VersionBatch] = []
     source_core, vouched = next((core for core in recognized if core in version.records), None), None
@@ -332,9 +345,9 @@ def _create_voucher_checker(core: CoalitionCore) -> VoucherChecker:
 def _iter_vouchable_entries(
     core: CoalitionCore, asset: str, purpose: str, data: Iterable[_VersionBatch]
 ) -> Iterator[bytes]:
-    """Yield the voucher entries for the cross-coalition inputs that this node would endorse.
+    """Yield a voucher entry (a hash) for each input from another coalition that this node would vouch for.
 
-    For the remaining inputs, the reason for the objection is stored in the core.
+    If the node objects to an input, it yields no entry and stores the reason in `core.voucher_state`.
     """
     for batch in data:
         for source_core in core.coalitions.list_other_cores(core):
@@ -382,7 +395,7 @@ def _predict_output_states(
 
 
 def _group_column_keys_by_class(classified: ColumnsByLabel) -> dict[str, frozenset[bytes]]:
-    """Group column keys by class name, discarding the asset in which each class was assigned."""
+    """Group hashed column names by class name, regardless of the asset in which each class was assigned."""
     by_class: dict[str, frozenset[bytes]] = {}
     for (name, _), keys in classified.items():
         by_class[name] = by_class.get(name, frozenset[bytes]()) | keys
@@ -419,8 +432,8 @@ def _merge_across_coalitions(parts: Sequence[_VersionBatch]) -> _VersionBatch:
 def _compute_origin_id(core: CoalitionCore, data: _VersionBatch) -> bytes:
     """Compute the opaque ID by which a coalition refers to a batch of versions from another coalition.
 
-    Without this node's secret or the versions' record IDs, nobody can confirm a guess about which versions it refers
-    to.
+    To confirm a guess about which versions are behind the ID, someone would need this node's secret or the versions'
+    record IDs.
     """
     if data.vouched is not None:
         return compute_origin_digest(core.coalition, data.versions)
@@ -538,9 +551,10 @@ def _require_output_sealed(core: CoalitionCore, asset: str, data: Sequence[_Vers
 def _require_vouched_consent(
     core: CoalitionCore, owner: str, to: Destination, data: Sequence[_VersionBatch]
 ) -> None:
-    """Check that vouchers from a recognized coalition show that its data owners consent to an onward transfer.
+    """Check that the owners of data received from another coalition consent to transferring it again.
 
-    `owner` is the placeholder owner that represents the members of that coalition.
+    The source coalition's vouchers must show this consent. `owner` is the placeholder name that stands for all members
+    of the source coalition in a version's list of owners.
     """
     for batch in data:
         if owner not in batch.state.owners or is_placeholder_owner(owner, core.coalition):

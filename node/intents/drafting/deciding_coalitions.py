@@ -1,7 +1,9 @@
 """Determines which coalitions decide on each output of a step, for a node that belongs to several.
 
-A coalition decides on an output if its policy covers the output or anything that the output is derived from. It also
-decides if one of its other members owns some of that data, regardless of which assets the data has flowed into.
+A coalition decides on an output in either of these cases:
+
+- The coalition's policy covers the output, or anything that the output is derived from.
+- A partner in the coalition owns some of the output's data, no matter which assets the data has passed through.
 
 Spec: docs/spec/crossing.md section 1.
 """
@@ -49,11 +51,13 @@ class InputVersion:
         }
 
     def map_owners_to_coalitions(self) -> dict[str, list[CoalitionCore]]:
-        """Map each of the version's other owners to the coalitions in which that owner's consent is requested.
+        """Map each partner that owns data in this version to the coalitions in which its consent is requested.
 
-        Consent is requested where the owner is a member, and only the records there show whether it has waived its
-        right to consent. An owner that is in none of these coalitions has agreed to transfer its data into one, and
-        that coalition decides on its behalf.
+        Only coalitions that have a record of the version are considered. An owner is asked in those that it belongs to,
+        and only their records show whether the owner has waived its right to consent.
+
+        An owner may belong to none of them, because it agreed to transfer its data out of its own coalition. The
+        coalition that received the data then decides on the owner's behalf.
         """
         states, coalitions_by_owner = self.get_governance_states(), dict[str, list[CoalitionCore]]()
         for owner in sorted(
@@ -73,9 +77,10 @@ class InputVersion:
 
 
 def _is_represented_by_placeholder(owner: str, states: Mapping[CoalitionCore, GovernanceState]) -> bool:
-    """Check whether coalitions with partners list an owner only through the placeholder for the owner's coalition.
+    """Check whether a placeholder stands in for an owner in the coalitions that have partners.
 
-    In that case, only the organization's single-member coalition lists the owner by name.
+    A placeholder is a name in a version's list of owners that represents the owner's whole coalition. If the result is
+    true, the owner's real name appears only in this organization's single-member coalition.
     """
     shared_owners = {
         name for core, state in states.items() if not core.is_sole_member for name in state.owners
@@ -91,7 +96,10 @@ def _iter_other_owners(core: CoalitionCore, state: GovernanceState) -> Iterator[
 
 
 def _follow_successors(core: CoalitionCore, owner: str) -> CoalitionCore:
-    """Return the latest successor of a coalition that `owner` also joined, or the coalition itself if there is none."""
+    """Follow the chain of coalitions that replaced a coalition, and return the last one that `owner` joined.
+
+    If the member `owner` joined no replacement, the original coalition is returned.
+    """
     successor = core.coalitions.find_successor(core)
     return (
         _follow_successors(successor, owner)
@@ -264,12 +272,13 @@ def _find_governing_coalitions(
 def _find_owner_coalitions(
     versions: Iterable[InputVersion], alliances: Sequence[CoalitionCore]
 ) -> set[CoalitionCore]:
-    """Return the coalitions in which the other owners of the given versions must consent.
+    """Return the coalitions in which partners must consent because they own data in the given versions.
 
     Args:
-        alliances: The coalitions that govern all of the step's outputs. In these, a carrier reads its vouched versions
-            like any other member. Otherwise, it could combine them only if the data of all regions were transferred
-            into its own region.
+        alliances: The coalitions that govern all of the step's outputs. Suppose that this node carried a version into
+            such an alliance with a voucher. The node then reads that version like any other alliance member, without
+            asking the source coalition (region) again. Without this exemption, the node could combine data from several
+            regions only if all of that data were first transferred into its own region.
     """
     owner_coalitions: set[CoalitionCore] = set()
     for version in versions:
@@ -294,9 +303,9 @@ def _find_owner_coalitions(
 
 
 def _is_released_to_alliance(version: InputVersion, region: CoalitionCore, alliance: CoalitionCore) -> bool:
-    """Check whether a source coalition (region) allows every member of an alliance to have a version.
+    """Check whether a source coalition (region) allows every member of an alliance to receive a version.
 
-    If it does not, the region's release rules must also apply to anything derived from the version.
+    If some member may not receive the version, the region's release rules must also apply to anything derived from it.
     """
     record, governance, now = version.records[region], require_governance(region), region.clock.now()
     return not any(bundle.policy.releases for bundle in governance.policies) or all(

@@ -87,14 +87,16 @@ allowlist.
 
 @dataclass(frozen=True, slots=True)
 class CoalitionStepRequest(StepRequest):
-    """The part of a step's request that one coalition sees: the outputs it decides on and the inputs it has records of.
+    """The part of a step's request that one coalition sees.
 
+    It contains the outputs that the coalition decides on and the inputs that the coalition has records of.
     `build_coalition_requests` builds these requests.
 
     Attributes:
         crossings: For each output, the inputs that only other coalitions have records of.
-        crossed: The versions behind the origin ID of each cross-coalition input. Only this node knows them.
-        vouchable: The voucher entries of the cross-coalition inputs that this node would endorse itself.
+        crossed: Maps the opaque ID of each input in `crossings` to the actual versions. Only this node knows the
+            mapping.
+        vouchable: The voucher entries (hashes) of the inputs in `crossings` that this node would vouch for.
         is_whole: Whether this request includes all of the step's outputs.
         way: The execution mode that another coalition chose for the step, or `None` if this coalition chooses.
         purpose_known: Whether a policy in another coalition defines the step's purpose.
@@ -196,9 +198,11 @@ def resolve_input_versions(
 ) -> tuple[set[bytes], list[tuple[str, str]]]:
     """Find the latest committed version of each `(asset, partition)` input that is visible in an environment.
 
-    A step may read several partitions of an asset, some of which were never materialized. Those don't count as missing,
-    because there is nothing to read. If they do contain data without lineage, that data is refused when it is read. A
-    version with columns that the current policy withholds counts as missing until it is rematerialized.
+    Two special cases determine whether an input is reported as missing:
+
+    - A partition that was never materialized is not missing if the step reads another partition of the asset that
+      exists. If the partition turns out to contain unrecorded data, reading that data is refused.
+    - A version is missing if it contains columns that the current policy withholds. It must be rematerialized.
 
     Args:
         output_columns: The columns that the step writes, as returned by `collect_output_columns`.
@@ -329,7 +333,7 @@ def _compute_dedup_keys(
     purpose: str,
     way: ExecutionMode,
 ) -> tuple[bytes, bytes]:
-    """Return an intent's deduplication key and its legacy deduplication key."""
+    """Return two hashes that identify intents for the same work: the current one and the one used by 0.1.0."""
     digests = [sha256(encode(group)) for group in partition_groups]
 
     def compute_dedup_key(digest: bytes) -> bytes:
@@ -596,10 +600,10 @@ def _require_input_versions(core: CoalitionCore, request: StepRequest, realm: st
 
 
 def _get_second_intent_inputs(core: CoalitionCore, follows: str, newest: set[bytes]) -> set[bytes]:
-    """Return the input versions for a follow-up intent, which must match what the step has already read.
+    """Return the input versions for a step's follow-up intent, which must match what the step has already read.
 
-    These are the inputs of the earlier intent `follows`, plus the versions in `newest` that were written under that
-    intent.
+    The result contains the inputs of the step's original intent, whose ID is `follows`. It also contains those of the
+    latest input versions (`newest`) that the step itself wrote under the original intent.
     """
     first = core.record_set.get(
         dict(list_linked_intents(core, parse_hex_id(follows, "follows"))).get(core), Intent

@@ -173,7 +173,8 @@ def _draft_in_each_mode(
 ) -> tuple[dict[ExecutionMode, IntentDraft], dict[ExecutionMode, ExecutionModePrediction]]:
     """Draft an intent in each execution mode, and report separately the modes in which an input is missing.
 
-    A version that was written in isolation under one mode is available as an input only in that mode.
+    An input can be missing in only some modes, because a version that was written in isolation is visible only in the
+    mode that wrote it.
 
     Raises:
         `RequestRefusedError`: if an input is missing in every mode, or for any other error from `draft_intent`.

@@ -130,9 +130,10 @@ def find_filter_list_version(core: CoalitionCore, intent: bytes, name: str) -> C
 
 
 def require_withdrawal_period_support(core: CoalitionCore) -> None:
-    """Refuse data that is subject to a withdrawal period if the coalition does not support such periods.
+    """Raise an error if a coalition's protocol version is too old to enforce withdrawal periods.
 
-    That coalition's voters would accept anything derived from the data indefinitely.
+    A withdrawal period limits how long data stays usable after a person in it withdraws consent. A coalition that can't
+    enforce the limit would accept derived data indefinitely.
 
     Raises:
         `RequestRefusedError`: `crossing_not_possible`.

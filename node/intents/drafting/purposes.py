@@ -24,10 +24,11 @@ def resolve_purpose(core: CoalitionCore, requested: str) -> str:
 
 
 def resolve_common_purpose(cores: Sequence[CoalitionCore], requested: str, default: str) -> tuple[str, bool]:
-    """Return the purpose that a step uses in all of its deciding coalitions, and whether any policy defines it.
+    """Return the one purpose that a step uses in all of its coalitions, and whether any policy defines it.
 
-    The node's default purpose is meant for its own work, so it is overridden by the only purpose of a coalition that
-    doesn't recognize the default.
+    A step that requests no purpose normally gets the node's default. However, the default is meant for the
+    organization's own work, so the step's first coalition may not recognize it. In that case, if a coalition defines
+    exactly one purpose, that purpose is used instead.
     """
     known = [_list_policy_purposes(core) for core in cores]
     sole_purposes = (next(iter(names)) for names in known if len(names) == 1)

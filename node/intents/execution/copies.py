@@ -1,7 +1,8 @@
-"""Authorizes and records copies for partners, lists versions that stores must retain, and tracks wildcard copies.
+"""Authorizes and records copies of versions for partners, and lists the versions that stores must retain.
 
-For each asset that is published only through a wildcard, the node stores a file in its directory until the asset is
-published by name. `comity node doctor` reads these files in `node/maintenance/doctor_node_dir.py`.
+The module also tracks assets that are published to partners only because they match a wildcard pattern. The node keeps
+a marker file for each such asset, until the asset is published by name. `comity node doctor` reads the marker files
+(see `node/maintenance/doctor_node_dir.py`).
 """
 
 from __future__ import annotations
@@ -70,10 +71,14 @@ def authorize_copy(
 ) -> ReleaseResponse:
     """Decide whether a member, or all other members, may now receive a copy of one of this organization's versions.
 
-    The version must be valid under the current rules, the policy must release it, and its approvers and owners must
-    agree (see `access_checks/condition_table.py`). Otherwise, the response is negative and lists the causes. An allowed
-    copy is recorded only if `release_request.copying` is set. With `through_node`, the record states that the member
-    downloads the copy from this node.
+    The version must be valid under the current rules, the policy must allow the release, and the version's approvers
+    and owners must agree (see `access_checks/condition_table.py`). Otherwise, the response denies the copy and lists
+    the causes.
+
+    Args:
+        release_request: The recipient, and whether the copy is about to be made (`copying`). An allowed copy is
+            recorded only if `copying` is set.
+        through_node: Whether to record that the recipient downloads the copy from this node.
 
     Raises:
         `RequestRefusedError`: `not_found` if this organization has no such version, `form_invalid` if the recipient is
@@ -125,9 +130,10 @@ def authorize_copy(
 
 
 def _allow_copy(grant: AccessGrant[Literal["copy"]], *, copying: bool, through_node: bool) -> ReleaseResponse:
-    """Build the response that allows a copy of a version.
+    """Build the response that allows a partner to receive a copy of a version.
 
-    If the copy is about to be made, its record is stored first, and the response includes its sidecar.
+    If the copy is about to be made (`copying`), a record of the copy is stored first. The response then includes the
+    sidecar, which is the file of signed records that accompanies the data.
     """
     request = grant.request
     (requested,), receiver = request.versions, request.receiver
@@ -159,11 +165,14 @@ def _allow_copy(grant: AccessGrant[Literal["copy"]], *, copying: bool, through_n
 def _refuse_copy(
     request: AccessRequest[Literal["copy"]], unmet: Sequence[UnmetCondition], *, copying: bool
 ) -> ReleaseResponse:
-    """Build the response that denies a copy, with the causes and the ID of any earlier release.
+    """Build the response that denies a partner a copy of a version.
 
-    If `copying` is set, the node remembers the blocked recipient in memory. If the version needs per-version approval,
-    the node also signs a record, once per recipient, that the version is awaiting approval. If the version can never be
-    exported, that is the only cause reported.
+    The response has the causes, and the record ID of any earlier copy. If the version can never be exported, that is
+    the only cause reported.
+
+    `copying` means that the caller was about to make the copy. In that case, the node notes the blocked recipient in
+    memory. If the version needs its own approval, the node also signs an "awaiting approval" record, once per
+    recipient.
     """
     ((core, version),) = request.versions
     records = [
@@ -179,10 +188,11 @@ def _refuse_copy(
 
 
 def _record_awaiting_approval(request: AccessRequest[Literal["copy"]]) -> None:
-    """Publish a record stating that a version is waiting in its store for per-version approval.
+    """Publish a record stating that a version needs its own approval before a partner may receive it.
 
-    The record is written in the coalitions that require the approval, and in the recipient's coalition, which may not
-    use `each_version` itself. The record lets the recipient's steps continue to read the last copy.
+    The record lets the partner's steps keep reading the previous copy in the meantime. It is written in each coalition
+    that requires the approval (`each_version`). It is also written in the partner's coalition, even if that coalition
+    has no such requirement.
     """
     receiver = request.receiver
     for result in request.results:
@@ -204,7 +214,7 @@ def _record_awaiting_approval(request: AccessRequest[Literal["copy"]]) -> None:
 
 
 def iter_versions_to_retain(core: CoalitionCore) -> Iterator[list[RetainedVersions] | None]:
-    """Compute the versions that stores must retain for each partition that is subject to per-version approval.
+    """List the versions that stores must retain, for partitions whose versions each need approval for export.
 
     This generator yields `None` after each partition so that other tasks can run, and yields the complete list last.
     """
@@ -226,10 +236,13 @@ def iter_versions_to_retain(core: CoalitionCore) -> Iterator[list[RetainedVersio
 
 
 def _find_versions_to_retain(core: CoalitionCore, asset: str, partition: str, realm: str) -> RetainedVersions:
-    """Return the digests of the versions of a partition that its store must retain, and the approved copies.
+    """Find which versions of a partition its store must retain, when each version needs approval for export.
 
-    This applies to versions that need per-version approval before export. Each recipient's last copy is retained, as
-    are newer versions that may still be exported. Out-of-date versions are never retained.
+    The store must retain the last version that each recipient received, and any newer versions that may still be
+    exported. Versions that a consent withdrawal has made out of date are never retained.
+
+    Returns:
+        The digests of the versions to retain, and which versions are approved for which recipients.
     """
     results = [
         result
@@ -256,10 +269,11 @@ def _find_versions_to_retain(core: CoalitionCore, asset: str, partition: str, re
 def refuse_if_version_approval_required(
     core: CoalitionCore, intent: Intent, permit: Permit, asset: str, partition: str
 ) -> None:
-    """Refuse an output with `store_without_copies` if partners may receive it only after per-version approval.
+    """Refuse an output if each of its versions needs an approval before partners may receive it.
 
-    Call this only for a store in which Comity cannot hold a version back for approval. Adoptions are exempt because
-    they only record existing data, and query extracts are exempt because they are not tables in a store.
+    Call this only if the output's store can't keep a new version from partners until it is approved. The refusal code
+    is `store_without_copies`. Adopted data is exempt because it already exists, and query extracts are exempt because
+    they are not tables in a store.
     """
     if get_extract_source(asset) or (intent.run.orchestrator, intent.run.step) == ADOPTION:
         return
@@ -286,10 +300,10 @@ def refuse_if_version_approval_required(
 def update_wildcard_copy(
     core: CoalitionCore, home: NodeDirectory, version_id: bytes, request: PublicationRequest
 ) -> GovernanceSummary:
-    """Store or remove the marker showing that an asset was published through a wildcard.
+    """Store or remove the marker file showing that an asset was published only by matching a wildcard pattern.
 
     Returns:
-        The governance state of the published version.
+        A summary of the published version's governance state, such as its owners and classes.
 
     Raises:
         `RequestRefusedError`: `not_found` if this organization has no such version.

@@ -1,6 +1,7 @@
-"""Checks the pseudonym keys of a step's inputs, and refuses queries that could unmask people or bypass a filter list.
+"""Determines which values in a permitted step's inputs are already masked or pseudonymized.
 
-For each output of a permitted step, it reports how the values in the output's inputs were already masked.
+The result is reported separately for each output of the step. The module also checks which keys produced the inputs'
+pseudonyms, and refuses queries that could unmask people or bypass a filter list.
 
 Spec: docs/spec/execution.md section 12.2.
 """
@@ -66,7 +67,8 @@ from comity.protocol.serialization.verified import VerifiedRecord
 def get_key_environment(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
     """Return the environment whose pseudonymization keys a step receives.
 
-    A step whose results are isolated by its execution mode, such as a dry run, uses its credential's environment.
+    This is normally the environment in which the step runs. In an isolated execution mode, such as a dry run, it is the
+    environment that the step's credential was issued for.
     """
     credential = (
         core.record_set.get(intent.body.credential, Credential)
@@ -81,7 +83,7 @@ class InputMaskingAnalyzer:
 
     Args:
         core: The coalition that has the record of `intent`.
-        get_key_id: Returns the hex ID of the step's key of a given kind, or an empty string if the node has no such key.
+        get_key_id: Returns the hex ID of the step's key of a given kind, or an empty string if there is no such key.
     """
 
     def __init__(
@@ -135,10 +137,13 @@ class InputMaskingAnalyzer:
         return not_empty, list(filter(None, warnings))
 
     def _analyze_table_inputs(self, asset: str) -> tuple[UpstreamMasking, str]:
-        """Return the masking already applied to a table's inputs, and a warning if their pseudonyms may not join.
+        """Return the masking already applied to an output table's inputs, and a warning if joins on them may fail.
 
-        The step is refused if pseudonyms that should share a key do not. Pseudonyms for different purposes, or a mix of
-        this organization's own key and a shared key, cause at most a warning.
+        Pseudonyms match in a join only if the same key produced them. The step is refused if two inputs should have
+        used the same key but didn't. These differences cause at most a warning:
+
+        - The inputs were pseudonymized for different purposes.
+        - One input used this organization's own key, and another used a shared key.
         """
         inputs = self._trace_inputs(asset)
         input_replacements, unmasked_columns = (
@@ -188,7 +193,7 @@ class InputMaskingAnalyzer:
         return self._inputs[asset]
 
     def _build_planned_input(self, asset: str) -> TracedInput:
-        """Describe another output of the same step as the input that it becomes after its permit is applied."""
+        """Describe an output that its own step also reads, as it will be after the permit's masking is applied."""
         name, columns = format_local_asset_name(self._core, asset), self._outputs[asset].columns
         names = columns or {column for table in self._trace_inputs(asset) for column in table.columns}
         output_obligations = list(expand_class_obligations(self._obligations.get(asset, ()), sorted(names)))
@@ -205,9 +210,10 @@ class InputMaskingAnalyzer:
         )
 
     def _map_filter_lists_read(self, asset: str) -> dict[str, str]:
-        """Return the filter lists that an output reads, as a mapping from versioned to unversioned list keys.
+        """Return the filter lists that apply to an output, identified both with and without their version numbers.
 
-        The keys come from `format_list_filter`, with and without the list's generation.
+        Each dictionary value is a list's label from `format_list_filter`. Its dictionary key is the same label followed
+        by the version number that the step reads.
         """
         if asset not in self._obligations:
             return {}
@@ -221,9 +227,10 @@ class InputMaskingAnalyzer:
         return {name: name.rpartition(" ")[0] for name, _ in read}
 
     def _collect_input_replacements(self, asset: str, inputs: Iterable[TracedInput]) -> list[MaskedColumn]:
-        """Return the value replacements already applied to the given inputs, each compared with the step's own keys.
+        """Return the masked columns of the given inputs, noting whether any pseudonyms match the step's own keys.
 
-        Each replacement retains only the filter lists that `asset` also reads.
+        Each masked column records the filter lists that were applied to it. Only the lists that also apply to the
+        output `asset` are kept.
         """
         lists = self._map_filter_lists_read(asset)
         narrowed = (
@@ -238,11 +245,15 @@ class InputMaskingAnalyzer:
         )
 
     def _check_pseudonyms_against_step(self, replaced: MaskedColumn, *, is_extract: bool) -> MaskedColumn:
-        """Annotate an input's pseudonyms with whether they satisfy the step's obligation, and how to regenerate them.
+        """Compare an input's pseudonyms with those that the step would produce, and annotate them with the result.
 
-        Pseudonyms satisfy the obligation (`stays`) if they were made with the step's key. An extract also accepts a
-        partner's pseudonyms for the same purpose and environment, unless they are pseudonyms of pseudonyms (`over`).
-        This organization's own pseudonyms are stale if only the key has changed.
+        The annotations include:
+
+        - `stays`: Whether the pseudonyms already satisfy the step's obligation. They do if the step's key produced
+          them. An agent's extract also accepts a partner's pseudonyms for the same purpose and environment, unless the
+          values were pseudonymized twice.
+        - `cure`: Advice on how to regenerate the pseudonyms.
+        - `is_stale`: Whether this organization produced the pseudonyms, and only the key has changed since.
         """
         step = self._step_replacement
         if replaced.code != PSEUDONYM:
@@ -264,12 +275,13 @@ class InputMaskingAnalyzer:
         )
 
     def _analyze_extract_source(self, asset: str) -> UpstreamMasking:
-        """Return the masking and row filters already applied to the table from which a query's extract is taken.
+        """Return the masking and row filters already applied to a table that an agent wants to query.
 
         Raises:
-            `RequestRefusedError`: `table_unusable` if values chosen by an agent were pseudonymized or looked up in a
-                filter list, if an agent's list filters pseudonyms, or if the table was filtered with an older list and
-                the latest list cannot be applied.
+            `RequestRefusedError`: `table_unusable` in three cases. First, an agent chose values in the table's lineage
+                that were then pseudonymized or looked up in a filter list. Second, the table's pseudonyms are filtered
+                by a list that an agent wrote. Third, the table was filtered with an older version of a list, and the
+                latest version can't be applied to it.
         """
         source = get_extract_source(asset)
         versions = [
@@ -299,14 +311,14 @@ class InputMaskingAnalyzer:
     def _iter_applied_row_filters(
         self, asset: str, versions: Sequence[CoalitionVersion]
     ) -> Iterator[tuple[str, str]]:
-        """Yield the row filters that were already applied to all versions and that cannot be applied again.
+        """Yield the row filters that a query must skip because they were already applied and can't be repeated.
 
-        A row filter is a filter list or a flag column. It cannot be applied again if its column has no real values left
-        to test.
+        A row filter removes rows based on a filter list or a flag column. It can't be repeated once the column that it
+        tests has been masked or dropped. A filter is yielded only if it was applied to all of the given input versions.
 
         Raises:
-            `RequestRefusedError`: `table_unusable` if a version was filtered with an earlier version of a list that
-                cannot be applied again.
+            `RequestRefusedError`: `table_unusable` if an input was filtered with an outdated filter list, and the
+                latest list can't be applied to it.
         """
         newest = {
             condition: with_generation
@@ -349,10 +361,12 @@ class InputMaskingAnalyzer:
     def _get_row_filter_state(
         self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], condition: str, column: str
     ) -> tuple[set[str], bool]:
-        """Return how a row filter was applied to a version, and whether the column still has real values to test.
+        """Return whether a row filter was applied to a version, and whether it could be applied again.
 
-        The returned set contains a filter list's key for each generation that was applied, or the obligation code of a
-        flag filter. It is empty if the filter was not applied to the version.
+        Returns:
+            A set and a Boolean. The set is empty if the filter was not applied. For a filter list, the set has one
+                label for each list version that was applied. For a filter on a flag column, it has the obligation's
+                code. The Boolean is true if the filtered column still has unmasked values to test.
         """
         trace, output_obligations = (
             self._tracer.trace(core, version),

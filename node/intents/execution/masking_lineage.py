@@ -51,12 +51,12 @@ CACHED_TRACES_MAX: Final = 100_000
 class MaskingTrace:
     """The masking applied to a version and its ancestors.
 
-    Filter lists are identified by their name and the generation (version number) that was applied.
-
     Attributes:
-        agent_asset: An asset that an agent wrote, and that is either this version or one of its ancestors.
+        agent_asset: The name of an asset that an AI agent wrote, if this version or one of its ancestors is such an
+            asset.
         probed_asset: An asset in which values chosen by an agent were pseudonymized or looked up in a filter list.
-        lists: For a version written by an agent, the filter lists that were applied to the agent's extracts.
+        lists: For a version written by an agent, the filter lists that were applied to the agent's extracts. Each list
+            is identified by its name and version number.
         is_complete: Whether this node has every record in the version's lineage.
     """
 
@@ -90,9 +90,9 @@ def normalize_column_names(names: Iterable[str]) -> frozenset[str]:
 def find_applied_filter_lists(
     core: CoalitionCore, obligations: Iterable[Obligation], input_versions: Sequence[CoalitionVersion]
 ) -> set[tuple[str, str]]:
-    """Return a `(filter list, column)` pair for each column that the obligations filter by a list.
+    """Return a `(filter list, column)` pair for each column that the given obligations check against a list.
 
-    Each list's name includes the generation of the list that the step read.
+    Each list's name ends with the version number of the list that the step read.
     """
     generations = {version.body.asset: version.body.generation for _, version in input_versions}
     applied: set[tuple[str, str]] = set()
@@ -113,7 +113,10 @@ def find_applied_filter_lists(
 def collect_version_obligations(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> tuple[Obligation, ...]:
-    """Return the obligations of a version's permit, plus class-based obligations from its other coalitions."""
+    """Return the obligations that a version's permit imposed.
+
+    If other coalitions also permitted the version, their obligations that target a column class are included too.
+    """
     permitted = find_permitted_partition(version.body, core.record_set.get)
     if permitted is None:
         # Without the permit, use only the masking obligations, because the header's restrictions also include the
@@ -139,7 +142,11 @@ def collect_version_obligations(
 def expand_class_obligations(
     obligations: Iterable[Obligation], names: Collection[str]
 ) -> Iterator[Obligation]:
-    """Yield each obligation, following a class-based one with a copy for each column in `names` of that class."""
+    """Yield the given obligations, adding per-column copies of those that target a column class.
+
+    For example, an obligation to mask the class `personal` is followed by one obligation for each personal column.
+    `names` lists the table's columns.
+    """
     for obligation in obligations:
         yield obligation
         if CLASS_KEYS not in obligation.parameters:
@@ -217,11 +224,15 @@ def find_unmasked_columns(inputs: Iterable[TracedInput]) -> set[str]:
 def derive_masking_trace(
     inputs: Sequence[TracedInput], columns: Collection[str] | None, new: Iterable[MaskedColumn]
 ) -> MaskingTrace:
-    """Compute the masking trace of a table that is derived from `inputs` and then masked as described by `new`.
+    """Compute which columns of a derived table are masked, by combining its inputs' masking with its own.
 
-    If `columns` is `None`, the table has all columns. The table inherits an input's masking if it has the masked column
-    and no input has unmasked values under that name. All other pseudonyms are inherited without a column name, because
+    A column counts as masked if it is masked in an input, unless another input has an unmasked column of the same name.
+    If an input's pseudonyms can't be tied to a column in this way, they are recorded without a column name, because
     they could be in any column.
+
+    Args:
+        columns: The derived table's columns, or `None` if it has all of its inputs' columns.
+        new: The masking that is applied to the derived table itself.
     """
     unmasked, maskings = find_unmasked_columns(inputs), set[MaskedColumn]()
     for replaced in collect_input_maskings(inputs):
@@ -323,14 +334,17 @@ class MaskingTracer:
     def _compute_trace(
         self, core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
     ) -> MaskingTrace:
-        """Compute a version's masking trace from the traces of its inputs and from its permit.
+        """Compute which of a version's columns are masked, based on its inputs and its permit.
 
-        If the version may contain rows from earlier runs, the filter lists that were applied to its inputs are
-        disregarded.
+        If the version may contain rows from earlier runs, filter lists that were applied to its inputs are disregarded,
+        because those rows may not have been filtered.
 
-        The trace has a `probed_asset`, which closes the version to agent queries, in any of these cases: values chosen
-        by an agent were pseudonymized, or were looked up in a filter list that wasn't applied to the agent's extracts;
-        a list chosen by an agent filters the version's pseudonyms; or an input has a `probed_asset`.
+        The result's `probed_asset` is set if agents must not query the version, which happens in any of these cases:
+
+        - Values that an agent chose were pseudonymized.
+        - Values that an agent chose were looked up in a filter list that wasn't applied to the agent's extracts.
+        - The version's pseudonyms are filtered by a list that an agent chose.
+        - An input already has a `probed_asset`.
         """
         input_versions, is_complete = find_input_versions(core, version)
         obligations, name = (
@@ -414,7 +428,7 @@ def _clear_applied_lists(table: TracedInput) -> TracedInput:
 def _add_extract_pseudonyms(
     maskings: frozenset[MaskedColumn], version: VerifiedRecord[MaterializationRecord], template: MaskedColumn
 ) -> frozenset[MaskedColumn]:
-    """Return the maskings of an agent-written version, including the pseudonyms computed for its extracts."""
+    """Return the masked columns of a version that an agent wrote, adding pseudonyms from the agent's extracts."""
     for kind, _, key in (
         key_name.partition(":") for key_name in version.body.pseudonym_keys if ":" in key_name
     ):

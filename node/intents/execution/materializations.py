@@ -1,9 +1,11 @@
 """Checks a finished output against its permit, and records it as committed or discarded in each coalition.
 
-The pipeline integration computes the hashes, and the node checks the permit. All coalitions check a request before any
-of them writes. The first to write is a coalition with partners, if there is one, and the response contains its record
-IDs and sidecars. If the node crashes between two stores, `comity.node.maintenance.coalition_store_repair` writes the
-missing records at the next startup.
+The pipeline integration computes the hashes, and the node checks the permit. The node validates a request in all of the
+step's coalitions before it writes any record.
+
+It writes first to a coalition with partners, if there is one. The response contains that coalition's record IDs and
+sidecars (files of signed records to store next to the data). If the node crashes before it has written to every
+coalition, `comity.node.maintenance.coalition_store_repair` writes the missing records at the next startup.
 
 Spec: docs/spec/crossing.md section 4.
 """
@@ -92,20 +94,22 @@ class _StartedWork(NamedTuple):
 def record_materialization(
     core: CoalitionCore, request: MaterializationRequest, *, is_retry: bool = False
 ) -> MaterializationResponse:
-    """Record a step's output as a committed version, and return the sidecar to store next to the data.
+    """Record a step's output as a committed version, and return the signed records to store next to the data.
 
-    Every deciding coalition must accept the version before any of them records it. The permit must cover the version
-    and must not have been used for the partition, but it may have expired. The versions in `also` are then recorded in
-    order, until one is refused or the response is full. To find out why recording stopped, send the next version again.
-    An incorrect seal or a missing salt in any version causes the whole request to be refused.
+    Every coalition that decides on the step must accept the version before any of them records it. The permit must
+    cover the version and must not have been used for the partition. The permit may have expired.
+
+    `request.also` can list additional versions. They are recorded in order, until one is refused or the response
+    reaches its size limit. To find out why recording stopped, resend the first unrecorded version. The whole request is
+    refused if any version has the wrong encryption key ID or lacks a required salt for its digest.
 
     Args:
-        is_retry: Whether the request may have been handled before. If a version was already recorded under the same
-            start record, the existing record is returned.
+        is_retry: Whether the request may have been handled before. If a version was already recorded for the same
+            attempt, the existing record is returned.
 
     Raises:
-        `RequestRefusedError`: `form_invalid` or `salt_needed`, or, for the first version only, any error from
-            `_select_recordable_versions` or `_sign_materialization`.
+        `RequestRefusedError`: `form_invalid` or `salt_needed`. Errors from `_select_recordable_versions` and
+            `_sign_materialization` are raised too, but only for the first version.
     """
     if len(request.also) > ADDITIONAL_PARTITIONS_MAX:
         raise RequestRefusedError(
@@ -146,9 +150,10 @@ def record_materialization(
 
 
 def _require_matching_seal(request: MaterializationRequest) -> None:
-    """Refuse a version whose seal (encryption key ID) contains the salt of a different version.
+    """Refuse an encrypted version whose key ID (`seal`) was issued for a different version.
 
-    Otherwise, a permit to read this version would obtain the other version's key.
+    The key ID contains a salt that is specific to one version. Without this check, anyone with a permit to read this
+    version would receive the other version's key.
     """
     if request.seal and request.seal[SECRET_ID_BYTES:] != derive_seal_salt(
         parse_hex_id(request.start, "start"), request.partition
@@ -177,12 +182,15 @@ def _require_salted_digests(
     *,
     is_retry: bool,
 ) -> None:
-    """Refuse new versions of an asset if a digest lacks a required salt.
+    """Refuse new versions of an asset if their content digests must be salted but aren't.
 
-    Without the salt, other members could use the digest to confirm a guess about the content. A salt is required if the
-    asset is sealed, or if partners receive it only after per-version approval. Versions without a content digest are
-    accepted, as are retries of versions that are already recorded. `first_requests` contains the first version's
-    request for each coalition.
+    Without a salt, other members could use a digest to confirm a guess about the content. A salt is required if the
+    asset is sealed, or if each version needs an approval before partners receive it. Versions without a content digest
+    are accepted, and so are retries of versions that are already recorded.
+
+    Args:
+        first_requests: For each of the step's coalitions, the request to record the first version there.
+        requests: One request for each version to record.
     """
     if all(request.salted or request.bound_by == "nothing" for request in requests):
         return
@@ -217,9 +225,10 @@ def _find_deciding_intents(
 def _find_counterpart_starts(
     core: CoalitionCore, intent: bytes, first: CoalitionCore, request: MaterializationRequest | DiscardRequest
 ) -> list[VerifiedRecord[Start]]:
-    """Return the start records in another coalition that correspond to the request's start record, newest first.
+    """Return one coalition's records of the start of some work, given a start record from another coalition.
 
-    They belong to `intent`, and have the same asset and run as the start record in the coalition `first`.
+    `request.start` identifies the start record in the coalition `first`. The results come from the coalition `core`,
+    newest first. They belong to `intent`, and have the same asset and run as that start record.
     """
     first_start = first.record_set.get(parse_hex_id(request.start, "start"), Start)
     if first_start is None:
@@ -242,12 +251,14 @@ def _find_partition_start_id(starts: Sequence[VerifiedRecord[Start]], partition:
 def _record_in_coalition(
     core: CoalitionCore, requests: Sequence[MaterializationRequest], *, is_retry: bool
 ) -> list[MaterializationResponse]:
-    """Record versions in one coalition until one is refused or the response's sidecars reach their size limit.
+    """Record a list of new versions in one coalition, in order, stopping at the first that can't be recorded.
 
-    An error is raised only if the first version is refused. A version with a different asset or permit also stops the
-    recording. A new version needs a start record, an unused version number, and content that is allowed by a permit
-    that has not been used for the partition. The permit may have expired, but there must be no adverse record against
-    it, such as a revocation.
+    Recording stops at a version that is refused, or that has a different asset or permit than the first. It also stops
+    when the response reaches its size limit. An error is raised only if the first version is refused.
+
+    A new version needs a record that its work started, an unused version number, and content that its permit allows.
+    The permit must not have been used for the partition. It may have expired, but no later record, such as a
+    revocation, may have disqualified it.
     """
     candidates = _select_recordable_versions(core, requests, is_retry=is_retry)
     responses: list[MaterializationResponse] = []
@@ -297,10 +308,11 @@ def record_counterpart_materializations(
 ) -> None:
     """Record versions in this coalition that another coalition has already recorded.
 
-    The versions already exist, so events since their original check don't prevent recording them.
+    The versions were checked when they were first recorded, and their data already exists. Later events, such as a
+    revocation, therefore don't prevent recording them here.
 
     Raises:
-        `RequestRefusedError`: `start_unknown`, or if the content is not permitted.
+        `RequestRefusedError`: with the code `start_unknown`, or because the permit doesn't allow the content.
     """
     with core.store.open_batch(durable=True):
         _commit_versions(
@@ -320,19 +332,23 @@ class _PendingVersion:
 def _select_recordable_versions(
     core: CoalitionCore, requests: Sequence[MaterializationRequest], *, is_retry: bool
 ) -> list[_PendingVersion]:
-    """Return the leading versions of a request that can be recorded, without storing anything.
+    """Check the requested versions in order, and return those before the first one that can't be recorded.
 
-    The list stops at the first version that is refused or has a different asset or permit. Dry runs are always refused.
-    From the third edition of the protocol onward, extracts are refused too. With `is_retry`, a version is accepted if
-    an identical one is already recorded under the same start record.
+    Nothing is stored. A version can be recorded only if all of the following are true:
 
-    A new version needs a start record, and a seal if the policy requires one. Its partition must not have been written
-    already under this permit or by another intent. The permit may have expired, but there must be no later adverse
-    record against it, such as a revocation.
+    - It has the same asset and permit as the first version.
+    - It is not the output of a dry run. From protocol version 3 onward, it must not be a query extract either.
+    - The start of its work was recorded.
+    - It is encrypted, if the policy requires that.
+    - Its partition hasn't already been written under this permit or by another intent.
+    - No later record, such as a revocation, has disqualified its permit. The permit may have expired.
+
+    With `is_retry`, a version is also accepted if an identical one is already recorded for the same attempt.
 
     Raises:
-        `RequestRefusedError`: for the first version only, `start_unknown`, `not_permitted`, `permit_used`,
-            `slot_taken`, `store_not_sealing`, or any error from `authorize_access`, such as `adverse_held`.
+        `RequestRefusedError`: only if the first version is refused. The code is `start_unknown`, `not_permitted`,
+            `permit_used`, `slot_taken`, `store_not_sealing`, or any code from `authorize_access`, such as
+            `adverse_held`.
     """
     asset, _, permit, intent = _look_up_started_work(core, requests[0])
     if get_execution_mode(intent.header.realm) == "dry_run":
@@ -412,8 +428,8 @@ def _commit_versions(
 ) -> list[MaterializationResponse]:
     """Sign and store materialization records, stopping at the first version whose content is not permitted.
 
-    The caller must have done all other checks. The node also stores what was withheld, but it retains no values from
-    data that is sealed or derived from sealed data.
+    The caller must have done all other checks. The node also stores a summary of the data that the policy withheld from
+    each version. If the data is sealed or derived from sealed data, the summary contains none of the withheld values.
 
     Raises:
         `RequestRefusedError`: any error from `_sign_materialization` for the first version, or `actuation_unwritable`
@@ -468,11 +484,13 @@ def _has_sealed_data(core: CoalitionCore, candidate: _PendingVersion) -> bool:
 def record_discard(
     core: CoalitionCore, request: DiscardRequest, *, is_retry: bool = False
 ) -> DiscardResponse:
-    """Record in each deciding coalition that a staged output was discarded instead of committed, and why.
+    """Record that a step's output was written but then discarded instead of committed, and why.
 
-    Nobody may read the discarded output. The permit must list the partition and must not have a committed version of
-    it, but it need not still be valid. If the output or one of the step's inputs has a salted digest, this digest is
-    salted too, so that members cannot confirm a guess about the content.
+    The discard is recorded in each coalition that decides on the output, and nobody may read the output. The permit
+    must list the partition and must not have been used to commit it. The permit doesn't have to be valid anymore.
+
+    If the output or one of the step's inputs has a salted digest, the digest in the discard record is salted too. This
+    keeps members from confirming a guess about the content.
 
     Args:
         is_retry: Whether the request may have been handled before. If so, the existing records are returned.
@@ -529,13 +547,14 @@ def _store_discard(core: CoalitionCore, staged: SignedRecord, verification: Sign
 def _sign_discard_records(
     core: CoalitionCore, request: DiscardRequest, *, is_retry: bool, salted: bool
 ) -> tuple[SignedRecord, SignedRecord]:
-    """Sign the record of a staged version and the verification that explains its discard, without storing either.
+    """Sign the two records that describe a discarded output, without storing them.
 
-    With `is_retry`, an existing pair of records is reused.
+    One is a materialization record marked as uncommitted. The other is a verification record that explains why the
+    output was discarded. With `is_retry`, an existing pair of records is reused.
 
     Raises:
-        `RequestRefusedError`: for the same reasons as `record_discard`, including `permit_used` if the partition was
-            committed under this permit, even on a retry.
+        `RequestRefusedError`: for the same reasons as `record_discard`. Even a retry is refused with `permit_used` if
+            the partition was committed under this permit.
     """
     asset, started, permit, _ = work = _look_up_started_work(core, request)
     if request.partition in get_committed_partitions(
@@ -614,9 +633,10 @@ def _sign_materialization(core: CoalitionCore, candidate: _PendingVersion, outco
 
     Raises:
         `RequestRefusedError`: `not_permitted` if the permit omits the partition, or `actuation_unwritable` if the
-            record is too large or malformed. For a committed version, also `column_not_permitted`, `output_unsigned` if
-            the attested process has not signed the version, or `older_rows_classed` if rows from earlier runs would
-            lose a data class.
+            record is too large or malformed. A version that is being committed can also fail with three other codes.
+            `column_not_permitted` means that the permit doesn't allow a column. `output_unsigned` means that the step's
+            hardware-attested process hasn't signed the version. `older_rows_classed` means that rows from earlier runs
+            would lose a data class.
     """
     request, (asset, started, permit, intent) = candidate.request, candidate.work
     permitted = next(iter_permitted_partitions(intent.body, permit.body, asset, request.partition), None)
@@ -710,10 +730,10 @@ def _require_classes_preserved(
     permitted: PermittedPartition,
     retained_columns: Sequence[str],
 ) -> None:
-    """Refuse a version if a column that retains rows from earlier runs loses a class that it had before.
+    """Refuse a version if a column loses a class while it still contains values from earlier runs.
 
-    Those rows would escape the class's rules. Columns that the policy lists are exempt, because the policy sets their
-    classes.
+    Otherwise, the old values would escape the rules for that class. Columns that the policy lists are exempt, because
+    the policy sets their classes.
     """
     previous_version = core.record_set.get(body.previous if retained_columns else None, MaterializationRecord)
     governance = core.record_set.get_governance()

@@ -1,7 +1,8 @@
 """Lists this organization's out-of-date versions for stores to delete, and records the deletions.
 
-A version is out of date if a filter list that was applied to it, or to its upstream data, has since excluded another
-person and the withdrawal period has ended.
+A version goes out of date after a person withdraws consent. The person is excluded by a filter list that had been
+applied to the version or to its upstream data. Once the policy's grace period (the withdrawal period) has ended, the
+version is out of date.
 """
 
 from __future__ import annotations
@@ -46,8 +47,10 @@ def compute_out_of_date_page(
 ) -> Iterator[list[OutOfDateVersion] | None]:
     """Yield one page of this organization's out-of-date versions, ordered by ID.
 
-    The generator periodically yields `None` before the page so that other work can run. If `location` is the exchange,
-    the page includes only versions that may have a copy whose deletion has not been recorded.
+    While it builds the page, the generator periodically yields `None` so that other work can run.
+
+    `location` is the storage from which the caller will delete the versions. For the exchange, a version is listed only
+    if it may have been copied there and no deletion of the copy has been recorded.
     """
     page: list[OutOfDateVersion] = []
     coalition_by_version = {
@@ -82,9 +85,9 @@ def get_last_withdrawal_time(core: CoalitionCore) -> int:
 
 
 def find_missing_out_of_date_versions(core: CoalitionCore, present: set[bytes]) -> tuple[bytes, ...]:
-    """Return the IDs of versions that partners reported as out of date but that this node doesn't have.
+    """Return the IDs of versions that partners reported as out of date but that this node has no record of.
 
-    The reported versions that the node does have are added to `present`.
+    `present` is a cache of the reported IDs that the node does have records of. It is updated in place.
     """
     reports = (
         report
@@ -108,8 +111,8 @@ def describe_out_of_date_version(
 ) -> OutOfDateVersion | None:
     """Describe one of this organization's out-of-date versions for a store that may need to delete it.
 
-    Return `None` if the version is a partner's or is not out of date. For the exchange, also return `None` if the node
-    knows that it made no copy, or if the copy's deletion has been recorded.
+    Return `None` if the version is a partner's or is not out of date. If the store is the exchange, also return `None`
+    if the version was never copied there, or if the copy's deletion has been recorded.
     """
     is_deleted = bool(list_deletion_records(core.record_set, version_id, core.identity.member, location))
     if is_deleted and location == EXCHANGE:
@@ -153,7 +156,8 @@ def describe_out_of_date_version(
 def record_deletion(core: CoalitionCore, request: DeletionRequest) -> DeletionResponse:
     """Sign a record of a version's deletion in each coalition that has the version.
 
-    Normally, one record is signed per location. If the request reports deleted files, up to `DELETIONS_MAX` are signed.
+    Normally, each coalition gets only one such record per version and storage location. Later requests add another
+    record only if they report that files were deleted, up to a total of `DELETIONS_MAX`.
 
     Raises:
         `RequestRefusedError`: `not_found`, or `form_invalid` if the version is a partner's or is not out of date.

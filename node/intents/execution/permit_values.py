@@ -44,16 +44,18 @@ _SHARED_KEY_PATTERN: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
 
 
 def build_permit_values(core: CoalitionCore, home: NodeDirectory, intent: bytes) -> PermitValues:
-    """Return the pseudonym keys and filter lists that a step needs to apply its permit, and its inputs' masking.
+    """Return what a step needs to apply its permit: pseudonym keys, filter lists, and its inputs' masking.
 
-    Keys and lists require valid permits, although work that has already started may outlast its permit until the intent
-    expires. A missing key is an error, unless only extracts need the key and their source tables already contain
-    pseudonyms of that kind.
+    Keys and lists are returned only while the step's permits are valid. As an exception, work that has already started
+    can get them after a permit expires, until the intent expires.
+
+    A missing pseudonym key is normally an error. It is tolerated if only query extracts need the key, and their source
+    tables are already pseudonymized with that kind of key (own or shared).
 
     Raises:
-        `RequestRefusedError`: `not_permitted`, `key_not_shared`, `list_unusable`, any refusal from `authorize_access`
-            or `InputMaskingAnalyzer.find_upstream_masking`, or `crossing_not_possible` if a list has a withdrawal
-            period that a coalition's protocol edition cannot enforce.
+        `RequestRefusedError`: `not_permitted`, `key_not_shared`, `list_unusable`, or any refusal from
+            `authorize_access` or `InputMaskingAnalyzer.find_upstream_masking`. The code is `crossing_not_possible` if a
+            coalition's protocol version is too old to enforce a list's grace period for consent withdrawals.
     """
     core = core.coalitions.find_core_with_record(intent, core)
     response, intent_record = (
@@ -123,7 +125,10 @@ def _get_authorized_pseudonym_key(
 
 
 def _has_pseudonyms_already(values: PermitValues, response: StepResponse, kind: str) -> bool:
-    """Check whether only extracts need this kind of key, and their tables already contain its pseudonyms."""
+    """Check whether a step can do without one kind of pseudonym key (own or shared).
+
+    It can if only query extracts need the key, and each extract's source table already has pseudonyms of that kind.
+    """
     for output in response.outputs:
         kinds = (
             obligation.parameters.get("key", OWN)
@@ -155,12 +160,16 @@ def _derive_pseudonym_key(
 def _resolve_shared_key(core: CoalitionCore, home: NodeDirectory, intent: VerifiedRecord[Intent]) -> bytes:
     """Return the shared pseudonym key for a step's purpose.
 
-    The key is looked up in those of the step's coalitions that have partners and whose rules require a shared key. If
-    there are none, it is looked up in all of the step's coalitions that have partners, or failing that, in its
-    single-member coalitions. A coalition may use the key of a coalition that it succeeded.
+    The key is looked up in the first nonempty group of the step's coalitions:
+
+    1. Coalitions that have partners and whose rules require a shared key.
+    2. Coalitions that have partners.
+    3. Single-member coalitions.
+
+    A coalition that was created to replace an older one may use the older coalition's key.
 
     Raises:
-        `RequestRefusedError`: `key_not_shared` unless all of the selected coalitions have the same key.
+        `RequestRefusedError`: `key_not_shared` unless all coalitions in the group have the same key.
     """
     purpose = intent.body.purpose
     coalitions = [coalition for coalition, _ in list_linked_intents(core, intent.id)]
@@ -218,9 +227,11 @@ def _load_filter_list_values(
 ) -> FilterListValues:
     """Return the hashed person IDs in a filter list.
 
+    The hashes come from the data subject index, which is stored for the version of the list that the step reads.
+
     Raises:
-        `RequestRefusedError`: `list_unusable` unless the step reads a version of the list that has a readable data
-            subject index.
+        `RequestRefusedError`: `list_unusable` if the step reads no version of the list, or if the index is missing or
+            unreadable.
     """
     list_version = find_filter_list_version(grant.request.core, intent, name)
     if list_version is None:

@@ -37,15 +37,17 @@ def _get_refusal_code(use: AccessKind) -> str:
 
 
 def authorize_reader(request: AccessRequest[U]) -> AccessGrant[U]:
-    """Run the access check for a request for keys or files, and return the grant.
+    """Check whether a step may have the decryption keys or files that it requests, and return an access grant.
 
-    A refusal never reveals to a partner a reason that comes from a coalition the partner isn't in, or that concerns
-    this node.
+    If access is denied, the first failed condition determines the error code:
 
-    The first unmet condition determines the refusal code. A lapsed permit or a lost quorum gives `permit_expired`.
-    Other problems with the permit keep their own code, as does a missing share. Problems that the operator must fix
-    also keep their code, unless the request comes from a partner. Everything else becomes `key_refused` or
-    `fetch_refused`.
+    - An expired permit, or one that has lost its quorum, gives `permit_expired`.
+    - Other problems with the permit are reported under their original codes, and so is an asset that isn't shared.
+    - A problem that this node's operator must fix is reported under its original code, but not to a partner.
+    - Everything else gives `key_refused` or `fetch_refused`.
+
+    A partner is never told about this node's internal problems, or about reasons from a coalition that the partner
+    isn't in.
     """
     try:
         return authorize_access(request)
@@ -77,9 +79,9 @@ def authorize_reader(request: AccessRequest[U]) -> AccessGrant[U]:
 def authorize_or_request_new_vote(
     request: AccessRequest[Literal["own_key"]],
 ) -> AccessGrant[Literal["own_key"]]:
-    """Run the access check on the permits of this organization's own step, and return the grant.
+    """Check that the permits of this organization's own step are still usable, and return an access grant.
 
-    If a permit has lapsed, request a new vote from the members and refuse with `permit_expired`.
+    If a permit has expired or lost its quorum, request a new vote from the members and refuse with `permit_expired`.
     """
     try:
         return authorize_access(request)
@@ -94,7 +96,10 @@ def authorize_or_request_new_vote(
 
 
 def collect_decision_records(core: CoalitionCore, permit: VerifiedRecord[Permit]) -> tuple[bytes, ...]:
-    """Return a permit and its supporting records, encoded for an input's writer that may not have voted."""
+    """Return a permit and its supporting records, encoded for sending to the member that wrote an input.
+
+    That member may not have taken part in the vote, so it may lack these records.
+    """
     body, record_set = permit.body, core.record_set
     dependency_ids = (
         record_id

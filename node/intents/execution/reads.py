@@ -36,14 +36,17 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def verify_read(core: CoalitionCore, request: ReadRequest) -> ReadResponse:
-    """Decide whether a step may deserialize the bytes of an input.
+    """Decide whether a step may deserialize the bytes that it read for an input.
 
-    Every coalition that has a record of the version must accept the bytes. The node stores any valid records from the
-    input's sidecar. A step reads the version that its decision was based on, and other readers get the newest version.
+    A step with an intent must read the version that the intent lists. Other readers must read the newest version. The
+    read is accepted if these conditions hold in every coalition that has a record of the version:
 
-    The bytes must match the version's record, and the version's lineage must verify. The version must not be
-    invalidated, be out of date, or have a failed check; only an asset check without an intent ignores failed checks. If
-    any condition is not met, the response rejects the read and gives a cause.
+    - The bytes match the version's record, and the version's lineage verifies.
+    - The version is neither invalidated nor out of date after a consent withdrawal.
+    - The version has no failed check. This condition is waived for an asset check that runs without an intent.
+
+    Otherwise, the response rejects the read and gives a cause. As a side effect, the node stores any valid records from
+    the input's sidecar, which is the file of signed records next to the data.
 
     Raises:
         `RequestRefusedError`: if the request is malformed, or if a required coalition is unavailable
@@ -118,11 +121,13 @@ def _iter_changed_view_sources(
 def _resolve_expected_version(
     core: CoalitionCore, request: ReadRequest, asset: str, sidecar_version: bytes | None
 ) -> dict[CoalitionCore, bytes]:
-    """Return the ID of the version that must be read, in each coalition that has a record of it.
+    """Return the ID of the input version that a reader must get, in each coalition that has a record of it.
 
-    This is the version that the step's decision was based on. Without a decision, it is the newest version, or failing
-    that, the version in the sidecar. An intent that this node doesn't track is treated as no decision. The result is
-    empty if the step's intents don't list the input.
+    For a step with intents, this is the version that the intents list. The result is empty if they don't list the
+    input.
+
+    For a reader without an intent, or with one that this node doesn't track, it is the newest version. If the node
+    knows of no version, it uses the one named in the sidecar (the file of signed records next to the data).
     """
     linked = list_linked_intents(core, parse_hex_id(request.intent, "intent")) if request.intent else []
     intents: dict[CoalitionCore, VerifiedRecord[Intent]] = {}
@@ -180,13 +185,13 @@ def _compare_with_record(
     version: VerifiedRecord[MaterializationRecord],
     sidecar_version: bytes | None,
 ) -> ReadResponse:
-    """Accept the bytes if their asset, partition, digest, and size match the version's record.
+    """Accept the data that a step read if its asset, partition, digest, and size match a version's record.
 
-    The digest and size are compared only if the version is bound to a digest. A step that is too old to support salts
-    can't read a version with a salted digest.
+    The digest and size are skipped if the version was recorded without a content digest. If the digest is salted, a
+    step whose Comity version doesn't support salts is rejected.
 
-    Mismatched bytes are rejected with `lineage_of_another` if they match the version in their sidecar, and that version
-    either is readable or is one that this organization rolled back. Otherwise, the cause is `content_changed`.
+    Data with the wrong content is rejected with the cause `content_changed`. If the data is recognized as a different
+    recorded version, the cause is `lineage_of_another` instead (see `_explain_mismatch`).
     """
     asset, expected = resolve_asset_id(core, request.asset), version.id
     if (version.body.asset, version.body.partition) != (asset, request.partition):
@@ -232,10 +237,13 @@ def _explain_mismatch(
     expected: VerifiedRecord[MaterializationRecord],
     sidecar_version: bytes | None,
 ) -> ReadResponse:
-    """Build the rejection, with an explanation, for bytes that don't match the expected version.
+    """Build the rejection, with an explanation, for data that doesn't match the expected version.
 
-    The cause is `lineage_of_another` if the bytes match the version in their sidecar, and that version either is
-    readable or is one that this organization rolled back. Otherwise, the cause is `content_changed`.
+    The default cause is `content_changed`. The cause is `lineage_of_another` if the data is an intact, different
+    version, which requires both of the following:
+
+    - The data matches the version named in its sidecar (the file of signed records next to the data).
+    - That version is readable, or was rolled back by this organization.
     """
     body = expected.body
     label = _format_asset_partition(body.asset, body.partition)
@@ -313,7 +321,7 @@ def _find_input_version_id(core: CoalitionCore, intent: Intent, asset: str, part
 
 
 def _describe_version(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> str:
-    """Describe a version by its generation, its creation date, and the run that wrote it.
+    """Describe a version by its version number, its creation date, and the run that wrote it.
 
     The file's location is omitted because no record contains it.
     """

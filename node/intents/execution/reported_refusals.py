@@ -33,10 +33,10 @@ BLOCKED_PARTITIONS_MAX: Final = 16_384
 def remember_refusal_in_coalitions(
     core: CoalitionCore, request: RefusalRequest, since: int | None = None
 ) -> RefusalResponse:
-    """Store a refusal in each of the node's coalitions by calling `remember_refusal`.
+    """Store a reported refusal in each of the node's coalitions by calling `remember_refusal`.
 
-    A refused copy is stored only in the coalitions that have both release rules and versions of the asset, if there are
-    any, because an approval wouldn't help in the other coalitions.
+    A refusal to copy an asset to a partner is stored only where an approval could help. Those are the coalitions that
+    have both release rules and versions of the asset. If no coalition has both, the refusal is stored in all of them.
     """
     candidates = core.coalitions.list_active_cores() if is_copy_refusal(request) else ()
     releasing = [coalition for coalition in candidates if _has_releases(coalition, request)]
@@ -58,11 +58,14 @@ def _has_releases(core: CoalitionCore, request: RefusalRequest) -> bool:
 def remember_refusal(
     core: CoalitionCore, request: RefusalRequest, since: int | None = None
 ) -> RefusalResponse:
-    """Store a truncated copy of a refusal in memory, dropping the oldest refusal if there are too many.
+    """Store a truncated copy of a reported refusal in memory, dropping the oldest refusal if there are too many.
 
-    A request with `inputs` reports a failed step. It is stored only if data was withheld from one of the inputs, and
-    the response says what was withheld. Pass `since` if the request may be a retry: it isn't stored again if an
-    identical refusal was stored at or after that time.
+    If `request.inputs` is set, the request reports a step that failed, rather than one that was refused. A failure is
+    stored only if the policy withheld data from one of those inputs. The response then says what was withheld.
+
+    Args:
+        since: For a possible retry, the time from which to look for duplicates. An identical refusal isn't stored
+            twice.
     """
     now = core.clock.now()
     if request.inputs:
@@ -121,9 +124,10 @@ def _describe_withheld_data(core: CoalitionCore, input_read: InputRead) -> str:
 def remember_blocked_recipient(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], recipient: str
 ) -> None:
-    """Remember that a recipient was denied a copy of a version or its key.
+    """Remember that a partner was denied a copy of a version, or the version's decryption key.
 
-    The node can't derive this later, because only stores know which recipients an asset is published for.
+    The node can't work out later which partners are waiting, because only the asset's store knows who the asset is
+    published for.
     """
     blocked_recipients = core.coalitions.refused_recipients
     blocked_recipients.setdefault((version.body.asset, version.body.partition), set()).add(recipient)
@@ -144,7 +148,11 @@ def clear_blocked_recipients(core: CoalitionCore, asset: str, recipients: set[st
 def clear_copy_refusals(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord], recipient: str
 ) -> None:
-    """Mark a recipient as served, and discard the asset's copy refusals once no recipient is still blocked."""
+    """Note that a partner is no longer blocked from receiving a copy of an asset.
+
+    If no other partner is still blocked, also delete the asset's refused copies from the node's list of recent
+    refusals.
+    """
     waiting = core.coalitions.refused_recipients.get((version.body.asset, version.body.partition), set())
     waiting.discard(recipient)
     if waiting:

@@ -1,8 +1,9 @@
 """Provides the encryption keys for sealed outputs and inputs.
 
-This module starts sealed outputs, releases the keys of this organization's sealed versions, and prepares requests for
-partners' keys. A key is handed out only after its release has been recorded on disk. For an output, the start record
-serves this purpose.
+A step gets an output's key when it starts work on the output. For inputs, this module hands out the keys of this
+organization's versions, and prepares requests for the keys of partners' versions.
+
+Every key handout is first recorded on disk. For an output, the record that work has started serves this purpose.
 
 Spec: docs/spec/sealing.md.
 """
@@ -90,14 +91,15 @@ def _refuse_if_sealing_unready() -> Generator[None]:
 def start_output(
     core: CoalitionCore, home: NodeDirectory, request: StartRequest, since: int | None
 ) -> StartResponse:
-    """Record the start of work on an output, and include its encryption key in the response if it is sealed.
+    """Record the start of work on an output, and return the output's encryption key too if it is sealed.
 
-    This wraps `starts.record_start`. A sealed output can be started only in a store that supports sealing.
+    This wraps `starts.record_start`. No start is recorded if an error is raised.
 
     Raises:
-        `RequestRefusedError`: any refusal from `starts.record_start`; `store_not_sealing`; `key_refused` if the
-            attested process has not signed the recipient's key; or `sealing_unready` if this node or a coalition with
-            partners doesn't support sealing. No start is recorded in these cases.
+        `RequestRefusedError`: any refusal from `starts.record_start`, or one of three codes for a sealed output.
+            `store_not_sealing` means that the output's store doesn't support sealing. `sealing_unready` means that this
+            node, or a coalition with partners, doesn't support it. `key_refused` means that the step uses hardware
+            attestation, but the attested process hasn't signed the public key for receiving the encryption key.
     """
     asset = resolve_asset_id(core, request.asset)
     permits = list_step_permits(core, parse_hex_id(request.intent, "intent"))
@@ -149,17 +151,18 @@ def start_output(
 def release_keys(
     grant: AccessGrant[KeyUse], home: NodeDirectory, release_template: ShareRelease, *, same_bytes: bool
 ) -> KeysByHeader:
-    """Return the decryption keys of this organization's versions, after recording their release.
+    """Return the decryption keys of this organization's versions, after recording that they were handed out.
 
-    A release isn't recorded again if the same permit has already received the key. The salt always comes from the
-    version's record, never from a file. For a file that was sealed in place (encrypted after it was recorded), the salt
-    is the recorded digest.
+    Each handout is recorded only once per permit.
+
+    Each key is derived with a salt, which always comes from the version's record and never from a data file. If the
+    file was encrypted only after the version was recorded, the recorded digest serves as the salt.
 
     Args:
-        release_template: The release record to sign, without its versions.
-        same_bytes: Also return the keys of other versions with the same plaintext, because stores and readers
-            distinguish versions only by their plaintext. Earlier versions that may no longer be read are excluded,
-            because a step can record any digest.
+        release_template: The record of the handout to sign, with the list of versions still to be filled in.
+        same_bytes: Also return the keys of other versions with the same plaintext, because stores and readers can't
+            tell such versions apart. Earlier versions that may no longer be read are excluded. Otherwise, a step could
+            unlock one by falsely reporting the same digest.
 
     Raises:
         `RequestRefusedError`: `sealing_unready`, `store_set_back`, or `key_refused`.
@@ -238,10 +241,14 @@ def record_release(
 def _find_interchangeable_versions(
     core: CoalitionCore, version: VersionRecord
 ) -> tuple[list[VersionRecord], bool]:
-    """Return the versions with the same plaintext as `version` whose files may be read in its place.
+    """Find the versions that have the same plaintext as a given version, and so may be read in its place.
 
-    Also return whether a file that was sealed in place (encrypted after it was recorded) may be read instead. A step
-    can record any digest, so a later version must never unlock the key of an earlier one that may no longer be read.
+    Earlier versions that may no longer be read are excluded. Otherwise, a step could obtain such a version's key by
+    falsely reporting the same digest.
+
+    Returns:
+        The matching versions, and a flag that is true if none was excluded. Only if the flag is true may the reader
+            also decrypt files that were encrypted after their version was recorded.
     """
     identical = find_versions_with_same_digest(core, version)
     earlier = (other for other in identical if other.body.generation < version.body.generation)
@@ -273,9 +280,9 @@ def _release_keys_under_permit(
 def _derive_intermediate_value_key(
     grant: AccessGrant[Literal["own_key"]], home: NodeDirectory, asset: str, intent: bytes
 ) -> KeysByHeader:
-    """Derive the key that encrypts values passed between the ops of one intent.
+    """Derive the key that encrypts values passed between the Dagster ops that share one intent.
 
-    `grant` is required only as proof that the intent's permits are valid.
+    The `grant` argument is otherwise unused. Requiring it proves that the caller has checked the intent's permits.
     """
     del grant
     data_keys.ensure_data_secret(home)
@@ -296,15 +303,16 @@ class InputKeys:
 
 
 def prepare_input_keys(core: CoalitionCore, home: NodeDirectory, request: KeysRequest) -> InputKeys:
-    """Return the keys of a step's inputs that this organization wrote, and signed key requests for the rest.
+    """Return the decryption keys for this organization's inputs to a step, and signed requests for partners' keys.
 
-    All of the step's permits must be in force, and this organization's inputs must still be valid. If a process was
-    attested, only that process receives keys. Assets that no permitted output reads are skipped. If `request.own` is
-    set, the result also has a key for values passed between the step's ops.
+    All of the step's permits must be in force, and this organization's inputs must still be valid. If the step uses
+    hardware attestation, only the attested process receives keys. Assets that no permitted output reads are skipped. If
+    `request.own` is set, the result also has a key for values passed between the step's ops.
 
     Raises:
-        `RequestRefusedError`: `not_permitted`, `key_refused`, `adverse_held`, `sealing_unready`, or `permit_expired` if
-            the step refers to a different permit or its permit has lapsed. After a lapse, a new vote is requested.
+        `RequestRefusedError`: `not_permitted`, `key_refused`, `adverse_held`, `sealing_unready`, or `permit_expired`.
+            The last code means that the step's permit was replaced or is no longer usable. For an unusable permit, a
+            new vote is requested.
     """
     intent_id, input_keys = parse_hex_id(request.intent, "intent"), InputKeys()
     response, assets = (
@@ -388,12 +396,16 @@ def handle_peer_key_request(
 
 
 def _release_keys_to_partner(core: CoalitionCore, home: NodeDirectory, request: KeysRequestFrame) -> bytes:
-    """Return the wrapped keys of this organization's versions that a partner's permit lists as inputs.
+    """Return the decryption keys that a partner's permitted step needs to read this organization's versions.
 
-    The partner receives either all of the keys or none. The permit must be in force. The permit's node, and any
-    attested process, must have signed the recipient's key. Each version must be valid and released to the partner, with
-    the agreement of its approvers and owners. A version that needs its own approval must have been copied to the
-    partner, although that approval may since have expired.
+    The keys are encrypted to a public key in the request. The partner receives either all of the keys or none. These
+    conditions must hold:
+
+    - The permit is in force and lists the versions as inputs.
+    - The node that holds the permit has signed the public key. So has the step's attested process, if there is one.
+    - Each version is valid and released to the partner, with the agreement of its approvers and owners.
+    - If a version needs its own approval, it has already been copied to the partner. The approval may since have
+      expired.
 
     Raises:
         `RequestRefusedError`: if any of these conditions is not met.

@@ -133,7 +133,9 @@ def _save_share(core: CoalitionCore, home: NodeDirectory, share: Share, *, apply
 def save_partitioning(
     core: CoalitionCore, home: NodeDirectory, version_id: bytes, partitioning: Partitioning | None
 ) -> None:
-    """Store the partitioning that a step reported with a new production version, if this coalition shares the asset.
+    """Store how a shared asset is partitioned, as reported by the step that wrote its new version.
+
+    Nothing is stored unless this coalition shares the asset and the version is in production.
 
     Raises:
         `RequestRefusedError`: `shares_full`.
@@ -154,7 +156,10 @@ def save_partitioning(
 
 
 def _drop_unused_partition_keys(core: CoalitionCore, asset: str, partitioning: Partitioning) -> Partitioning:
-    """Drop dynamic keys that have no version. They are data, such as customer IDs, that partners have never seen."""
+    """Remove dynamic partition keys that have no materialized version from a partitioning shown to partners.
+
+    Such keys can themselves be sensitive data, such as customer IDs, that partners have never seen.
+    """
     dimensions = list(partitioning.dimensions)
     for index, dimension in enumerate(dimensions):
         if not dimension.is_dynamic:
@@ -241,13 +246,13 @@ def require_own_start_record(
 
 
 def authorize_upload(core: CoalitionCore, start: VerifiedRecord[Start], partition: str) -> Upload | None:
-    """Identify the version whose file a step may upload under a start record.
+    """Determine which version's file a step may upload to its node for sharing with partners.
 
-    Return `None` if the asset is not shared.
+    `start` is the record that the step has begun work on the output. Return `None` if the asset is not shared.
 
     Raises:
-        `RequestRefusedError`: `start_unknown` if the start record is for a different partition, or `slot_taken` if the
-            version has already been recorded.
+        `RequestRefusedError`: `start_unknown` if `start` is for a different partition, or `slot_taken` if the version
+            has already been recorded.
     """
     asset = start.body.asset
     if not list_sharing_coalitions(core, asset):
@@ -280,10 +285,11 @@ def authorize_upload(core: CoalitionCore, start: VerifiedRecord[Start], partitio
 def offer_new_versions(
     core: CoalitionCore, files: SharedFileStore, version_ids: Sequence[bytes]
 ) -> list[CodedReason]:
-    """Offer an asset's new versions to its recipients, and return the causes that prevent fetching them.
+    """Offer a shared asset's new versions to partners, and return the causes that block any downloads.
 
-    Versions that need an approval are recorded as waiting. The versions from one step usually have the same unmet
-    conditions, so the access check runs only on the first, unless each version needs its own approval.
+    Versions that need an approval are recorded as waiting for it. To save time, access is checked only for the first
+    version, because versions from one step are usually blocked for the same reasons. Versions that each need their own
+    approval are all checked.
     """
     core = core.coalitions.find_core_with_record(version_ids[0], core)
     causes: list[CodedReason] = []
@@ -318,9 +324,10 @@ def _list_recipients(core: CoalitionCore, asset: str) -> list[str]:
 
 
 def _needs_release(core: CoalitionCore, version: VersionRecord, member: str) -> bool:
-    """Check whether a member's node must wait for a release record before it reads a version.
+    """Check whether a partner may read a version only after this node has signed a release for it.
 
-    This is also true just after the `each_version` approval setting has been removed.
+    This is the case if the policy requires an approval for each version (`each_version`). It remains true for a while
+    after that setting is removed.
     """
     if is_subject_to_version_approval(core, version, member):
         return True
@@ -386,9 +393,9 @@ def release_and_plan_retention(
 
 
 def _release_approved_versions(core: CoalitionCore, files: SharedFileStore, head: Head) -> None:
-    """Release to each recipient the newest version of a partition that has been approved for it.
+    """Let each partner download the newest version of a partition that has been approved for that partner.
 
-    For a new recipient, the newest version starts waiting for approval.
+    If a partner was only just added, the partition's latest version is recorded as awaiting approval for that partner.
     """
     if core.restore_state.find_unconfirmed_restore() is not None:
         return

@@ -49,14 +49,15 @@ def import_sidecar(core: CoalitionCore, text: str) -> bytes | None:
 
 
 def build_sidecar(core: CoalitionCore, version_id: bytes, *, own: bool = False) -> str:
-    """Build the base64-encoded sidecar for a version. The result is the same on every call.
+    """Build a version's base64-encoded sidecar, the file of signed records that is stored next to the data.
 
-    If the intent has more than `INTENT_REPEAT_INTERVAL` partitions, most sidecars for this organization's own storage
-    contain only the materialization record and its start record.
+    The result is the same on every call. A sidecar normally contains every record needed to verify the version.
 
     Args:
-        own: Whether the sidecar will be stored next to this organization's own version. The sidecar of a copy always
-            contains every record, because the partner may not have them.
+        own: Whether the sidecar is for this organization's own storage, rather than for a partner's copy. If so, and
+            the intent has more than `INTENT_REPEAT_INTERVAL` partitions, most sidecars contain only the materialization
+            record and the record that work started. A copy's sidecar is always complete, because the partner may not
+            have the other records.
     """
     version = core.record_set.get(version_id, MaterializationRecord)
     start = core.record_set.get(version.body.start, Start) if version is not None else None
@@ -69,9 +70,9 @@ def build_sidecar(core: CoalitionCore, version_id: bytes, *, own: bool = False) 
 
 
 def _may_omit_intent(core: CoalitionCore, version: MaterializationRecord) -> bool:
-    """Check whether a version's sidecar may omit the intent because another partition's sidecar includes it.
+    """Check whether the records stored next to a partition's data (its sidecar) may omit the intent.
 
-    See `INTENT_REPEAT_INTERVAL`.
+    If an intent has many partitions, only one sidecar in every `INTENT_REPEAT_INTERVAL` includes the intent.
     """
     intent = core.record_set.get(version.intent, Intent)
     classes = intent.body.classes if intent is not None else ()

@@ -45,10 +45,11 @@ from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, fi
 
 @dataclass(frozen=True)
 class _StartContext:
-    """The values shared by the partitions of an asset that are started in one request.
+    """The data needed to record the start of work on several partitions of one asset in one request.
 
-    `records` maps each partition to its start and materialization records under the permit. `since` has the same
-    meaning as in `record_start`.
+    Attributes:
+        records: For each partition, the start and materialization records that already exist under the permit.
+        since: Set if the request may be a retry. An unfinished attempt from this time or later is reused.
     """
 
     core: CoalitionCore
@@ -75,16 +76,18 @@ class _StartContext:
 def record_start(core: CoalitionCore, request: StartRequest, since: int | None = None) -> StartResponse:
     """Record that a step is starting work on one or more partitions of an output under its permit.
 
-    The start records are on disk when this function returns.
+    The records are on disk when this function returns.
 
-    Every deciding coalition must have a permit that is in force, belongs to this run, and has not been used for the
-    partition. If each version of the output needs an approval, it must be written to a store that can hold back copies
-    (`request.copies`). Additional partitions are started in order, up to the first that can't be started. To find out
-    why, request that partition on its own.
+    Every coalition that decides on the output must have a permit that is in force, belongs to this run, and has not
+    been used for the partition. If each version of the output needs an approval, the output's store must be able to
+    keep it from partners until then (`request.copies`).
+
+    Additional partitions are started in order, stopping at the first that can't be started. To find out why, request
+    that partition on its own.
 
     Args:
-        since: Pass this if the request may be a retry. If the run has an open start from this time or later, that start
-            is returned again.
+        since: Pass a time if the request may be a retry. If the run has an unfinished attempt from this time or later,
+            that attempt's record is returned again.
 
     Raises:
         `RequestRefusedError`: `not_permitted`, `permit_expired`, `permit_used`, `permit_of_another_run`, `slot_taken`,
@@ -128,7 +131,8 @@ def replicate_start(core: CoalitionCore, request: StartRequest) -> None:
 def _find_common_run(deciders: decisions.LinkedIntents) -> str:
     """Return the run that may start work under all of a step's intents, or an empty string if there is none.
 
-    After a crash, a later run may have submitted some of the intents.
+    A step has one intent per coalition, and they usually come from the same run. After a crash, however, a later run
+    may have submitted some of them.
     """
     intents = (coalition.record_set.get(intent_id, Intent) for coalition, intent_id in deciders)
     runs = [intent.body.run.run for intent in intents if intent is not None]
@@ -182,7 +186,8 @@ def _find_startable_partitions(
 class _StartablePartition:
     """A partition that has passed the checks for starting work.
 
-    `basis` is either the access grant for a new start or the ID of an open start record that is being continued.
+    For a new attempt, `basis` is the access grant that allows it. To continue an unfinished attempt, `basis` is the ID
+    of that attempt's start record.
     """
 
     partition: str
@@ -192,14 +197,18 @@ class _StartablePartition:
 
 
 def _check_permit(core: CoalitionCore, request: StartRequest, since: int | None) -> _StartContext:
-    """Check that a run may start an asset under its intent's permit, and collect its partitions' earlier records.
+    """Check that a run may start work on an asset under a permit, and collect the records of earlier attempts.
 
-    The permit must be in force, list the partition, and not have been used for it. The run must be the intent's own
-    run, or a run that requested the same work. No other run may have started, except for runs that this one resumes. On
-    a retry (`since`), the permit may have lapsed, but there must be no later adverse record against it.
+    These conditions must hold:
 
-    A permit is in force if it has not expired, belongs to the current epoch, still has its quorum, and has not been
-    followed by new owner rules or an adverse record such as a revocation.
+    - The permit lists the partition and has not been used for it.
+    - The run submitted the intent, or requested the same work.
+    - No other run has started under the permit, except for runs that this one resumes.
+    - The permit has not expired, belongs to the current epoch, and still has its quorum.
+    - Since the permit was issued, no owner has published new rules, and no record such as a revocation has disqualified
+      it.
+
+    On a retry (`since` is set), the permit doesn't have to be current, but it still must not have been disqualified.
     """
     intent_id, asset = parse_hex_id(request.intent, "intent"), resolve_asset_id(core, request.asset)
     tracked = core.requester.get_tracked_intent(intent_id)
@@ -254,14 +263,14 @@ def _require_partition_in_permit(intent: Intent, permit: Permit, asset: str, par
 def _check_partition(
     core: CoalitionCore, request: StartRequest, context: _StartContext, partition: str
 ) -> _StartablePartition:
-    """Check that a partition may start, and choose its attempt number.
+    """Check that work on a partition may start, and choose its attempt number.
 
-    The partition is refused if the permit doesn't list it, the permit was already used for it, or another intent has
-    already written this version.
+    The partition is refused if the permit doesn't list it, if the permit was already used for it, or if another intent
+    has already written this version.
 
-    The run's open start, meaning a start with no result yet, is reused if the step continues it (`goes_on`) or retries
-    its request. A new start needs a permit that is in force, and gets the lowest unused attempt number. If all attempts
-    are used up, `_start_group` refuses later.
+    If the run has an unfinished attempt, that attempt is reused when the step continues it (`request.goes_on`) or
+    retries its request. A new attempt needs a permit that is in force, and gets the lowest unused number. This function
+    doesn't enforce the limit on attempts; `_start_group` does.
     """
     permit, intent, asset = context.permit, context.intent, context.asset
     records = context.records.get(partition, [])
@@ -313,10 +322,13 @@ def _group_adjacent_partitions(
 def _start_group(
     context: _StartContext, group: Sequence[_StartablePartition], written: list[SignedRecord]
 ) -> list[StartResponse]:
-    """Start a group of partitions with a single start record, and append the record to `written` if it is new.
+    """Write a single record that work has started on a group of partitions.
 
-    An open start is returned again. If the store already has this attempt, the partitions are started individually,
-    each with its next unused attempt. Beyond the intent's `attempts_max`, the start is refused with `attempts_used`.
+    A new record is appended to the list `written`. If the group continues an unfinished attempt, the existing record is
+    returned instead.
+
+    If the node's store already has a record with this attempt number, each partition is started separately, with its
+    own next unused number. If that would exceed the intent's `attempts_max`, the start is refused with `attempts_used`.
     """
     core, (first, *others) = context.core, group
     if isinstance(first.basis, bytes):
@@ -350,10 +362,7 @@ def _start_group(
 
 
 def _get_restore_digest(core: CoalitionCore, asset: str, partition: str, realm: str) -> str:
-    """Return the hex digest of a partition's current version if a newer version was rolled back.
-
-    Otherwise, return an empty string.
-    """
+    """Return the hex digest of the version that a partition was rolled back to, or `""` if there was no rollback."""
     newest = core.store.list_heads(build_head_name(asset, realm), partition, coalition=core.coalition)
     current_head = resolve_effective_head(core.record_set, newest[0]) if newest else None
     if (

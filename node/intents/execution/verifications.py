@@ -31,10 +31,11 @@ from comity.protocol.serialization.verified import AnyRecord, filter_by_body_typ
 
 
 def record_verification(core: CoalitionCore, request: VerificationRequest) -> VerificationResponse:
-    """Sign and publish this organization's verdict on a committed version written by any member.
+    """Sign and publish this organization's verdict (passed or failed) on any member's committed version.
 
-    The verdict is published even if it has no effect. The response's `counts` is true only if the verdict is a failure
-    and this organization is entitled to report on the version. In that case, the writer's node acts on the report.
+    A verdict takes effect only if it is a failure and this organization is entitled to report on the version. The
+    response's `counts` field is then true, and the writer's node acts on the verdict. Other verdicts are still
+    published.
 
     Raises:
         `RequestRefusedError`: `not_found`, `partition_missing`, `form_invalid`, or `not_promoted`.
@@ -95,13 +96,15 @@ def record_check_result(
     """Sign and publish the result of an asset check on a version.
 
     A failure with a severity below `error` is recorded with the outcome `observed` instead of `failed`. If this node's
-    key signed the opposite result for the same check and version, that report is withdrawn.
+    key previously signed the opposite result for the same check and version, the earlier result is withdrawn.
 
     Args:
-        since: Pass this if the request may be a retry. An identical report from this time or later is returned again.
+        since: Pass a time if the request may be a retry. If an identical result was recorded at or after this time,
+            that record is returned.
 
     Raises:
-        `RequestRefusedError`: `not_found` if the ID is not a version of this asset and partition, or `form_invalid`.
+        `RequestRefusedError`: `not_found` if the request's version ID doesn't match its asset and partition, or
+            `form_invalid`.
     """
     version = core.record_set.get(parse_hex_id(request.actuation, "actuation"), MaterializationRecord)
     asset_partition = (resolve_asset_id(core, request.asset), request.partition)

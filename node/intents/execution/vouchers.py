@@ -1,4 +1,7 @@
-"""Signs a voucher at a carrier's request, or declines if this node is withholding the versions.
+"""Handles requests to sign a voucher, which endorses data for transfer to another coalition.
+
+The request comes from the carrier, the member that transfers the data. This node declines if it doesn't allow the
+versions to be transferred.
 
 Spec: docs/spec/recognition.md section 2.
 """
@@ -27,11 +30,11 @@ def build_voucher_access_request(
 
 
 def handle_voucher_request(core: CoalitionCore, request: VoucherRequestFrame) -> RecordsFrame | DeclineFrame:
-    """Respond to a carrier with this member's voucher signature, or with the reason for declining.
+    """Sign a voucher that a carrier proposes, or respond with the reason for declining.
 
-    The statement must belong to the current epoch, expire within `VOUCHER_S`, and list exactly the requested
-    cross-coalition inputs. Their owners must agree, and the versions must be valid in all of this node's coalitions. A
-    reason that comes from another coalition is never revealed to the carrier.
+    The proposed voucher must belong to the current epoch, expire within `VOUCHER_S` seconds, and list exactly the
+    versions that the request asks to transfer. Each version must have its owners' consent, and must be valid in all of
+    this node's coalitions. If the reason for declining comes from another coalition, the carrier isn't told what it is.
     """
     decline = find_reason_to_decline(core.record_set, request.statement, request.crossings, core.clock.now())
     if decline is not None:

@@ -1,10 +1,14 @@
-"""Marks this organization's versions as out of date when a withdrawal period ends.
+"""Marks this organization's versions as out of date after a person in them has withdrawn consent.
 
-A withdrawal period starts when the filter list that was applied to a version newly excludes a person.
+A withdrawal appears as a change to a filter list, which now excludes the person. Versions that were filtered with the
+older list remain usable for a grace period, called the withdrawal period. When that period ends, this module marks them
+as out of date. `node/core/invalidation.py` then propagates that status to downstream versions.
 
-The node never sees a person's ID. All versions of a list are indexed under the same key, so the node compares hashes.
-No state is persisted: a new process reads the same records, and so catches up on periods that ended in the meantime.
-`node/core/invalidation.py` propagates the failures to descendant versions.
+The node never sees a person's ID. Every version of a list hashes its IDs with the same key, so the node finds changes
+by comparing hashes.
+
+The module persists no state. After a restart, it rereads the records and catches up on periods that ended in the
+meantime.
 
 Spec: docs/spec/lineage.md section 5.1.
 """
@@ -82,9 +86,9 @@ class _ListVersion:
 
 @dataclass(frozen=True, slots=True)
 class _FilteredOutput:
-    """A version or an agent's extract that a filter list was applied to.
+    """A version, or an agent's extract, that was filtered with a filter list.
 
-    `days` is the withdrawal period that its permit specifies.
+    `days` is how long the data stays usable after the list excludes another person, according to the data's permit.
     """
 
     core: CoalitionCore
@@ -109,15 +113,15 @@ class _ListChange(NamedTuple):
 
 @dataclass(slots=True)
 class _ScanProgress:
-    """The in-memory progress of a node's scan for ended withdrawal periods.
+    """The in-memory progress of a node's scan for versions that consent withdrawals have made out of date.
 
     Attributes:
-        seen_rows: The rows of each coalition's store that have been read for each list version.
+        seen_rows: The database rows that have already been scanned, by coalition and filter list version.
         recovered: The versions that `_track_recovered_versions` has already read.
-        filtered: The filtered outputs that are not out of date yet.
-        period_starts: Cached results of `_find_period_start`, each with the data subject index of the list version that
-            was newest when the result was computed.
-        excludes: Whether each change to a list excludes anyone.
+        filtered: The outputs that were filtered with a list and are not out of date yet.
+        period_starts: Cached results of `_find_period_start`. Each is stored with a digest that identifies the list's
+            newest version at the time, so that a stale result can be detected.
+        excludes: For each change to a filter list, whether the change excludes anyone.
     """
 
     revocations: int = -1
@@ -136,9 +140,10 @@ _PROGRESS: Final = WeakKeyDictionary[object, _ScanProgress]()
 
 
 def list_index_salts(core: CoalitionCore, home: NodeDirectory, start: str, partition: str) -> list[str]:
-    """Return the salts that may be used for a new version's data subject index.
+    """Return the salts that may be used to hash the person IDs in a new version (its data subject index).
 
-    A filter list keeps the salt of its previous version, so that salt is listed first.
+    A filter list reuses the salt of its previous version so that their hashes can be compared. For a filter list, that
+    salt comes first in the result.
     """
     start_id, salts = parse_hex_id(start, "start"), [subject_indexes.compute_index_salt(start, partition)]
     start_record = (
@@ -190,11 +195,12 @@ def _parse_list_names(text: str) -> frozenset[str]:
 
 
 def enforce_withdrawal_periods(core: CoalitionCore, home: NodeDirectory) -> Iterator[bool | None]:
-    """Mark this organization's filtered versions as out of date once their withdrawal period has ended.
+    """Mark this organization's versions as out of date once the grace period for a consent withdrawal has ended.
 
-    A period starts when the list that filtered a version first excludes another person, and applies only if the newest
-    version of the list still excludes that person. A list version that can't be compared is treated as excluding
-    someone. The period's length is the shorter of the lengths in the permit and in the current rules.
+    This applies to versions that were filtered with a filter list. A version's grace period starts when that list first
+    excludes an additional person. The period is canceled if the newest list no longer excludes the person. If two
+    versions of a list can't be compared, the change is assumed to exclude someone. The version's permit and the current
+    rules can each set the period's length, and the shorter length applies.
 
     The generator yields `None` so that other work can run, and `True` when it finishes. It does nothing if the node's
     disk was reverted to an earlier state.
@@ -315,10 +321,11 @@ def _find_current_list_obligations(
 def _track_recovered_versions(
     core: CoalitionCore, progress: _ScanProgress, versions: Sequence[_ListVersion]
 ) -> None:
-    """Track the versions that were lost in a restore from backup and that partners have since sent back.
+    """Add versions that were recovered after a restore from backup to the scan for consent withdrawals.
 
-    The list version that filtered them is lost. If a current rule can apply the list to their asset, they are assumed
-    to have been filtered by the list as it was at the time of the backup.
+    The restore lost these versions' records, and partners have since sent them back. The node no longer knows which
+    version of a filter list was applied to them. If a current rule can apply the list to their asset, the node assumes
+    that they were filtered with the list as of the backup.
     """
     asset = versions[0].asset
     for restore, coalition in product(core.restore_state.read_restores(), core.coalitions):
@@ -347,25 +354,29 @@ def _track_recovered_versions(
 def _enforce_periods_for_list(
     core: CoalitionCore, home: NodeDirectory, progress: _ScanProgress, versions: Sequence[_ListVersion]
 ) -> Iterator[None]:
-    """Mark the outputs of one filter list as out of date if their withdrawal period has ended.
+    """Mark data that was filtered with one filter list as out of date, if its grace period has ended.
 
-    `versions` are the versions of the list, oldest first.
+    The grace period starts when the list first excludes an additional person, provided that the newest list still
+    excludes that person. If two versions of the list can't be compared, the change is assumed to exclude someone.
+    Retracted versions of the list are ignored.
 
-    A period starts with the first later list version that newly excludes a person whom the newest version still
-    excludes. A list version that can't be compared is treated as excluding someone, and a retracted list version is
-    ignored. The period's length is the shorter of the lengths in the permit and in the current rules. If neither
-    specifies a length, nothing is marked.
+    The data's permit and the current rules can each set the period's length, and the shorter length applies. If neither
+    sets a length, nothing is marked.
 
-    For an extract, the version derived from the extract is marked. While the agent's request is open, for up to a day,
-    the extract is left for a later call.
+    If the filtered data is an agent's extract, the version that the agent derived from it is marked instead. This is
+    postponed while the agent's request is open, for up to a day.
+
+    Args:
+        versions: The versions of the filter list, oldest first.
     """
 
     @cache
     def get_current_period_days(asset: str, code: str) -> int | None:
-        """Return the longest withdrawal period in the current rules, or `None` unless all of them specify one.
+        """Return the longest grace period for consent withdrawals that the current rules set for an asset, in days.
 
-        A period may have been added to a rule after the version was written. The node can't tell which rule applied, so
-        every matching rule must specify a period.
+        The current rules matter because a period may have been added after a version was written. The node can't tell
+        which of the matching rules applied to that version, so the result is `None` unless every one of them sets a
+        period.
         """
         obligations = _find_current_list_obligations(core, asset, versions[0])
         lengths = [
@@ -429,10 +440,10 @@ def _enforce_periods_for_list(
 def _find_versions_since_last_exclusion(
     home: NodeDirectory, progress: _ScanProgress, versions: Iterable[_ListVersion], code: str
 ) -> Generator[None, None, set[_ListVersion]]:
-    """Return the versions of a filter list after which no change has excluded anyone.
+    """Return the versions of a filter list that are still up to date, because no later change excluded anyone.
 
-    A change excludes someone if it adds to a denylist, removes from an allowlist, or can't be compared. Each change is
-    compared only once.
+    A change excludes someone if it adds a person to a denylist or removes one from an allowlist. If two versions can't
+    be compared, the change is assumed to exclude someone. Comparisons are cached.
     """
     history = list(versions)
     for position in range(len(history) - 1, 0, -1):
@@ -454,11 +465,14 @@ def _is_retracted(core: CoalitionCore, version_id: bytes) -> bool:
 def _find_period_start(
     home: NodeDirectory, list_version: _ListVersion, later: Sequence[_ListVersion], code: str
 ) -> Generator[None, None, int | None]:
-    """Return the time at which a withdrawal period started for outputs filtered by `list_version`, or `None`.
+    """Return when the grace period started for data filtered with an older version of a filter list, or `None`.
 
-    This is when the list first excluded a person whom `list_version` allowed and whom the newest version still
-    excludes. A person is excluded by being added to a denylist or removed from an allowlist. A version that can't be
-    compared is treated as excluding someone. If the newest version can't be compared, any exclusion counts.
+    The period starts when the list first excludes a person whom the older version (`list_version`) allowed. Only people
+    whom the newest version still excludes count. A person is excluded by being added to a denylist or removed from an
+    allowlist.
+
+    A later version that can't be compared with `list_version` is assumed to exclude someone. If the newest version
+    can't be compared, every exclusion counts.
     """
     excluded_now = _compute_newly_excluded(home, list_version, later[-1], code)
     if excluded_now is not None and not excluded_now:
@@ -500,7 +514,11 @@ def _split_hashes(hashes: bytes) -> set[bytes]:
 
 
 def _mark_out_of_date(expired: Iterable[_FilteredOutput]) -> None:
-    """Publish a failed verification for each affected version, in every coalition that has a record of it."""
+    """Publish an out-of-date report for each version that is affected by the given expired outputs.
+
+    The report is a verification record with a failed outcome. It is published in every coalition that has a record of
+    the version.
+    """
     due: defaultdict[CoalitionCore, dict[bytes, VerifiedRecord[MaterializationRecord]]] = defaultdict(dict)
     for filtered in expired:
         for owning_coalition, version in _iter_affected_versions(filtered):
@@ -529,7 +547,11 @@ def _is_extract_in_use(filtered: _FilteredOutput) -> bool:
 
 
 def _iter_affected_versions(filtered: _FilteredOutput) -> Iterator[CoalitionVersion]:
-    """Yield the filtered version itself or, for an extract, the versions that an agent or site derived from it."""
+    """Yield the versions to mark as out of date when a filtered output's grace period has ended.
+
+    For an ordinary version, this is the version itself. For a query extract, it is the versions that an agent or a site
+    derived from the extract.
+    """
     core, version = filtered.core, filtered.core.record_set.get(filtered.id, MaterializationRecord)
     if version is None:
         return

@@ -148,9 +148,10 @@ class AuditModeCounter:
                     core.store.save_observation(ObservationRow(asset, finding.reason_key, state, now))
 
     def _remember_if_new(self, *key: str) -> bool:
-        """Remember a key of run, asset, and optional reason, and return whether it had not been seen before.
+        """Remember a combination of run, asset, and optional reason, and return whether it is new.
 
-        This prevents double counting when a step's retries, or the ops of a graph, produce the same finding.
+        This prevents counting the same outcome twice when a step is retried, or when several ops of a Dagster graph
+        report it.
         """
         is_new = key not in self._counted
         self._counted[key] = None
@@ -160,7 +161,7 @@ class AuditModeCounter:
 
 
 def record_likely_personal_columns(core: CoalitionCore, request: ContactColumns) -> ContactColumns:
-    """Add the columns whose values look like personal data to an asset's audit mode observations.
+    """Add the columns whose values look like personal data to the stored audit mode results for an asset.
 
     The asset's next run resets the stored list of such columns.
     """
@@ -319,9 +320,10 @@ def _evaluate_assets(
     assumed_inputs: Mapping[str, GovernanceState | None],
     common_findings: Sequence[AuditModeOutcome],
 ) -> dict[str, list[AuditModeOutcome]]:
-    """Evaluate each output asset of a step locally, and return its findings along with `common_findings`.
+    """Predict this node's decision on each output of a step in audit mode, and return the findings by asset.
 
-    Other members may evaluate the step differently.
+    A finding is an outcome that the asset would have had, with its reason. The findings in `common_findings` are added
+    for every asset. Other members may evaluate the step differently.
     """
     context, chosen = build_hypothetical_context(core, request, defaults, assumed_inputs)
     evaluation = evaluate_vote_request(context)

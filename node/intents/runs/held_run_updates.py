@@ -1,8 +1,10 @@
-"""Tracks held runs and what their steps are waiting for, reports when they can proceed, and withdraws stale intents.
+"""Tracks held runs, which are paused in the queue until their steps are permitted.
 
-An intent belongs to one run, but other runs that request the same work wait for it too, and a run with a missing input
-has no intent at all. The node therefore tracks waiting work by run, until the run proceeds or its queue reports that it
-has ended. These functions run on the worker thread.
+The module stores what each run is waiting for, reports when the run can proceed, and withdraws stale intents.
+
+Waiting is tracked by run rather than by intent, for two reasons. Several runs that request the same work can wait for
+one intent, and a run with a missing input has no intent at all. A run is tracked until it proceeds or the queue reports
+that it has ended. These functions run on the worker thread.
 """
 
 from __future__ import annotations
@@ -61,11 +63,11 @@ PARTITIONS_LISTED_MAX: Final = 8
 def update_held_run(
     core: CoalitionCore, request: LaunchRequest, responses: Iterable[tuple[LaunchStepSpec, StepResponse]]
 ) -> str:
-    """Store what a run is waiting for if it has to be held, or remove the stored state if the run can proceed.
+    """Store what a run is waiting for if it must be held in the queue, or clear that state if it can proceed.
 
     Returns:
-        The ID of an earlier held run that is waiting for the same work, if this run was not launched manually. In that
-            case, this run must not be held. Otherwise, an empty string.
+        Usually an empty string. If this run was launched automatically and duplicates an earlier held run, the earlier
+            run's ID is returned, and this run must not be held.
     """
     step_responses = list(responses)
     stored_run, origin = find_held_run(core, request.run), request.continues or request.run
@@ -138,11 +140,13 @@ def _find_duplicate_held_run(
 
 
 def cancel_held_run(core: CoalitionCore, run: str) -> AbandonRunResponse:
-    """Remove a held run that will not proceed, and withdraw its undecided intents unless another run needs them.
+    """Stop tracking a queued run that will not proceed, and withdraw its undecided intents.
 
-    If another held run is waiting for an intent, that run takes over the intent, which is withdrawn when the last such
-    run ends. An intent that belongs to a run that is not held is left alone, because its step waits for the decision
-    directly.
+    Two kinds of intent are not withdrawn:
+
+    - If another held run is waiting for the intent, that run takes it over. The intent is withdrawn when the last such
+      run ends.
+    - If the intent belongs to a run that is not held in the queue, a running step is waiting for the decision.
     """
     run_state = find_held_run(core, run)
     if run_state is None:
@@ -169,9 +173,9 @@ def _collect_intent_ids(steps: Iterable[HeldStep]) -> frozenset[str]:
 def withdraw_orphaned_intents(
     core: CoalitionCore, run_ids: frozenset[str], intents: frozenset[str]
 ) -> list[str]:
-    """Withdraw the given intents if they are undecided, belong to `run_ids`, and are not awaited by any held run.
+    """Withdraw those of the given intents that are undecided and belong to one of the runs in `run_ids`.
 
-    An intent that another held run is waiting for is transferred to that run instead.
+    If a run that is held in the queue is waiting for such an intent, the intent is transferred to that run instead.
 
     Returns:
         The IDs of the intents that were withdrawn.
@@ -205,12 +209,18 @@ def withdraw_orphaned_intents(
 
 
 def withdraw_outdated_intents(core: CoalitionCore) -> list[bytes]:
-    """Withdraw undecided intents that can no longer succeed, unless a held run or a program may still be waiting.
+    """Withdraw undecided intents that can no longer succeed, so that people are no longer asked to approve them.
 
-    An intent is obsolete if its output version number is taken, its inputs have newer versions, or the authority under
-    which it was requested has expired or been revoked. If the work is still wanted, it is requested again for the next
-    generation and with the latest inputs. Until the old intent is withdrawn, people at every member are asked to
-    approve it. An intent that is dated in the future because of an incorrect clock is always withdrawn.
+    An intent can no longer succeed in any of these cases:
+
+    - Another write has taken its output's version number.
+    - Its inputs have newer versions.
+    - The authority under which it was requested, such as a credential, has expired or been revoked.
+
+    Such an intent is kept as long as a queued run or a running program may still be waiting for it. If the work is
+    still wanted, it is requested again with the next version number and the latest inputs.
+
+    An intent that is dated in the future because of an incorrect clock is always withdrawn.
     """
     awaited_intents = {step.intent for run_state in list_held_runs(core) for step in run_state.steps}
     cutoff = core.clock.now() - REQUESTER_WAIT_S
@@ -238,9 +248,10 @@ def withdraw_outdated_intents(core: CoalitionCore) -> list[bytes]:
 def _compute_run_dedup_key(
     request: LaunchRequest, responses: list[tuple[LaunchStepSpec, StepResponse]]
 ) -> bytes:
-    """Compute a hash that is equal for held runs with the same outputs, code, configuration, inputs, and credentials.
+    """Compute a hash that identifies queued runs with the same outputs, code, config, inputs, and credentials.
 
-    Input versions are covered through the intent IDs. If a step has no intent, there is no version to compare yet.
+    The hash includes the steps' intent IDs, which depend on the input versions. A step that has no intent yet
+    contributes no input versions.
     """
     step_keys = [
         [u.step, u.purpose, [[o.asset, o.partition] for o in u.outputs]]
@@ -297,10 +308,15 @@ def _build_held_step(
 
 
 def poll_held_run_status(core: CoalitionCore, run: str) -> HeldRunStatus | None:
-    """Return the status of a held run and record that it was polled, or return `None` if the run is not held.
+    """Return the status of a run that is held in the queue, or `None` if the run is not held.
 
-    The status is `ready`, meaning that the run should be resubmitted, if the run has received a ticket or a missing
-    input, one of its intents is obsolete, or one of its steps is in audit mode.
+    The time of the poll is recorded. The status `ready` means that the run should be resubmitted, which is the case if
+    any of these is true:
+
+    - The run has received a launch ticket.
+    - An input that was missing now exists.
+    - One of the run's intents can no longer succeed.
+    - One of the run's steps is now in audit mode.
     """
     row = get_held_run_store(core).get_run(run)
     if row is None:
@@ -331,7 +347,11 @@ def poll_held_run_status(core: CoalitionCore, run: str) -> HeldRunStatus | None:
 def adjust_response_for_launch(
     core: CoalitionCore, response: StepResponse, *, has_device: bool
 ) -> StepResponse:
-    """Adjust a step's response before launch, so the run isn't held for evidence that only the step can provide."""
+    """Let a run launch if its step is deferred only for evidence that the step can't provide until it runs.
+
+    In that case, the deferral is replaced with a response that doesn't hold the run in the queue. Any other response is
+    returned unchanged.
+    """
 
     def can_step_satisfy(need: CodedReason) -> bool:
         if need.code == "fresh":

@@ -1,9 +1,10 @@
-"""Decides on runs before they launch, predicts decisions for their later steps, and backs off refused scheduled runs.
+"""Gets decisions on a run's steps before the run launches, so that a run that can't succeed doesn't start.
 
-If a step's inputs exist, the launch submits the same request that the step itself would. As long as nothing has
-changed, the step later resumes that intent and its permit. A step that reads an output of its own run cannot be
-submitted until that output exists, so its decision is only predicted. This prevents a run that cannot succeed from
-starting.
+If a step's inputs already exist, its intent is submitted in advance. When the step runs, it reuses that intent and its
+permit, as long as nothing has changed. If a step reads an output of the same run, its intent can't be submitted yet, so
+the decision is only predicted.
+
+The module also delays resubmitting scheduled runs that were recently refused.
 """
 
 from __future__ import annotations
@@ -116,11 +117,10 @@ def compute_decision_basis(core: CoalitionCore, intent_draft: IntentDraft) -> by
     The digest stays the same until something arrives that could change the decision. It covers:
 
     - The epoch, which identifies the taxonomy and the policies.
-    - The records that a vote request would reference, such as credentials, the inputs' lineage, and their owners'
-      consents.
-    - The adverse records, such as revocations, about any of these.
+    - The records that voters would consult, such as credentials, the inputs' lineage, and their owners' consents.
+    - Records that could disqualify any of the above, such as revocations.
 
-    Records that came with the step itself are excluded, because its evidence is different every time.
+    Records that the step itself supplied are excluded, because a step's attestation evidence is different every time.
     """
     context = build_draft_evaluation_context(core, intent_draft)
     attached_ids = {record.id for record in intent_draft.attached_records}
@@ -278,7 +278,11 @@ def explain_launched_step(
 
 
 def get_run_status(core: CoalitionCore, run: str) -> HeldRunStatus:
-    """Return a run's status, based on what it is held for or, if it is not held, on each step's latest intent."""
+    """Return whether a run is still waiting for decisions on its steps.
+
+    For a run that is held in the queue, the status depends on what the run is waiting for. For any other run, it
+    depends on the latest intent of each step.
+    """
     held_status = held_run_updates.poll_held_run_status(core, run)
     if held_status is not None:
         return held_status
